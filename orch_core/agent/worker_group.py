@@ -2,8 +2,8 @@
 
 A worker has one process, or several with ``--procs-per-worker``. Local rank 0 starts first, and stands for the worker:
 the worker has its PID, and is over when it exits. When any process dies or fails, the others are killed, and the worker
-ends with that process's exit code. A process that exits with code 0 may simply be done. So the others are only notified,
-and fail if they still need it.
+ends with that process's exit code. A process that exits with code 0 may simply be done. So the others are only
+notified, and fail if they still need it.
 """
 
 import logging

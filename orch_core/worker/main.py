@@ -66,10 +66,14 @@ def main(argv: Sequence[str]) -> int:
     _share_journal()
     _show_stacks_on_signal(setting)
     setenv_race_workaround.make_safe()
-    ranks = local_ranks.connect(setting.local_rank, setting.spec.procs_per_worker, setting.local_address, setting.local_exits)
+    ranks = local_ranks.connect(
+        setting.local_rank, setting.spec.procs_per_worker, setting.local_address, setting.local_exits
+    )
     with _exporting(setting) as flush:
         bridge, control = _start_control(setting, ranks, lambda code, reason: leave(setting, code, reason, flush))
         session = Session(setting, bridge, guard)
+        if ranks.size > 1:
+            session.failure_save.start()
         _set_rank_variables(setting, guard)
         attach_run(session)
         if setting.spec.integrations:

@@ -2,9 +2,7 @@
 
 import atexit
 import functools
-import logging
 import sys
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -43,11 +41,10 @@ from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import Carried, CarriedValues, Values
 from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.driver import StepDriver
+from orch_core.worker.step.failure_save import FailureSave
 from orch_core.worker.view.shared_thread_state import Announcement, ControlBridge
 
 FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
-
-logger = logging.getLogger(__name__)
 
 
 class Session:
@@ -91,6 +88,7 @@ class Session:
         self.carried = CarriedValues(lambda: self.device)
         self.variables = LoopVariables()
         self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
+        self.failure_save = FailureSave(bridge, self.steps, self._checkpoints, FAILING_S)
         self.loops = Loops(self)
         self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
@@ -306,24 +304,8 @@ class Session:
     # ---------------------------------------------------------------- the end of the process
 
     def save_before_failing(self, report: Callable[[], None] = lambda: None) -> None:
-        """Try to write a checkpoint after the script has raised an exception, waiting at most FAILING_S.
-
-        Neither an error nor a slow or hanging store may hide the script's exception. So `report` is called first to
-        notify the leader, which ends the job once the state is saved.
-        """
-        self._bridge.tell(is_saving=True)
-        report()
-        thread = threading.Thread(target=self._try_to_save, name="orch-saves-before-failing", daemon=True)
-        thread.start()
-        thread.join(FAILING_S)
-        self._bridge.tell_now(is_saving=False)
-
-    def _try_to_save(self) -> None:
-        try:
-            self.steps.save_before_failing()
-            self._checkpoints.close(FAILING_S)
-        except Exception as error:  # noqa: BLE001 - the script's objects may be in any state
-            logger.warning("event=not-saved-before-failing why=%r", str(error) or type(error).__name__)
+        """Call `report` and try to write a checkpoint after the script has raised an exception, within FAILING_S."""
+        self.failure_save.run(report)
 
     def settle(self) -> None:
         """Finish after the script has ended normally: run the callbacks, and wait for training to end if necessary."""

@@ -11,6 +11,7 @@ import safetensors.torch
 import torch
 from click.testing import CliRunner
 
+from orch_core.checkpoints import manifests
 from orch_core.cli.commands.checkpoint import command
 from orch_core.testing.live import HANG_S, LiveJob, members
 from orch_core.worker.state.capture import weights_sha256
@@ -139,3 +140,26 @@ def test_mistakes_are_refused(tmp_path):
         ended = running.finish()
     assert ended.code != 0
     assert "do not put it under `if run.is_main`" in ended.output
+
+
+@pytest.mark.parametrize(
+    ("where", "rank", "workers", "processes", "saved"),
+    [
+        ("pass", 1, 1, 2, 3),
+        pytest.param("pass", 0, 2, 3, 3, marks=pytest.mark.thorough),
+        pytest.param("epoch", 1, 1, 2, 2, marks=pytest.mark.thorough),
+        pytest.param("epoch", 0, 2, 2, 2, marks=pytest.mark.thorough),
+    ],
+)
+def test_an_exception_in_one_process_loses_no_step(tmp_path, where, rank, workers, processes, saved):
+    def finish(folder, where, *options):
+        options = ["--procs-per-worker", str(processes), "--coordinators", "1", "--checkpoint-every", "2", *options]
+        script = SCRIPTS / "sharded_raises.py"
+        with LiveJob(folder, script, where, str(rank), workers=workers, shards=2, options=options) as running:
+            return running.finish()
+
+    failed = finish(tmp_path, where)
+    assert (failed.code, failed.summary["failure"]["message"]) == (1, "ValueError: a mistake"), failed.output
+    assert max((manifests.step_of(str(path)) for path in tmp_path.rglob("manifest.json")), default=0) == saved
+    resumed, whole = finish(tmp_path, "nowhere", "--resume").summary, finish(tmp_path / "whole", "nowhere").summary
+    assert (resumed["resumed_at"], resumed["weights_sha256"]) == (saved, whole["weights_sha256"])

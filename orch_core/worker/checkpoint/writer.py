@@ -60,7 +60,7 @@ logger = logging.getLogger(__name__)
 class Checkpoints:
     """A worker's interface for saving and loading checkpoints, and a :class:`orch_core.worker.state.snapshot.Sink`.
 
-    All methods are called by the script's thread.
+    All methods are called by the script's thread, and after an exception in a script by `FailureSave`'s.
 
     Args:
         open_store: Opens the checkpoint store. None if the job has none.
@@ -106,7 +106,8 @@ class Checkpoints:
         self._plain: tuple[ViewNumber, int] | None = None  # the view and step of the newest save with plain file names
         self._stopped = False
         self._is_mean = False
-        self._times_alone = 0  # calls of `save_alone` that have built a part
+        self.begun = 0  # saves during training for which this process has queued its part, if it has one
+        self.times_alone = 0  # calls of `save_alone` that have built a part
 
     def open(self) -> int:
         """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
@@ -208,6 +209,7 @@ class Checkpoints:
         self._schedule.clear_pending()
         if (writers := self._agreement.take()) is not None:
             self._copy_and_queue(writers, snapshot())
+            self.begun += 1
 
     def push(self, results: Results) -> None:
         pass
@@ -301,11 +303,11 @@ class Checkpoints:
         if not self._stopped:
             self._queue_final(ended_in, snapshot, copies=False)
 
-    def save_alone(self, writers: Writers, snapshot: Callable[[], Snapshot], *, shares: bool = False) -> str:
+    def save_alone(self, writers: Writers, snapshot: Callable[[], Snapshot], *, attempt: int = 0) -> str:
         """Write the whole state and wait for it, when this process must exit and no other worker will keep the state.
 
-        Returns the checkpoint's name, or "" if it could not be written. Pass `shares` if other workers may be saving
-        the same state now, so that only one of them writes it. With several processes, rank 0 has the result.
+        Returns the checkpoint's name, or "" if it could not be written. With several processes, rank 0 has the result,
+        and all must use the same number for the `attempt`. By default it is the next one.
         """
         if not self._connection.store_id:
             return ""
@@ -313,12 +315,16 @@ class Checkpoints:
             assert self._connection.store is not None
             return "" if self._newest is None else _stored(self._connection.store, self._newest[1].name)
         part, size = self._part_of(writers, snapshot())
-        self._times_alone += 1
-        part = replace(part, last=True, alone=self._times_alone)
-        assert self._connection.store is not None
-        if shares and _is_written_by_another(self._connection.store, part.name):
-            return part.name
+        self.times_alone += 1
+        part = replace(part, last=True, alone=attempt or self.times_alone)
         return self._queue.write_and_wait(self._queued(part, size))
+
+    def claim(self, steps: int, view: ViewNumber) -> bool:
+        """Return whether this worker should save the state after `steps` global steps, which others may save, too."""
+        store = self._connection.store
+        if store is None or not self._connection.store_id or self._stopped:
+            return False
+        return not _is_written_by_another(store, manifests.name_of(self._policy.started_at, steps, view))
 
     def _queue_final(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot], *, copies: bool) -> None:
         due = self._agreement.take()

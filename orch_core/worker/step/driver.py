@@ -37,7 +37,7 @@ from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.wire.peer_links_poll_loop import WAIT_NS, WAITS_LIMIT
 from orch_core.local import local_ranks
-from orch_core.protocol.checkpoint.part_writers import alone
+from orch_core.protocol.checkpoint.part_writers import Writers, alone
 from orch_core.protocol.worker.stepper import (
     ApplyBeside,
     EnterView,
@@ -65,6 +65,7 @@ from orch_core.worker.sharded_optimizer.owned_parameter_updates import Owners
 from orch_core.worker.state.capture import Start, capture, weights_sha256
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
+from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.training_progress import History
 from orch_core.worker.step.current_step_record import Work
 from orch_core.worker.step.curve_recorder import CurveRecorder
@@ -114,6 +115,7 @@ class StepDriver:
         self.work = Work()
         self.started = False
         self.stop_wanted = False
+        self.is_in_pass = False  # it stays true if an exception has ended the pass
         self._final_cursor: Cursor | None = None  # where the next batch would begin, once the loops are over
 
     @property
@@ -488,7 +490,9 @@ class StepDriver:
                     case Pass(shard):
                         work.task, work.began = task, time.perf_counter()
                         work.passes += 1
+                        self.is_in_pass = True
                         yield shard
+                        self.is_in_pass = False
                     case Reduce(_, assignment, me):
                         group, keep = self._links.group, self._state.wants_results
                         report = end.barrier_report(work, stop=self.stop_wanted)
@@ -656,20 +660,23 @@ class StepDriver:
             self._bridge.end_with(name)
         self._bridge.clear_doing()
 
-    def save_before_failing(self) -> None:
-        """Write a checkpoint if the script has raised an exception in a pass, so that the fixed script can resume.
+    def lone_writer(self) -> Writers | None:
+        """Return this worker as the only writer of the entered step's state, or None if that state cannot be saved.
 
         The state from the start of the step is still available, because whatever passes change in it can be restored.
-        Nothing is written if an optimizer has stepped in this batch, optimizer state is sharded, or no worker could
-        resume from this position. Nor is it with several processes, because the others may be inside a collective.
+        It is not if an optimizer has stepped in this batch, optimizer state is sharded, or no worker could resume from
+        this position. Another thread may call this and :meth:`snapshot` while the step cannot be applied.
         """
-        if self._ranks.size > 1:
-            return
         plan, applied = self._stepper.plan, self.applied
         if self._stepper.entered is None or plan is None or applied is None or applied < 0 or self.gradients.stepped:
-            return
-        if self.cursor.kind is ExchangeKind.STEP and self._state.is_joinable and not self._state.owners.names:
-            self._checkpoints.save_alone(alone(plan.me, plan.view.number), self._state.snapshot, shares=True)
+            return None
+        if self.cursor.kind is not ExchangeKind.STEP or not self._state.is_joinable or self._state.owners.names:
+            return None
+        return alone(plan.me, plan.view.number)
+
+    def snapshot(self) -> Snapshot:
+        """Return the whole state with which the open step began."""
+        return self._state.snapshot()
 
     def end(self, why: str, cursor: Cursor) -> None:
         """Leave the loops, write the last checkpoint, and serve the state until the end of training is certain.

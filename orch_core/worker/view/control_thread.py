@@ -70,6 +70,8 @@ from orch_core.worker.settings import WorkerSettings
 from orch_core.worker.view.device_watch import DeviceWatch
 from orch_core.worker.view.local_rank_messages import (
     DeviceStalled,
+    Drained,
+    Failing,
     FeedEnded,
     Received,
     Report,
@@ -529,6 +531,8 @@ class ControlThread:
                 self._begin_shutdown()
             case Failure():
                 self.fail(report)
+            case Failing() | Drained():
+                self._bridge.deliver_failing(report)
             case _:
                 assert_never(report)
 

@@ -1,4 +1,4 @@
-"""The messages between the control threads of one worker's processes. None of them is answered directly."""
+"""The messages between the control threads of one worker's processes. No control thread waits for an answer."""
 
 import asyncio
 import pickle
@@ -9,10 +9,23 @@ from typing import Any, TypeAlias
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.ids import GlobalStep, Step
-from orch_core.protocol.checkpoint.part_writers import News
+from orch_core.protocol.checkpoint.part_writers import News, Writers
 from orch_core.protocol.worker.stepper import Instructions
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.view.shared_thread_state import Lost
+
+# ---------------------------------------------------------------- in both directions
+
+
+@dataclass(frozen=True, slots=True)
+class Failing:
+    """The notice that a script has raised an exception, with what the worker's processes write before they exit."""
+
+    saves: int  # the number of saves that this script has begun
+    step: Step
+    writers: Writers | None  # of the state with which `step` began; None: that state is not saved
+    attempt: int  # see `Part.alone`
+
 
 # ---------------------------------------------------------------- from rank 0 to the other ranks
 
@@ -54,7 +67,12 @@ class Unfollow:
     """The order to disconnect from the member that the last :class:`Follow` named."""
 
 
-Order: TypeAlias = Heard | Opened | Closed | Follow | Unfollow
+@dataclass(frozen=True, slots=True)
+class Released:
+    """The notice that all local ranks have written their files after a :class:`Failing`, so that any may exit."""
+
+
+Order: TypeAlias = Heard | Opened | Closed | Follow | Unfollow | Failing | Released
 
 # ---------------------------------------------------------------- from the other ranks to rank 0
 
@@ -96,7 +114,14 @@ class DeviceStalled:
     seconds: float
 
 
-Report: TypeAlias = DeviceStalled | Lost | Received | FeedEnded | StatusFields | Terminated | Failure
+@dataclass(frozen=True, slots=True)
+class Drained:
+    """The report that a local rank has nothing more to write after a :class:`Failing`."""
+
+
+Report: TypeAlias = (
+    DeviceStalled | Lost | Received | FeedEnded | StatusFields | Terminated | Failure | Failing | Drained
+)
 
 
 def read_messages(channel: Connection, handle: Callable[[Any], None], ended: Callable[[], None] = lambda: None) -> None:

@@ -32,10 +32,12 @@ from orch_core.worker.view.device_watch import DeviceWatch
 from orch_core.worker.view.local_rank_messages import (
     Closed,
     DeviceStalled,
+    Failing,
     Follow,
     Heard,
     Opened,
     Order,
+    Released,
     Terminated,
     Unfollow,
     read_messages,
@@ -145,6 +147,8 @@ class LocalRankThread:
                 self._receiver.follow(order)
             case Unfollow():
                 self._receiver.follow(None)
+            case Failing() | Released():
+                self._bridge.deliver_failing(order)
             case _:
                 assert_never(order)
 

@@ -9,6 +9,7 @@
 The control thread is woken as soon as the stepper has news for the leader.
 """
 
+import queue
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
@@ -139,6 +140,8 @@ class ControlBridge:
         self._lost: Lost | None = None
         self._job_runs: bool | None = None  # the job has a view or a checkpoint; None: no cluster state yet
         self.news = News()  # for the checkpoint writer; replaced, never changed
+        self.failing_messages = queue.SimpleQueue[object]()  # for `FailureSave`; at most two from each local rank
+        self._is_failing = False
         self._sizes: dict[Step, int] = {}  # of results that wait for the script, in bytes
         self._arrived_limit = ARRIVED_BYTES
         self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
@@ -266,6 +269,13 @@ class ControlBridge:
         """Update fields of :class:`Told`, and wake the control thread so that it sees them at once."""
         self.tell(**news)
         self.wake()
+
+    def deliver_failing(self, message: object) -> None:
+        """Pass a message on to `FailureSave`, from any thread. The first one makes the leader wait for the saving."""
+        with self._changed:
+            if not self._is_failing:
+                self._is_failing, self._told = True, replace(self._told, is_saving=True)
+        self.failing_messages.put(message)
 
     def give_way(self, why: str) -> NoReturn:
         """Exit this process, which cannot continue with the other members, so that a new incarnation replaces it."""
