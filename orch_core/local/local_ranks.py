@@ -92,6 +92,17 @@ class LocalRanks:
         others = range(self.size - 1)
         return self.decided(place, lambda: combine([value, *(self._receive(at, place) for at in others)]))
 
+    def have_arrived(self, place: str, within_s: float) -> bool:
+        """On rank 0, return whether all other ranks reach their next `gather` or `combined` in time; elsewhere True.
+
+        A rank that waits for rank 0 at another place than `place` fails at once.
+        """
+        if self.rank:
+            return True
+        self._send(place)
+        until = time.monotonic() + within_s
+        return all(channel.poll(max(0.0, until - time.monotonic())) for channel in self._scripts)
+
     def post(self, message: object) -> None:
         """Send `message` from any thread to the control threads of the other ranks, or from those to that of rank 0."""
         data = pickle.dumps(message)
@@ -119,8 +130,8 @@ class LocalRanks:
         for channel in () if self.rank else self._scripts:
             channel.poll(None)
 
-    def _send(self, place: str, value: object) -> None:
-        data = pickle.dumps((place, value))
+    def _send(self, place: str, *value: object) -> None:
+        data = pickle.dumps((place, *value))
         for channel in self._scripts:
             try:
                 channel.send_bytes(data)

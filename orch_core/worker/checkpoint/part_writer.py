@@ -55,19 +55,20 @@ class PartWriter:
         self._policy, self._news, self._origins = policy, news, origins
         self._cleanup: CheckpointCleanup | None = None
         self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
+        self._is_written = False  # this process's file of the current part
 
     def write(self, queued: QueuedPart) -> None:
         """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
-        part, size, costs = queued
+        (part, size, costs), self._is_written = queued, False
         try:
             self._write(part, size, costs)
         except Abandoned as why_not:
             logger.warning("event=checkpoint-given-up name=%s why=%r", part.name, str(why_not))
             if part.last:
-                self._reporter.failed(part, str(why_not))
+                self._reporter.failed(part, str(why_not), is_written=self._is_written)
             costs.failed(cost_metrics.GIVEN_UP)
         except Exception as error:  # noqa: BLE001 - training continues whatever a store plugin raises
-            self._reporter.failed(part, str(error) or type(error).__name__)
+            self._reporter.failed(part, str(error) or type(error).__name__, is_written=self._is_written)
             costs.failed(cost_metrics.reason_of(error))
         costs.end()
 
@@ -83,7 +84,7 @@ class PartWriter:
     def _write(self, part: Part, state_size: int, costs: cost_metrics.Costs) -> None:
         store, queue, began = self._connection.store, self._queue, time.monotonic()
         assert store is not None
-        if queue.alone is not None and (existing := manifests.at_least_as_new(store, part.name)):
+        if queue.alone is not None and (existing := manifests.at_least_as_new(store, part.name, last=queue.has_ended)):
             self._completed(existing, part)  # members that had to exit at the same time have saved the state
             costs.is_spare = True
             return
@@ -102,6 +103,7 @@ class PartWriter:
                 lambda: write(store, part, lambda: self._check(part, self._news())), cleanup, part, state_size
             )
             costs.written()
+            self._is_written = True
         took = time.monotonic() - began
         queue.written(took)
         self._schedule.written(began, took)
@@ -117,7 +119,7 @@ class PartWriter:
             self._completed(part.name, part)
             for text in warnings(cleanup.there, manifest, self._policy.keep.best):
                 self._reporter.warn(text)
-            manifests.delete_keys(store, replaced)
+            _delete(store, replaced)
             cleanup.tidy(part.name)
 
     def _replaced_by(self, part: Part) -> list[str]:
@@ -213,7 +215,7 @@ class PartWriter:
                 return part.rank == 0
             if self._is_saved_by_others(store, part):
                 return False
-            if part.writers.index in absent and (why := self._reporter.why_unwritten(part)):
+            if why := self._why_incomplete(store, part, absent):
                 raise Abandoned(why)
             left = [part.writers.workers[index] for index in absent]
             self._check(
@@ -226,13 +228,24 @@ class PartWriter:
                 raise TimeoutError(f"{what} within {patience_s:.0f} s")
             time.sleep(max(POLL_S, len(part.writers.workers) / POLLS_PER_S) if follows else POLL_S)
 
+    def _why_incomplete(self, store: CheckpointStore, part: Part, absent: Sequence[int]) -> str:
+        """Return why one of the parts that are `absent` will never be written, or "" if all of them still may be."""
+        if part.writers.index in absent and (why := self._reporter.why_unwritten(part)):
+            return why
+        final = None if part.last else self._queue.final_part()
+        if final is None or (final.name, final.writers) != (part.name, part.writers):
+            return ""
+        ahead = {*absent} - {*missing(store, final)}  # members write in order, so look again at what they had before
+        is_skipped = ahead and ahead & {*missing(store, part)}
+        return "a member has written its part of the final checkpoint instead" if is_skipped else ""
+
     def _is_saved_by_others(self, store: CheckpointStore, part: Part) -> bool:
         """Return whether others have saved the state that this worker writes alone, so that a local rank may not."""
         queue = self._queue
         if part is not queue.alone and queue.heir_of is None:
             return False
         name = part.name if queue.heir_of is None else queue.heir_of[0]
-        if existing := manifests.at_least_as_new(store, name, last=part is not queue.alone):
+        if existing := manifests.at_least_as_new(store, name, last=queue.has_ended):
             self._completed(existing, part)
         return bool(existing)
 
@@ -249,3 +262,11 @@ class PartWriter:
             logger.info("event=part-taken-over name=%s of=%s", part.name, part.writers.workers[index])
             write(store, make(index), check)
         check()
+
+
+def _delete(store: CheckpointStore, keys: Sequence[str]) -> None:
+    """Delete files that no manifest names any more. An error is only logged, because the checkpoint is complete."""
+    try:
+        manifests.delete_keys(store, keys)
+    except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
+        logger.warning("event=replaced-files-kept why=%r", str(error) or type(error).__name__)

@@ -45,11 +45,11 @@ class CheckpointReporter:
         """Report that this worker cannot fulfil the save request numbered `order`."""
         self._update_status(unsaved=(order, why))
 
-    def failed(self, part: Part, why: str) -> None:
-        """Log and report that the checkpoint to which `part` belongs could not be written."""
+    def failed(self, part: Part, why: str, *, is_written: bool = False) -> None:
+        """Log and report that the checkpoint of `part` has failed. `is_written`: this process's file is stored."""
         logger.warning("event=checkpoint-failed name=%s why=%r", part.name, why)
         self.unsaved(part.save_number, f"{why}: {MISSING}" if part.last else why)
-        if part.rank:
+        if part.rank and not is_written:
             self._update_status(unwritten=(part.tag, f"local rank {part.rank}: {why}"))
 
     def why_unwritten(self, part: Part) -> str:

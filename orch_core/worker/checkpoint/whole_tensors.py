@@ -14,6 +14,7 @@ from orch_core.local.local_ranks import LocalRanks
 from orch_core.worker.state import local_shards
 from orch_core.worker.state.packing import tensors_in
 
+OTHERS_WITHIN_S = 600.0  # the ranks run in lockstep, so one that takes longer is waiting in a collective
 PLACE = "run.save() of a sharded model (do not put it under `if run.is_main`)"  # a rank that waits elsewhere shows this
 ALL_MUST_CALL = (
     "run.save() of a sharded model gathers its tensors, so all processes of a worker must call it with the same "
@@ -28,6 +29,8 @@ def sharded_in(obj: Any) -> list[Any]:
 
 def meet(ranks: LocalRanks, path: str, sharded: list[Any]) -> None:
     """Raise LoopError unless all local ranks are saving the same tensors to `path`."""
+    if not ranks.have_arrived(PLACE, OTHERS_WITHIN_S):
+        raise LoopError(ALL_MUST_CALL)
     mine = path, [tuple(tensor.shape) for tensor in sharded]
     try:
         everybody = ranks.gather(PLACE, mine)

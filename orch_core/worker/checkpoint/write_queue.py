@@ -50,6 +50,7 @@ class WriteQueue:
         #: Set if this worker joined after the last barrier: the name of the final checkpoint, and the members that
         #: take precedence in writing it.
         self.heir_of: tuple[str, tuple[WorkerId, ...]] | None = None
+        self.has_ended = False  # the loops are over, so an earlier save of the last step may be out of date
         self.alone: Part | None = None  # the whole state, while the script waits in :meth:`write_and_wait`
         self._saved_as = ""  # the checkpoint that contains `alone`
 
@@ -146,6 +147,11 @@ class WriteQueue:
             if self._parts:
                 return self._parts[0]
             return self._amendments.popleft() if self._amendments else None
+
+    def final_part(self) -> Part | None:
+        """Return this member's part of the final checkpoint, if that is in the queue."""
+        with self._changed:
+            return next((part for part, *_ in self._parts if part.last and not part.alone), None)
 
     def part_done(self) -> None:
         """Remove the part that :meth:`next` returned from the queue."""

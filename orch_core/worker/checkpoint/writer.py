@@ -316,7 +316,7 @@ class Checkpoints:
             return "" if self._newest is None else _stored(self._connection.store, self._newest[1].name)
         part, size = self._part_of(writers, snapshot())
         self.times_alone += 1
-        part = replace(part, last=True, alone=attempt or self.times_alone)
+        part = replace(part, last=True, alone=attempt or self.times_alone, is_tagged=self._queue.has_ended)
         return self._queue.write_and_wait(self._queued(part, size))
 
     def claim(self, steps: int, view: ViewNumber) -> bool:
@@ -327,7 +327,7 @@ class Checkpoints:
         return not _is_written_by_another(store, manifests.name_of(self._policy.started_at, steps, view))
 
     def _queue_final(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot], *, copies: bool) -> None:
-        due = self._agreement.take()
+        due, self._queue.has_ended = self._agreement.take(), True
         if (writers := self._agreement.last(ended_in)) is None:
             self._inherit(ended_in, snapshot)
             return

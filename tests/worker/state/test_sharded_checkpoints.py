@@ -370,9 +370,15 @@ def test_run_save_refuses_a_sharded_tensor_that_it_cannot_gather(tmp_path, monke
     assert not any(tmp_path.iterdir())
 
 
+def test_run_save_does_not_wait_forever_for_a_rank_that_is_elsewhere(monkeypatch):
+    monkeypatch.setattr(whole_tensors, "OTHERS_WITHIN_S", 0.01)
+    mine, theirs = Pipe()
+    with mine, theirs, pytest.raises(LoopError, match="all processes of a worker must call it"):
+        whole_tensors.meet(local_ranks.LocalRanks(0, 2, [mine]), "model.pt", [])
+
+
 @pytest.mark.parametrize("meeting", ["decided", "gather"])
 def test_run_save_on_rank_0_alone_is_refused_wherever_the_other_rank_waits(monkeypatch, meeting):
-    monkeypatch.setattr(local_ranks, "REMIND_AFTER_MS", 1)
     monkeypatch.setattr(local_ranks, "KILLED_WITHIN_S", 0.0)
     mine, theirs = Pipe()
     with mine, ThreadPoolExecutor(2) as pool, theirs:

@@ -339,14 +339,40 @@ def test_a_second_save_of_a_step_replaces_the_first_atomically(job, how, step):
     assert files == [f"part-{index}-of-2{tag}.safetensors" for index in (0, 1)]
 
 
-def test_members_name_the_final_files_alike_if_only_one_has_begun_the_save_before(job):
-    (first, second), store = job()
-    first.checkpoints.decide(1, ViewNumber(1), 4)
-    second.save(4, 1)
-    for member in (first, second):
+@pytest.mark.parametrize("begun", [0, 1])
+def test_the_final_checkpoint_is_written_if_only_one_member_has_begun_the_save_before(job, begun):
+    members, store = job()
+    members[1 - begun].checkpoints.decide(1, ViewNumber(1), 4)
+    members[begun].save(4, 1)
+    for member in members:
         member.checkpoints.end(ViewNumber(1), lambda: changed(4))
-    for member in (first, second):
+    wait_until(lambda: members[0].saved)
+    for member in members:
         member.checkpoints.close()
+        assert not member.unsaved
+    assert_holds(store, changed(4))
+
+
+def test_a_member_that_must_exit_after_the_loops_does_not_take_an_earlier_save_for_the_final_one(job):
+    (first, second), store = job()
+    save_and_wait([first, second], 4, 1)
+    first.checkpoints.end(ViewNumber(1), lambda: changed(4))
+    assert first.checkpoints.save_alone(alone(first.me, ViewNumber(1)), lambda: changed(4))
+    assert_holds(store, changed(4))
+
+
+def test_a_final_checkpoint_counts_although_the_files_that_it_replaces_cannot_be_deleted(job):
+    class Undeletable(MemoryStore):
+        def delete(self, key):
+            if "part-" in key:
+                raise PermissionError(key)
+            super().delete(key)
+
+    (member,), store = job(1, Undeletable())
+    save_and_wait([member], 4, 1)
+    member.checkpoints.end(ViewNumber(1), lambda: changed(4))
+    member.checkpoints.close()
+    assert not member.unsaved
     assert_holds(store, changed(4))
 
 
