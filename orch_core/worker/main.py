@@ -218,7 +218,7 @@ def _fail(setting: WorkerSettings, control: Control, session: Session, error: Ba
     if isinstance(error, SystemExit) and isinstance(error.code, str):
         print(error.code, file=sys.stderr)
     print(script_errors.shown(failure), file=sys.stderr, flush=True)
-    session.save_before_failing(lambda: control.fail(failure))
+    session.save_before_failing(error, lambda: control.fail(failure))
     time.sleep(FLUSH_S)
     return failure.exit_code
 

@@ -114,7 +114,7 @@ class Session:
                 return
             script_errors.add_hints(error, session)
             previous(kind, error, trace)
-            session.save_before_failing()
+            session.save_before_failing(error)
 
         sys.excepthook = explain
         atexit.register(session._at_exit)
@@ -303,8 +303,9 @@ class Session:
 
     # ---------------------------------------------------------------- the end of the process
 
-    def save_before_failing(self, report: Callable[[], None] = lambda: None) -> None:
-        """Call `report` and try to write a checkpoint after the script has raised an exception, within FAILING_S."""
+    def save_before_failing(self, error: BaseException, report: Callable[[], None] = lambda: None) -> None:
+        """Call `report` and try to write a checkpoint after the script has raised `error`, within FAILING_S."""
+        self.loops.batch_loop.note_failure(error)
         self.failure_save.run(report)
 
     def settle(self) -> None:

@@ -1,7 +1,7 @@
 """A tiny sharded model in which one process raises an exception. The arguments are where, and its local rank.
 
 With `pass` it raises in the pass of step 3. With `epoch` it raises after the first epoch's batches, while the other
-processes have not yet begun to write that checkpoint.
+processes have not yet begun to write that checkpoint. With `loader` it raises in step 3 of an ordinary loop.
 """
 
 import sys
@@ -38,7 +38,13 @@ if where == "epoch" and not is_culprit:
     Checkpoints._copy_and_queue = copy_late
 
 for _ in run.epochs(3):
-    for batch in run.batches(data, batch_size=12):
+    for x, y in run.loader(data, batch_size=12, shuffle=True) if where == "loader" else ():
+        if run.step == 3 and is_culprit:
+            raise ValueError("a mistake")
+        (model(x) - y).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    for batch in run.batches(data, batch_size=12, shuffle=True) if where != "loader" else ():
         for x, y in batch:
             loss = (model(x) - y).square().mean()
             if where == "pass" and run.step == 3 and is_culprit:

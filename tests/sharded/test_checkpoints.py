@@ -147,6 +147,8 @@ def test_mistakes_are_refused(tmp_path):
     [
         ("pass", 1, 1, 2, 3),
         pytest.param("pass", 0, 2, 3, 3, marks=pytest.mark.thorough),
+        pytest.param("loader", 1, 2, 2, 3, marks=pytest.mark.thorough),
+        pytest.param("loader", 0, 2, 1, 3, marks=pytest.mark.thorough),
         pytest.param("epoch", 1, 1, 2, 2, marks=pytest.mark.thorough),
         pytest.param("epoch", 0, 2, 2, 2, marks=pytest.mark.thorough),
     ],

@@ -48,18 +48,56 @@ def test_a_script_that_fails_is_reported_although_its_store_hangs(alone, monkeyp
     run = alone(checkpoint="memory")
     model = nn.Linear(2, 1)
     run.prepare(model)
-    with pytest.raises(ZeroDivisionError):
+    with pytest.raises(ZeroDivisionError) as raised:
         for _ in run.epochs(1):
             for batch in run.batches(SAMPLES, batch_size=6):
                 for (x,) in batch:
                     model(x).sum().backward()
                     _ = batch.step and 1 / 0
     began = time.monotonic()
-    run._session.save_before_failing()
+    run._session.save_before_failing(raised.value)
     took, names = time.monotonic() - began, {thread.name for thread in threading.enumerate()}
     may.set()
     assert "orch-saves-before-failing" in names, "the store was asked"
     assert took < 10
+
+
+def train_in_a_loader_loop(run, fails=""):
+    def load(samples):
+        return torch.stack([x for (x,) in samples]) * (1 / (fails != "loading" or run.step != 4))
+
+    model, seen = nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1)), {"batches": 0}
+    optimizer = torch.optim.Adam(model.parameters())
+    run.prepare(model, optimizer)
+    run.keep(seen=seen)
+    for _ in run.epochs(3):
+        for x in run.loader(SAMPLES, batch_size=4, collate_fn=load):
+            seen["batches"] += 1
+            optimizer.zero_grad()
+            loss = model(x).square().mean() / (1 / (fails != "forward" or run.step != 4))
+            if fails == "after a break" and run.step == 3:
+                break
+            loss.backward()
+            optimizer.step()
+        if fails == "after a break" and run.step == 3 and run.epoch:
+            nn.init.zeros_(model[1].weight)
+            raise ZeroDivisionError
+    return model.state_dict(), seen
+
+
+@pytest.mark.parametrize(("fails", "saved"), [("forward", 4), ("loading", 4), ("after a break", None)])
+def test_a_failure_before_the_backward_pass_of_a_loader_loop_loses_no_step(alone, tmp_path, fails, saved):
+    undisturbed = train_in_a_loader_loop(alone(shards=2))
+    store = {"shards": 2, "checkpoint": str(tmp_path)}
+    run = alone(**store)
+    with pytest.raises(ZeroDivisionError) as raised:
+        train_in_a_loader_loop(run, fails)
+    run._session.save_before_failing(raised.value)
+    manifests = [json.loads(path.read_text()) for path in tmp_path.rglob("manifest.json")]
+    assert [one["step"] for one in manifests if one["last"]] == ([saved] if saved else [])
+    if saved:
+        assert (resumed := alone(**store, resume=(NEWEST,))).step == saved
+        torch.testing.assert_close(train_in_a_loader_loop(resumed), undisturbed, rtol=0, atol=0)
 
 
 def test_it_keeps_the_checkpoints_shards_where_its_own_options_say_others(alone, tmp_path):

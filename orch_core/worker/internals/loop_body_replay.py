@@ -117,10 +117,10 @@ class Body:
     @property
     def is_under_way(self) -> bool:
         """Whether the script is executing the loop's body, rather than fetching the next samples."""
-        return self.frame.f_lineno in self._lines
+        return self.frame.f_lineno in self.lines
 
     @cached_property
-    def _lines(self) -> range:
+    def lines(self) -> range:
         first, last = self.loop.body[0], self.loop.body[-1]
         return range(first.lineno, (last.end_lineno or last.lineno) + 1)
 

@@ -8,7 +8,7 @@ epoch, or a custom sampler has no `set_epoch`. A worker that joined in the middl
 than the members, or count wrongly.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 from orch_core import failpoints
@@ -51,6 +51,7 @@ class BatchLoop:
         self._is_reported = True  # the newest step's metrics
         self._has_several_loops = False  # some epoch has had more than one loop over batches
         self._samples_read = 0  # by this worker, in the newest step
+        self._early_pass: tuple[Callable[[BaseException], bool], bool] | None = None  # see `begin_early_pass`
 
     # ---------------------------------------------------------------- batches
 
@@ -161,7 +162,7 @@ class BatchLoop:
         """Open a step at `start`. Return False if training is over, or a state from after this loop has arrived."""
         steps, position = self._steps, self._position
         assert position.loader is not None
-        cursor = position.cursor_at(start, iteration)
+        cursor, self._early_pass = position.cursor_at(start, iteration), None
         if steps.begin(cursor, last=position.loader.order.is_last(start)) is None or position.is_cursor_past_loop:
             return False
         if steps.cursor is not cursor:  # a state has arrived: compare what this script reads there with the others
@@ -255,6 +256,18 @@ class BatchLoop:
         assert self._position.loader is not None
         return Passes(self.context, self._position.loader, batch.step, self._position.start)
 
+    def begin_early_pass(self, has_raised: Callable[[BaseException], bool]) -> None:
+        """Record that a pass begins before its step is entered. `has_raised` tells whether an error came from it."""
+        self._steps.is_in_pass, self._early_pass = True, (has_raised, self._steps.history.irregular)
+
+    def note_failure(self, error: BaseException) -> None:
+        """Decide whether the script has failed in such a pass, or has left it by `break`: both end the loop alike."""
+        if self._early_pass is not None and self._steps.is_in_pass:
+            has_raised, was_irregular = self._early_pass
+            self._steps.is_in_pass = has_raised(error)
+            if self._steps.is_in_pass:
+                self._steps.history.irregular = was_irregular
+
     def enter(self, batch: Batch) -> None:
         """Begin the inner loop over `batch`. If the batch has had one already, open another step on it first."""
         self._guard.check()
@@ -269,7 +282,7 @@ class BatchLoop:
             step = self._begin_step(self._position.start, self._steps.cursor.trip)
             assert step is not None, "training ends between two batches only"
             batch.step = step
-        self.in_inner, self.inner_done = True, False
+        self.in_inner, self.inner_done, self._early_pass = True, False, None
         self._steps.enter()
         self._watch.enter(SYNC)
 

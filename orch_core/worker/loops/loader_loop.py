@@ -16,9 +16,11 @@ too, to run its post-backward code.
 
 import sys
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from enum import Enum
+from functools import partial
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -141,6 +143,7 @@ class Iterations:
         batch = next(self._batches)
         self._iteration = iteration = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
         self._stage = IterationStage.PASS
+        self._batch_loop.begin_early_pass(partial(_has_raised, self._body))
         return iteration.begin()
 
     def _count(self, frame: FrameType) -> None:
@@ -287,3 +290,11 @@ class _Iteration:
             before.__exit__(None, None, None)
         if watched is not None:
             watched.__enter__()
+
+
+def _has_raised(body: Body | None, error: BaseException) -> bool:
+    """Return whether `error` came from loading an iteration's samples, or from the loop's `body`."""
+    return any(
+        frame.f_code is _Iteration.begin.__code__ or (body is not None and frame is body.frame and line in body.lines)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    )

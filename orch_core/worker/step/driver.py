@@ -115,7 +115,7 @@ class StepDriver:
         self.work = Work()
         self.started = False
         self.stop_wanted = False
-        self.is_in_pass = False  # it stays true if an exception has ended the pass
+        self.is_in_pass = False  # also before a step is entered; it stays true if an exception has ended the pass
         self._final_cursor: Cursor | None = None  # where the next batch would begin, once the loops are over
 
     @property
@@ -285,7 +285,7 @@ class StepDriver:
         A state that arrives meanwhile moves the position, so read :attr:`cursor` afterwards. `last` means that the
         epoch ends with this batch. Returns the global step, or None if there are no more steps.
         """
-        state = self._state
+        state, self.is_in_pass = self._state, False
         state.move_to(cursor)
         with self._bridge as stepper:
             stepper.held_back = stepper.held_back and not cursor.is_epoch_start
@@ -460,6 +460,7 @@ class StepDriver:
             self._await_local_ranks()  # otherwise they meet in a pass
         with self._bridge as stepper:
             stepper.enter()
+        self.is_in_pass = False
 
     def _await_local_ranks(self) -> None:
         """Wait for this worker's other processes before a step is entered.
@@ -661,14 +662,15 @@ class StepDriver:
         self._bridge.clear_doing()
 
     def lone_writer(self) -> Writers | None:
-        """Return this worker as the only writer of the entered step's state, or None if that state cannot be saved.
+        """Return this worker as the only writer of the open step's state, or None if that state cannot be saved.
 
         The state from the start of the step is still available, because whatever passes change in it can be restored.
         It is not if an optimizer has stepped in this batch, optimizer state is sharded, or no worker could resume from
         this position. Another thread may call this and :meth:`snapshot` while the step cannot be applied.
         """
         plan, applied = self._stepper.plan, self.applied
-        if self._stepper.entered is None or plan is None or applied is None or applied < 0 or self.gradients.stepped:
+        has_begun = self.is_in_pass or self._stepper.entered is not None
+        if not has_begun or plan is None or applied is None or applied < 0 or self.gradients.stepped:
             return None
         if self.cursor.kind is not ExchangeKind.STEP or not self._state.is_joinable or self._state.owners.names:
             return None
