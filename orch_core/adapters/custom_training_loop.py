@@ -41,6 +41,8 @@ class OwnLoop(Iterations):
         loss_factor: Turns the loss that is differentiated into the one that orch shows.
     """
 
+    saves_early_failures = False  # leaving the loop replaces the script's state from the start of the step
+
     def __init__(
         self, training: Training, loader: MicroBatchLoader, name: str, *, joins_within: bool, loss_factor: float = 1.0
     ) -> None:

@@ -170,6 +170,11 @@ class Training:
     def evidence(self) -> Evidence:
         return self._evidence[self.site]
 
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether the step's passes have not ended. After an exception there, the state held at its start is saved."""
+        return self.session.loops.batch_loop.in_inner
+
     def decide(self, micro_batches: int, shards: int) -> Division:
         return self.evidence.division(micro_batches, shards)
 
@@ -182,7 +187,8 @@ class Training:
                 self.open_step(loader)
                 yield batch
         finally:
-            self.state.release()
+            if not self.is_in_pass:
+                self.state.release()
             found.close()
 
     def open_step(self, loader: MicroBatchLoader) -> Snapshot:

@@ -74,18 +74,23 @@ def train_in_a_loader_loop(run, fails=""):
         for x in run.loader(SAMPLES, batch_size=4, collate_fn=load):
             seen["batches"] += 1
             optimizer.zero_grad()
+            if fails == "after a write" and run.step == 4:
+                nn.init.zeros_(model[1].weight)
+                raise ZeroDivisionError
             loss = model(x).square().mean() / (1 / (fails != "forward" or run.step != 4))
             if fails == "after a break" and run.step == 3:
                 break
             loss.backward()
             optimizer.step()
         if fails == "after a break" and run.step == 3 and run.epoch:
-            nn.init.zeros_(model[1].weight)
+            seen["batches"] = 0
             raise ZeroDivisionError
     return model.state_dict(), seen
 
 
-@pytest.mark.parametrize(("fails", "saved"), [("forward", 4), ("loading", 4), ("after a break", None)])
+@pytest.mark.parametrize(
+    ("fails", "saved"), [("forward", 4), ("loading", 4), ("after a break", None), ("after a write", None)]
+)
 def test_a_failure_before_the_backward_pass_of_a_loader_loop_loses_no_step(alone, tmp_path, fails, saved):
     undisturbed = train_in_a_loader_loop(alone(shards=2))
     store = {"shards": 2, "checkpoint": str(tmp_path)}

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from enum import Enum
 from functools import partial
-from types import FrameType
+from types import CodeType, FrameType
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -56,6 +56,8 @@ class Iterations:
 
     `shares` is true if this worker may have to compute more than one shard of a batch, and so to replay the loop body.
     """
+
+    saves_early_failures = True  # the step's state is saved after an exception before the backward pass
 
     def __init__(self, batch_loop: BatchLoop, loader: AnyLoader, variables: LoopVariables, *, shares: bool) -> None:
         self._batch_loop, self._context, self._loader = batch_loop, batch_loop.context, loader
@@ -143,7 +145,9 @@ class Iterations:
         batch = next(self._batches)
         self._iteration = iteration = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
         self._stage = IterationStage.PASS
-        self._batch_loop.begin_early_pass(partial(_has_raised, self._body))
+        if self.saves_early_failures:
+            code, lines = (None, range(0)) if self._body is None else (self._body.frame.f_code, self._body.lines)
+            self._batch_loop.begin_early_pass(partial(_has_raised, code, lines))
         return iteration.begin()
 
     def _count(self, frame: FrameType) -> None:
@@ -292,9 +296,9 @@ class _Iteration:
             watched.__enter__()
 
 
-def _has_raised(body: Body | None, error: BaseException) -> bool:
-    """Return whether `error` came from loading an iteration's samples, or from the loop's `body`."""
+def _has_raised(code: CodeType | None, lines: range, error: BaseException) -> bool:
+    """Return whether `error` came from loading an iteration's samples, or from the loop's body, `lines` of `code`."""
     return any(
-        frame.f_code is _Iteration.begin.__code__ or (body is not None and frame is body.frame and line in body.lines)
+        frame.f_code is _Iteration.begin.__code__ or (frame.f_code is code and line in lines)
         for frame, line in traceback.walk_tb(error.__traceback__)
     )

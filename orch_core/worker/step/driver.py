@@ -665,7 +665,7 @@ class StepDriver:
         """Return this worker as the only writer of the open step's state, or None if that state cannot be saved.
 
         The state from the start of the step is still available, because whatever passes change in it can be restored.
-        It is not if an optimizer has stepped in this batch, optimizer state is sharded, or no worker could resume from
+        It is not if parameters have changed in this batch, optimizer state is sharded, or no worker could resume from
         this position. Another thread may call this and :meth:`snapshot` while the step cannot be applied.
         """
         plan, applied = self._stepper.plan, self.applied
@@ -674,7 +674,7 @@ class StepDriver:
             return None
         if self.cursor.kind is not ExchangeKind.STEP or not self._state.is_joinable or self._state.owners.names:
             return None
-        return alone(plan.me, plan.view.number)
+        return None if self._state.has_changed_parameters else alone(plan.me, plan.view.number)
 
     def snapshot(self) -> Snapshot:
         """Return the whole state with which the open step began."""
@@ -686,6 +686,7 @@ class StepDriver:
         `cursor` is where the next batch would begin.
         """
         self.history.cursor = self._final_cursor = cursor
+        self.is_in_pass = False
         with self._bridge as stepper:
             stepper.leave_loops(why)
         self._state.leave_batches()

@@ -100,9 +100,10 @@ class FailureSave:
                 is_in_step = self._steps.next_step == failing.step and self._steps.lone_writer() is not None
             return self._checkpoints.begun >= failing.saves and (failing.writers is None or is_in_step)
 
-        while not is_level() and not self._has_raised.wait(POLL_S):
-            pass
-        return is_level()
+        while not is_level():
+            if self._has_raised.wait(POLL_S):
+                return is_level()
+        return True
 
     def _receive(self, kind: type[T]) -> T:
         while not isinstance(message := self._bridge.failing_messages.get(), kind):

@@ -66,6 +66,7 @@ class HeldState:
         self.arrival = IncomingState()
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
+        self._versions: list[int] = []
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
         self._sinks: tuple[Sink, ...] = (bridge.feeds, checkpoints)
 
@@ -87,6 +88,14 @@ class HeldState:
         an irregular epoch its own counters would be wrong.
         """
         return self.cursor.is_epoch_start or not (self.cursor.trip or self.history.irregular)
+
+    @property
+    def has_changed_parameters(self) -> bool:
+        """Whether a parameter has been written to since the newest step was opened, other than through ``.data``."""
+        return self._versions != self._parameter_versions()
+
+    def _parameter_versions(self) -> list[int]:
+        return [parameter._version for parameter in self._prepared.parameters]
 
     @property
     def repeats(self) -> bool:
@@ -123,7 +132,7 @@ class HeldState:
         `sums` is false for a step without gradients.
         """
         self._prepared.check()
-        self._start = Start.of(self._prepared)
+        self._start, self._versions = Start.of(self._prepared), self._parameter_versions()
         self.reducer.open(step, self._start.buffers, self.made, sums=sums)
         self.exactness.begin_step()
         snapshot = self.snapshot if self.is_joinable else None

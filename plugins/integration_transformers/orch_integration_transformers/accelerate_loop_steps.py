@@ -74,7 +74,8 @@ class OwnLoops:
             for epoch in epochs:
                 yield found[epoch - first]
         except GeneratorExit:
-            self.training.state.hold()  # a worker that joins now runs the code after the loop itself
+            if not self.training.is_in_pass:
+                self.training.state.hold()  # a worker that joins now runs the code after the loop itself
             epochs.close()
             is_over = dis.opname[frame.f_code.co_code[frame.f_lasti]] in LEAVES_LOOP
         finally:
@@ -178,7 +179,7 @@ class OwnLoops:
         finally:
             self.loop = self.counted = None
             loader.end()
-            if self._implicit is not None:
+            if self._implicit is not None and not self.training.is_in_pass:
                 self.training.state.hold()  # if this was the last epoch, a worker that joins runs the code after it
 
     def _loader_for(self, loader: Any) -> MicroBatchLoader:

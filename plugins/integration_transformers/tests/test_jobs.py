@@ -117,3 +117,15 @@ def test_it_goes_on_from_a_checkpoint_that_the_trainer_has_written_under_plain_p
     assert len(found) == len(expected)
     for ours, theirs in zip(found[:-1], expected[:-1], strict=True):
         assert ours == pytest.approx(theirs, abs=1e-4)
+
+
+@pytest.mark.thorough
+def test_the_checkpoint_after_an_exception_has_the_scripts_variables_from_the_start_of_the_step(tmp_path):
+    def finish(folder, fails, *options):
+        env = {**ENVIRONMENT, "FAILS": fails}
+        with LiveJob(folder, SCRIPTS / "failing_loop.py", workers=1, shards=1, options=options, env=env) as running:
+            return running.finish(300)
+
+    assert "ValueError: a mistake" in finish(tmp_path, "1").output
+    resumed, whole = finish(tmp_path, "0", "--resume").summary, finish(tmp_path / "whole", "0").summary
+    assert (resumed["resumed_at"], resumed["weights_sha256"]) == (5, whole["weights_sha256"])
