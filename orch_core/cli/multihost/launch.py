@@ -16,7 +16,7 @@ from orch_core import plugins
 from orch_core.cli.multihost.token_and_address_options import warn
 from orch_core.cli.options.launcher_options import On
 from orch_core.cli.options.run_checks import visible_processes
-from orch_core.cli.options.run_options import RunOptions
+from orch_core.cli.options.run_options import RunOptions, earlier_submission
 from orch_core.cli.output import resume_command
 from orch_core.contracts.consensus import ReplicaMembership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError
@@ -71,10 +71,8 @@ def _name(options: RunOptions) -> JobName:
     if options.job is not None:
         return JobName(options.job)
     if options.asked.resume:
-        for path in folder.newest_first(folder.home()):
-            described = folder.read_description(path)
-            if described.on and described.spec.script == options.asked.script:
-                return described.job
+        if earlier := earlier_submission(None, options.asked.script):
+            return earlier.name
         if not options.asked.auto_resume:
             raise ConfigurationError(f"no job of {options.asked.script} was started with --on here: name it with --job")
     return folder.made_up_name(options.asked.script)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from orch_core import plugins, torchrun_hint
-from orch_core.agent.folder import CHECKPOINTS, home
+from orch_core.agent.folder import CHECKPOINTS, home, newest_first, read_description
 from orch_core.cli.options import run_checks as checks
 from orch_core.cli.options.launcher_options import On
 from orch_core.cli.options.launcher_options import read as read_on
@@ -188,6 +188,16 @@ def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str
     return (*(["--"] if script.startswith("-") else []), script, *args)
 
 
+def earlier_submission(job: str | None, script: str) -> JobSpec | None:
+    """Return the spec of the job that `--on` resumes: `job`, or else the newest such job of `script`."""
+    for path in newest_first(home()):
+        if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
+            described = read_description(path)
+            if job is not None or (described.on and described.spec.script == script):
+                return described.spec
+    return None
+
+
 def _checked(ctx: click.Context, split: Split) -> RunOptions:
     """Build `RunOptions` from click's parsed values, checking the options against each other and the plugins."""
     given: dict[str, Any] = ctx.params
@@ -196,8 +206,10 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     location = _location(given.get("checkpoint"))
     on = read_on(given, lambda name: is_default(ctx, name))
     resumed = None if on is not None else _resumed(given, given["job"], script, split.args, location)
-    if resumed is not None and is_default(ctx, "procs_per_worker"):
-        given = {**given, "procs_per_worker": resumed.procs_per_worker}
+    resumes_there = on is not None and (given["resume"] or given["auto_resume"])  # each host searches its checkpoints
+    earlier = earlier_submission(given["job"], script) if resumes_there else resumed
+    if earlier is not None and is_default(ctx, "procs_per_worker"):
+        given = {**given, "procs_per_worker": earlier.procs_per_worker}
     values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)
     asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args)
     if resumed is not None:
@@ -205,7 +217,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
     asked = _with_batches(asked, given, resumed)
     checks.fits_sharding(asked)
-    if on is not None and (given["resume"] or given["auto_resume"]):  # each host searches its own checkpoints
+    if resumes_there:
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
     if given.get("dashboard"):
         asked = replace(asked, telemetry=asked.telemetry or DASHBOARD_TELEMETRY)
