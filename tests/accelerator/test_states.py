@@ -5,6 +5,7 @@ import torch
 
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.state.capture import install
+from tests.worker.state.test_adapt_state import Job
 from tests.worker.state.test_capture import captured, net, prepared, sent
 
 
@@ -47,3 +48,13 @@ def test_a_state_of_the_cpu_goes_on_on_the_device(device):
         for one in (optimizers[1], optimizer)
     )
     assert found == expected
+
+
+def test_kept_tensors_are_on_their_devices_after_a_resume(device):
+    def job(kept):
+        return Job(model := net().to(device), torch.optim.SGD(model.parameters()), kept=kept)
+
+    stored = job({"there": torch.ones(2, device=device), "here": torch.ones(2)}).save()
+    stored.snapshot.state.tensors[:] = [tensor.cpu() for tensor in stored.snapshot.state.tensors]
+    job(kept := {}).resume(stored)
+    assert {name: value.device.type for name, value in kept.items()} == {"there": device.type, "here": "cpu"}

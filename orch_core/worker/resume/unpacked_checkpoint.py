@@ -8,6 +8,7 @@ import torch
 from torch import Tensor
 
 from orch_core.local.unwrapped_parameter_names import bare, true_names
+from orch_core.worker.accelerator import present
 from orch_core.worker.checkpoint.storage_format import Stored
 from orch_core.worker.state.local_shards import sharded_like
 from orch_core.worker.state.packing import unpack
@@ -68,7 +69,10 @@ class SavedState:
             for name, (requires_grad, left) in zip(self.model, flags, strict=False)  # parameters come first
         }
         arrived = self._tensors[state.header["others_from"] :]
-        self.others = {_true_name(name): unpack(packed, arrived) for name, packed in state.header["others"].items()}
+        self.others = {
+            _true_name(name): unpack(packed, arrived, there=present())
+            for name, packed in state.header["others"].items()
+        }
         # initial options; None in older checkpoints
         self.options: Mapping[str, Any] | None = stored.facts.get("options")
         self.optimizers = [self._optimizer(index, packed) for index, packed in enumerate(state.header["optimizers"])]
