@@ -11,6 +11,7 @@
 * Work is queued in streams. Reading a tensor that another stream may still be writing raises an error, where a GPU
   would occasionally return wrong numbers.
 * Under autocast, matrix products use the autocast dtype.
+* FSDP needs :mod:`orch_core.testing.fake_sharding` in addition.
 * With a :class:`~orch_core.testing.fake_host.FakeHost` there are several devices, which can fail, hang and disappear.
   As with GPUs, each worker sees one of them, as ``fake:0``.
 
@@ -19,6 +20,7 @@ The device uses PyTorch's backend for out-of-tree devices (PrivateUse1). Each of
 
 import contextlib
 import os
+import struct
 import threading
 import time
 from collections import Counter
@@ -47,8 +49,13 @@ _MATRIX_PRODUCTS = ("linear", "matmul", "mm", "bmm", "addmm")
 class Event:
     """A point in a stream's work. `seen` records how much of each stream's work precedes it."""
 
-    def __init__(self, seen: "dict[Queue, int]") -> None:
-        self.seen = seen
+    def __init__(self) -> None:
+        self.seen: dict[Queue, int] = {}
+        self._is_complete = True
+
+    def record(self, stream: "Queue | None" = None) -> None:
+        stream = stream or _module.current_stream()
+        self.seen = {**stream.seen, stream: stream.done}
         self._is_complete = not _module.fault()[0]
 
     def query(self) -> bool:
@@ -59,12 +66,13 @@ class Event:
 class Queue:
     """A simulated device stream. `seen` records how much of each other stream's work this stream has waited for."""
 
-    def __init__(self) -> None:
+    def __init__(self, priority: int = 0) -> None:
         self.done = 0
         self.seen: dict[Queue, int] = {}
 
     def record_event(self) -> Event:
-        return Event({**self.seen, self: self.done})
+        (event := Event()).record(self)
+        return event
 
     def wait_event(self, event: Event) -> None:
         with _module.lock:
@@ -89,25 +97,27 @@ class Queue:
 
     def write(self, tensor: "FakeTensor") -> None:
         self.done += 1
-        tensor.written = self, self.done
+        tensor.writes.setdefault(self, {})[tensor.span] = self.done
 
     def check(self, tensor: "FakeTensor") -> None:
         """Raise RuntimeError if another stream wrote `tensor` and neither this stream nor the host has waited."""
-        writer, done = tensor.written
-        if writer is not self and max(queue.seen.get(writer, 0) for queue in (self, _module.host)) < done:
-            raise RuntimeError("a stream reads what another one may still be writing: let it wait for that stream")
+        start, end = tensor.span
+        for writer in tensor.writes.keys() - {self}:
+            seen = max(queue.seen.get(writer, 0) for queue in (self, _module.host))
+            if any(done > seen and max(start, a) < min(end, b) for (a, b), done in tensor.writes[writer].items()):
+                raise RuntimeError("a stream reads what another one may still be writing: let it wait for that stream")
 
 
 class Module:
     """The device module ``torch.fake``, the counterpart of ``torch.cuda``."""
 
-    Stream = Queue
+    Stream, Event = Queue, Event
     VISIBLE_DEVICES = "FAKE_VISIBLE_DEVICES"  # the counterpart of CUDA_VISIBLE_DEVICES
 
     def __init__(self) -> None:
         self.available = False
         self.counts: Counter[str] = Counter()
-        self.generator = torch.Generator()
+        self.seed = self.offset = 0  # the random generator's state, as in CUDA's Philox
         self.lock = threading.RLock()  # autograd has a thread for each device
         self.host = Queue()
         self.free = 1 << 34  # bytes
@@ -182,13 +192,13 @@ class Module:
         return False
 
     def manual_seed_all(self, seed: int) -> None:
-        self.generator.manual_seed(~seed % 2**64)  # so that it gives other numbers than the CPU's
+        self.seed, self.offset = seed % 2**64, 0
 
-    def get_rng_state(self) -> Tensor:
-        return self.generator.get_state()
+    def get_rng_state(self, device: object = None) -> Tensor:
+        return torch.tensor([*struct.pack("QQ", self.seed, self.offset)], dtype=torch.uint8, device="cpu")
 
-    def set_rng_state(self, state: Tensor) -> None:
-        self.generator.set_state(state)
+    def set_rng_state(self, state: Tensor, device: object = None) -> None:
+        self.seed, self.offset = struct.unpack("QQ", bytes(state.tolist()))
 
     def get_amp_supported_dtype(self) -> Sequence[torch.dtype]:
         return [torch.float16, torch.bfloat16]
@@ -219,7 +229,8 @@ class FakeTensor(Tensor):
     """A tensor on the fake device, which wraps the CPU tensor `memory`. Only this module may access `memory`."""
 
     memory: Tensor
-    written: tuple[Queue, int]
+    span: tuple[int, int]  # the range of bytes that it covers in its storage
+    writes: dict[Queue, dict[tuple[int, int], int]]  # when each stream last wrote a span; shared between views
 
     @staticmethod
     def __new__(cls, memory: Tensor) -> "FakeTensor":
@@ -232,11 +243,19 @@ class FakeTensor(Tensor):
             device=torch.device(DEVICE),
         )
         made.memory = memory
-        _module.current_stream().write(made)
+        first = int(memory.storage_offset())
+        reach = 1 + sum((size - 1) * stride for size, stride in zip(memory.shape, memory.stride(), strict=True))
+        made.span = first * memory.itemsize, (first + (reach if memory.numel() else 0)) * memory.itemsize
+        made.writes = vars(memory.untyped_storage()).setdefault("fake_writes", {})
+        if not made.writes:  # a view writes nothing
+            _module.current_stream().write(made)
         return made
 
     def __repr__(self, **_: object) -> str:  # type: ignore[override]
         return f"{self.memory!r} on {DEVICE}"
+
+    def tolist(self) -> Any:
+        return self.cpu().tolist()
 
     def __tensor_flatten__(self) -> tuple[list[str], None]:
         """Declare the inner tensor, which makes `Module.to()` swap parameters instead of assigning their data."""
@@ -249,6 +268,10 @@ class FakeTensor(Tensor):
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         name = func.overloadpacket.__name__
+        if not all(issubclass(kind, FakeTensor) for kind in types):
+            return NotImplemented  # a wrapper such as DTensor unwraps itself first
+        if func.namespace == "_c10d_functional":  # these call a process group, which needs the device's tensors
+            return func._op_dk(torch._C.DispatchKey.CompositeExplicitAutograd, *args, **(kwargs or {}))
         _module.show_fault(waits=name in _READS or any(waits for _, waits in _transfers(name, args, kwargs or {})))
         with _module.lock:
             return _run(func, args, kwargs or {})
@@ -264,19 +287,13 @@ class Backend:
         self._gloo = gloo(*args)
 
     def alltoall_base(self, into: FakeTensor, value: FakeTensor, *args: Any) -> Any:
-        return self._gloo.alltoall_base(*self._memory(into, value), *args)
+        return self._gloo.alltoall_base(*for_collective(into, value, *args))
 
     def _allgather_base(self, into: FakeTensor, value: FakeTensor, *args: Any) -> Any:
-        return self._gloo._allgather_base(*self._memory(into, value), *args)
+        return self._gloo._allgather_base(*for_collective(into, value, *args))
 
     def abort(self) -> None:
         self._gloo.abort()
-
-    def _memory(self, into: FakeTensor, value: FakeTensor) -> tuple[Tensor, Tensor]:
-        _module.show_fault(waits=True)  # so the other members wait for a device that hangs
-        _module.current_stream().check(value)
-        _module.current_stream().write(into)
-        return into.memory, value.memory
 
 
 def install() -> None:
@@ -304,11 +321,29 @@ def counts() -> Counter[str]:
     return _module.counts.copy()
 
 
+def for_collective(into: Any, *others: Any) -> Any:
+    """Return a collective's arguments with CPU tensors in place of the device's, and record that it writes `into`."""
+
+    def memory(tensor: Tensor) -> Tensor:
+        if not isinstance(tensor, FakeTensor):
+            raise RuntimeError(f"No backend type associated with device type {tensor.device.type}")
+        stream.check(tensor)
+        return tensor.memory
+
+    _module.show_fault(waits=True)  # so the other members wait for a device that hangs
+    with _module.lock:
+        stream = _module.current_stream()
+        arguments = _each(memory, (into, *others))
+        for tensor in _ours(into):
+            stream.write(tensor)
+    return arguments
+
+
 def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     name, stream = func.overloadpacket.__name__, _module.current_stream()
     tensors: list[Tensor] = []
     _each(tensors.append, (args, kwargs))
-    ours = [tensor for tensor in tensors if isinstance(tensor, FakeTensor)]
+    ours = _ours(tensors)
     if name in _COPIES:
         for direction, waits in _transfers(name, args, kwargs):
             _module.counts[direction] += 1
@@ -316,24 +351,48 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
                 stream.count_wait()
     elif ours and name not in _TAKES_INDICES and any(t.dim() and not isinstance(t, FakeTensor) for t in tensors):
         raise RuntimeError(f"{name} got tensors on {DEVICE} and on the CPU: they must be on one device")
-    for tensor in ours:
+    for tensor in () if func.is_view else ours:
         stream.check(tensor)
     if name in _READS:
         stream.count_wait()
     wanted = kwargs.get("device")
+    _check_own(wanted)
     stays = isinstance(args[0], FakeTensor) if name == "copy_" else wanted is None or torch.device(wanted).type == NAME
     result = _compute(func, args, kwargs)
+    for tensor in _ours(_written(func, args, kwargs)):
+        stream.write(tensor)
     if not stays:
         return result
     wrappers = {id(tensor.memory): tensor for tensor in ours}
 
     def wrap(value: Tensor) -> Tensor:
-        if id(value) not in wrappers:
-            return FakeTensor(value)
-        stream.write(wrappers[id(value)])  # in place
-        return wrappers[id(value)]
+        if id(value) in wrappers:
+            return wrappers[id(value)]
+        made = FakeTensor(value)
+        if func.is_view:  # share the empty storage, by which PyTorch recognizes aliases
+            torch._functionalize_unsafe_set(made, ours[0])
+        return made
 
     return _each(wrap, result)
+
+
+def _ours(value: Any) -> list[FakeTensor]:
+    """Return the device's tensors in a nested structure."""
+    found: list[Tensor] = []
+    _each(found.append, value)
+    return [tensor for tensor in found if isinstance(tensor, FakeTensor)]
+
+
+def _check_own(device: Any) -> None:
+    if device is not None and torch.device(device).index:
+        raise RuntimeError(f"{device} is the device of another process")
+
+
+def _written(func: Any, args: Any, kwargs: dict[str, Any]) -> list[Any]:
+    """Return the arguments that an operator changes in place."""
+    declared = func._schema.arguments
+    given = {argument.name: value for argument, value in zip(declared, args, strict=False)} | kwargs
+    return [given.get(one.name) for one in declared if one.alias_info is not None and one.alias_info.is_write]
 
 
 def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
@@ -345,11 +404,11 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if torch.Tag.nondeterministic_seeded not in func.tags:
         return func(*args, **inner)
     own = torch.default_generator.get_state()
-    torch.default_generator.set_state(_module.generator.get_state())
+    torch.default_generator.manual_seed(hash((_module.seed, _module.offset)))
+    _module.offset += 4
     try:
         return func(*args, **inner)
     finally:
-        _module.generator.set_state(torch.default_generator.get_state())
         torch.default_generator.set_state(own)
 
 
@@ -384,12 +443,14 @@ def _transfers(name: str, args: Any, kwargs: dict[str, Any]) -> list[tuple[str, 
 # ---------------------------------------------------------------- what PyTorch calls for this device
 
 
-def _empty(size: Any, dtype: Any = None, *_: Any, memory_format: Any = None, **__: Any) -> Tensor:
+def _empty(size: Any, dtype: Any = None, *_: Any, device: Any = None, memory_format: Any = None, **__: Any) -> Tensor:
+    _check_own(device)
     memory_format = memory_format or torch.contiguous_format
     return FakeTensor(torch.empty(size, dtype=dtype, device="cpu", memory_format=memory_format))
 
 
-def _empty_strided(size: Any, stride: Any, dtype: Any = None, *_: Any, **__: Any) -> Tensor:
+def _empty_strided(size: Any, stride: Any, dtype: Any = None, *_: Any, device: Any = None, **__: Any) -> Tensor:
+    _check_own(device)
     return FakeTensor(torch.empty_strided(size, stride, dtype=dtype, device="cpu"))
 
 

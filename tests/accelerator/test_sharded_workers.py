@@ -1,7 +1,6 @@
 """Real jobs with several processes per worker, each of which needs a device of its own.
 
-FSDP cannot use the fake device, which has no resizable storage. So fake devices serve only to test their assignment and
-check. Training uses this machine's accelerators if it has enough of them, and otherwise the CPU.
+Training uses this machine's accelerators if it has any, and otherwise fake devices.
 """
 
 import re
@@ -10,11 +9,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from orch_core.testing.fake_host import FakeHost
-from orch_core.testing.live import LiveJob
+from orch_core.testing.fake_host import VARIABLE, FakeHost
+from orch_core.testing.live import LiveJob, run_job
 from tests.scripts import cuda_errors
+from tests.sharded.test_lockstep import Job
 
-MODEL = Path(__file__).parents[1] / "scripts" / "sharded_language_model.py"
+MODEL = Path(__file__).parents[1] / "scripts" / "sharded_on_devices.py"
+REAL = torch.accelerator.device_count() if torch.accelerator.is_available() else 0
 TWO = ("--procs-per-worker", "2", "--coordinators", "1")
 SHOWS_ITS_DEVICES = """
 import os, time
@@ -28,7 +29,8 @@ print(f"uses {torch.fake.number()} as {device} of {torch.fake.device_count()}.")
 time.sleep(600)
 """
 
-pytestmark = [pytest.mark.live, pytest.mark.thorough]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
+only_fake = pytest.mark.skipif(REAL > 0, reason="a real device cannot be made to hang safely")
 
 
 def on_fake_devices(folder, count, workers):
@@ -38,6 +40,7 @@ def on_fake_devices(folder, count, workers):
     return host, LiveJob(folder, script, workers=workers, options=(*TWO, "--max-restarts", "0"), env=env)
 
 
+@pytest.mark.thorough
 def test_a_spare_replaces_only_the_device_that_fails_its_check(tmp_path):
     host, job = on_fake_devices(tmp_path, count=5, workers=2)
     host.fail(1, *cuda_errors.message("2.12", *cuda_errors.ECC))
@@ -54,6 +57,7 @@ def test_a_spare_replaces_only_the_device_that_fails_its_check(tmp_path):
     assert [out["device"] for out in status["out_of_service"]] == ["1"]
 
 
+@pytest.mark.thorough
 def test_fewer_devices_than_processes_are_refused(tmp_path):
     with on_fake_devices(tmp_path, count=1, workers=1)[1] as job:
         ended = job.finish()
@@ -61,14 +65,55 @@ def test_fewer_devices_than_processes_are_refused(tmp_path):
     assert "--procs-per-worker 2 needs 2 GPUs on each host, but there is only 1" in ended.output
 
 
-def test_a_sharded_model_trains_and_survives_a_death(tmp_path):
-    devices = torch.accelerator.device_count() if torch.accelerator.is_available() else 0
-    if devices == 1:
-        pytest.skip("two processes need two devices")
-    workers = 1 if devices in (2, 3) else 2
-    env = {"ORCH_FAILPOINTS": "applied:3:kill@w1.1"}
-    with LiveJob(tmp_path, MODEL, "--steps", "10", workers=workers, shards=2, options=TWO, env=env) as job:
-        ended = job.finish()
-    assert ended.code == 0, ended.output[-4000:]
-    assert (ended.summary["steps"], ended.summary["lost_steps"]) == (10, 0)
-    assert ("w1.1 was killed" in ended.output) == (workers == 2)
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    """Give the test's jobs eight fake devices, unless there are real ones."""
+    if REAL:
+        return None
+    monkeypatch.setenv(VARIABLE, str(tmp_path / "devices"))
+    return FakeHost.create(tmp_path / "devices", 8)
+
+
+@pytest.mark.parametrize(
+    ("processes", "args"),
+    [
+        pytest.param(2, (), id="fsdp"),
+        pytest.param(2, ("--offload",), id="offload", marks=pytest.mark.thorough),
+        pytest.param(4, ("--tp", "2"), id="tp", marks=pytest.mark.thorough),
+    ],
+)
+def test_a_sharded_model_survives_a_death_and_resumes_with_the_same_bits(tmp_path, host, processes, args):
+    if 0 < REAL < processes:
+        pytest.skip("each process needs a device")
+
+    def train(folder, steps, workers, *options, env=None):
+        options = ("--procs-per-worker", str(processes), "--coordinators", "1", "--check-every", "2", *options)
+        ended = run_job(
+            folder, MODEL, "--steps", str(steps), *args, workers=workers, shards=2, options=options, env=env
+        )
+        assert ended.code == 0, ended.output[-4000:]
+        assert (ended.summary["steps"], ended.summary["lost_steps"], ended.summary["bit_exact"]) == (steps, 0, True)
+        return ended
+
+    if 0 < REAL < 2 * processes:
+        train(tmp_path, 4, 1)
+    else:  # with --min-workers the replacement must get the state
+        first = train(tmp_path, 4, 2, "--min-workers", "2", env={"ORCH_FAILPOINTS": "applied:1:kill@w0.1"})
+        assert "w0.1 was killed" in first.output
+    resumed, alone = train(tmp_path, 6, 1, "--resume").summary, train(tmp_path / "alone", 6, 1).summary
+    assert (resumed["resumed_at"], resumed["weights_sha256"]) == (4, alone["weights_sha256"])
+    saved = [torch.load(folder / "last.pt", weights_only=True) for folder in (tmp_path, tmp_path / "alone")]
+    torch.testing.assert_close(*saved, rtol=0, atol=0)
+
+
+@only_fake
+@pytest.mark.thorough
+@pytest.mark.parametrize("args", ["--explicit --average --stream", "--bf16 --meta --weigh --recompute"])
+def test_a_worker_is_replaced_when_the_device_of_local_rank_1_hangs_or_fails(tmp_path, host, args):
+    with Job(tmp_path, *args.split(), workers=2, options=["--device-patience", "4"]) as job:
+        victim = job.whole()[1]
+        host.hang(3)
+        job.until("the hang is found", lambda: f"the device of {victim} has hung" in job.output())
+        job.wait_replaced(victim)
+        job.whole()
+        job.check()

@@ -1,6 +1,7 @@
 """A small language model that PyTorch shards between the processes of each worker. It runs with any number of them."""
 
 import argparse
+import os
 import resource
 import warnings
 
@@ -15,6 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import IterableDataset, TensorDataset, get_worker_info
 
 import orch_core as orch
+from orch_core.testing import fake_sharding
 
 WORDS = 101  # not a multiple of the number of processes
 
@@ -62,6 +64,10 @@ def peak_mb():
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
 
 
+if "ORCH_FAKE_DEVICES" in os.environ:
+    fake_sharding.install()
+if torch.accelerator.is_available():
+    torch.use_deterministic_algorithms(True)
 run = orch.init()
 before_mb = peak_mb()
 words = torch.randint(WORDS, (99, 8))

@@ -19,7 +19,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import orch_core as orch
 from orch_core import failpoints
+from orch_core.testing import fake_sharding
 
+if "ORCH_FAKE_DEVICES" in os.environ:
+    fake_sharding.install()
 run = orch.init()
 controls, rank = Path(os.environ["CONTROLS"]), os.environ["ORCH_LOCAL_RANK"]
 name = f"{os.environ['ORCH_WORKER']}.{rank}"
