@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.agent import folder as folders
+from orch_core.cli.options.run_options import parse_run
 from orch_core.contracts.job import JobSpec
 
 Orch = Callable[..., tuple[object, str, str]]
@@ -81,3 +82,20 @@ def test_a_launcher_counts_the_processes_of_a_worker(
     code, _, told = orch(*typed, "--on-opt", "gpus-per-node=2", "train.py")
     assert code == 2
     assert "needs 3 GPUs on each host, but there are only 2" in told
+
+
+@pytest.mark.parametrize(
+    ("words", "processes"),
+    [
+        (["--resume"], 2),
+        (["--auto-resume", "--job", "mine"], 2),
+        (["--resume", "--procs-per-worker", "1"], 1),
+        (["--auto-resume", "--job", "other"], 1),
+        (["--job", "mine"], 1),
+    ],
+)
+def test_a_resumed_job_keeps_its_processes_per_worker(words: list[str], processes: int) -> None:
+    folder = folders.claim(folders.home(), "mine")
+    folder.describe(JobSpec("mine", script="train.py", procs_per_worker=2), 1, on="ssh:h1")
+    folder.close()
+    assert parse_run(["--on", "ssh:h1", "--workers", "2", *words, "train.py"]).asked.procs_per_worker == processes

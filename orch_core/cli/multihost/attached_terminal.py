@@ -79,6 +79,7 @@ class _Client:
     def _introduce(self) -> None:
         job = self._job
         workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
+        workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
         self._display.announce(
             f"job {job.job}: {job.spec.script}, {workers} on {job.spec.cluster}, folder {self._path}"
         )
