@@ -14,7 +14,7 @@ PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.t
 DISTS   := . $(PLUGINS)
 DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/jobs plugins/sync_allreduce plugins/torchrun
 WATCH   := plugins/dashboard_panel plugins/telemetry_otlp
-CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples) plugins/check plugins/checkpoint_obstore plugins/demo
+CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples sharded) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
 HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
 

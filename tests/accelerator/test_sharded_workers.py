@@ -108,12 +108,16 @@ def test_a_sharded_model_survives_a_death_and_resumes_with_the_same_bits(tmp_pat
 
 @only_fake
 @pytest.mark.thorough
-@pytest.mark.parametrize("args", ["--explicit --average --stream", "--bf16 --meta --weigh --recompute"])
-def test_a_worker_is_replaced_when_the_device_of_local_rank_1_hangs_or_fails(tmp_path, host, args):
+@pytest.mark.parametrize(
+    ("hangs", "args"), [(True, "--explicit --average --stream"), (False, "--bf16 --meta --weigh --recompute")]
+)
+def test_a_spare_replaces_the_device_of_local_rank_1_when_it_hangs_or_fails(tmp_path, host, monkeypatch, hangs, args):
+    monkeypatch.setenv("ORCH_DEVICE_CHECK_TIMEOUT", "20")
     with Job(tmp_path, *args.split(), workers=2, options=["--device-patience", "4"]) as job:
         victim = job.whole()[1]
-        host.hang(3)
-        job.until("the hang is found", lambda: f"the device of {victim} has hung" in job.output())
+        host.hang(3) if hangs else host.fail(3, *cuda_errors.message("2.12", *cuda_errors.ECC))
         job.wait_replaced(victim)
         job.whole()
+        assert [out["device"] for out in job.wait("a status", bool)["out_of_service"]] == ["3"]
+        assert (f"the device of {victim} has hung" in job.output()) == hangs
         job.check()

@@ -4,6 +4,8 @@ The controls are files in the folder $CONTROLS, most of them named after one pro
 
     NAME.pid          written here: the process id
     NAME.failpoints   armed when the process starts, or after its next optimizer step
+    NAME.drifts       makes it change its local shard of the first parameter
+    NAME.outpaces     makes it find every joiner too slow
     stop              makes local rank 1 call run.stop()
 """
 
@@ -19,6 +21,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import orch_core as orch
 from orch_core import failpoints
+from orch_core.protocol.worker import catch_up
 from orch_core.testing import fake_sharding
 
 if "ORCH_FAKE_DEVICES" in os.environ:
@@ -34,8 +37,12 @@ def arm():
         order.unlink()
 
 
-def after_step(*_):
+def after_step(optimizer, *_):
     arm()
+    if (controls / f"{name}.drifts").exists():
+        optimizer.param_groups[0]["params"][0].detach().to_local().add_(1e-3)
+    if (controls / f"{name}.outpaces").exists():
+        catch_up.Backlog.add = lambda backlog, _: backlog.waits
     if rank == "1" and (controls / "stop").exists():
         run.stop()
     if run._session.steps.work.passes:  # a joiner catches up without pauses

@@ -442,3 +442,15 @@ spec:
     template.write_text("spec: [")
     with pytest.raises(ConfigurationError, match="kubectl says"):
         orch_make_launcher("", options, command).preview(1, 2)
+
+
+def test_a_pod_has_a_gpu_and_a_processor_for_each_process_of_its_workers(site: Site) -> None:
+    site.command = replace(site.command, procs_per_worker=2)
+    kubernetes = site.make(**{"nvidia.com/gpu": "4"})
+    kubernetes.start(1, kubernetes.room(16))
+    (container,) = site.applied()[1]["spec"]["template"]["spec"]["containers"]
+    assert container["command"][container["command"].index("--workers") + 1] == "2"
+    assert container["resources"]["limits"] == {"nvidia.com/gpu": "4"}
+    assert container["resources"]["requests"]["cpu"] == "4"
+    with pytest.raises(ConfigurationError, match="needs 2 GPUs on each host, but there is only 1"):
+        site.make(**{"nvidia.com/gpu": "1"}).room(16)

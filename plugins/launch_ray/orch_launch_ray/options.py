@@ -10,8 +10,8 @@ from orch_core.contracts.options import Option, convert
 
 OPTIONS: Sequence[Option] = (
     Option("address", str, "auto", "the cluster's head, HOST:PORT; default: RAY_ADDRESS, or the cluster of this host"),
-    Option("num_cpus", float, 0.0, "processors for each agent; default: one per worker"),
-    Option("num_gpus", float, 0.0, "GPUs for each agent, with a worker on each"),
+    Option("num_cpus", float, 0.0, "processors for each agent; default: one per process of a worker"),
+    Option("num_gpus", float, 0.0, "GPUs for each agent, with a worker's process on each"),
     Option("resources", str, "{}", "other resources for each agent, as for `ray start`: '{\"fast_disk\": 1}'"),
     Option("wait", bool, False, "wait for nodes that the cluster does not have yet, because it grows by itself"),
 )

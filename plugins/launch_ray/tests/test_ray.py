@@ -96,6 +96,17 @@ def test_each_agent_is_an_actor_that_only_orch_starts_again(site: Site) -> None:
     assert TOKEN not in json.dumps(site.made()), "Ray shows these to everybody"
 
 
+def test_an_actor_has_a_gpu_and_a_processor_for_each_process_of_its_workers(site: Site) -> None:
+    command = replace(site.command, procs_per_worker=2)
+    ray = orch_make_launcher("", {"num_gpus": "2"}, command)
+    assert ray.room(8) == 1
+    ray.start(1, 1)
+    options, _ = site.made()[1]
+    assert (options["num_cpus"], options["num_gpus"]) == (2, 2)
+    with pytest.raises(ConfigurationError, match="needs 2 GPUs on each host, but there is only 1"):
+        orch_make_launcher("", {"num_gpus": "1"}, command).room(8)
+
+
 def test_what_an_agent_prints_comes_here(site: Site) -> None:
     ray = orch_make_launcher("", {}, site.command)
     ray.start(2, 1)
