@@ -13,7 +13,8 @@ that the rest of the job uses.
 
 With as many workers as cores, the scripts get the CPU time that the rest of the job leaves. `steps_ratio` is the
 relative throughput with telemetry, calculated from that time. It depends less on the machine's load than `cpu_ms`, the
-whole job's CPU time per step, although a dashboard also yields to other load.
+whole job's CPU time per step, although a dashboard also yields to other load. `timed_ratio` is the same ratio from
+the step times; it needs many rounds, and `timed_within` is its uncertainty.
 """
 
 import argparse
@@ -126,21 +127,28 @@ def _result(found: Mapping[str, Sequence[Spent]], options: argparse.Namespace) -
     more = [a.waited_percent - b.waited_percent for a, b in zip(found["with"], found["without"], strict=True)]
     left = {kind: len(os.sched_getaffinity(0)) - statistics.fmean(one.others_percent for one in told) / 100
             for kind, told in found.items()}  # fmt: skip
-    within = 1.96 * statistics.stdev(more) / math.sqrt(len(more)) if len(more) > 1 else math.inf
+    timed = [math.log(b.step_ms / a.step_ms) for a, b in zip(found["with"], found["without"], strict=True)]
     return {
         "version": 4,
         "cores": os.cpu_count(),
         "workers": options.workers,
         "rounds": options.rounds,
         "more_percent": round(statistics.fmean(more), 2),
-        "within_percent": round(within, 2) if math.isfinite(within) else None,
+        "within_percent": _within(more, 2),
         "steps_ratio": round(left["with"] / left["without"], 3),
+        "timed_ratio": round(math.exp(statistics.fmean(timed)), 3),
+        "timed_within": _within(timed, 3),
         **{
             f"{figure}_{kind}": round(statistics.median(asdict(one)[figure] for one in told), 2)
             for kind, told in found.items()
             for figure in ("waited_percent", "others_percent", "step_ms", "cpu_ms")
         },
     }
+
+
+def _within(values: Sequence[float], digits: int) -> float | None:
+    """Return half the width of the 95 % interval of the mean, or None for a single value."""
+    return round(1.96 * statistics.stdev(values) / math.sqrt(len(values)), digits) if len(values) > 1 else None
 
 
 if __name__ == "__main__":

@@ -466,7 +466,7 @@ def telemetry_drops(figures: Figures) -> Iterator[Insight]:
             "Telemetry is dropped",
             f"{sum(dropped.values()):.0f} spans, steps or events in ten minutes, most by {worst or 'one process'}",
             "charts and timelines without gaps",
-            "OTEL_METRIC_EXPORT_INTERVAL=1000 (milliseconds), or a less busy receiver",
+            "OTEL_METRIC_EXPORT_INTERVAL=2000 (milliseconds), or a less busy receiver",
             {"dropped": sum(dropped.values())},
         )
 

@@ -31,7 +31,7 @@ function drawWorkers() {
   const front = job.step ?? 0, isOwned = (job.workers ?? []).some(worker => worker.owned_bytes)
   const rows = shownWorkers().map(worker => {
     const [age_s, at_s] = ages.get(worker.id) ?? [NaN, 0], isHeard = isFresh(at_s)
-    return `<tr><td><b>${esc(worker.id)}</b></td><td>${stateOf(worker.state)}</td><td class="dim">${esc(worker.host)}</td><td class="number">${worker.pid ?? "–"}</td>
+    return `<tr><td><b>${esc(worker.id)}</b></td><td>${stateOf(worker.state)}</td><td class="dim">${esc(worker.host)}</td><td class="number">${[worker.pid ?? "–", ...worker.other_pids ?? []].join(" ")}</td>
       <td class="number">${count(worker.step ?? NaN)}</td><td class="number">${worker.step == null ? "–" : count(Math.max(0, front - worker.step))}</td>
       <td class="number">${worker.pass_ms ? `${worker.pass_ms.toFixed(1)} ms` : "–"}</td>${isOwned ? `<td class="number">${((worker.owned_bytes ?? 0) / 1e6).toFixed(1)} MB</td>` : ""}
       ${isLarge() ? "" : `<td class="number">${isHeard ? lasted(age_s) : "–"}</td>`}<td class="dim">${esc(worker.doing)}</td></tr>`

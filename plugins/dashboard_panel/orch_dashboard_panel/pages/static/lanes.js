@@ -7,7 +7,7 @@ import { esc, lasted } from "./text.js"
 import { natural } from "./crowd.js"
 
 const MEMBERSHIP = "orch.view.number" // a member sends it with every export, however long its steps take
-const GAP_S = 2.5 // a silence of five exports counts as a gap
+const GAP_S = 3.5 // three missed exports count as a gap
 const CALM_GAP_S = 4.5 // for coordinators, which export at least every three seconds
 const LOST_S = 15 // a live process on a busy host may be silent this long
 const LANES_LIMIT = 16 // worker rows; those that were absent or cut off take priority

@@ -96,7 +96,7 @@ function drawFigures(loss, smooth, throughput) {
     job.mode ? figure("throughput", "–", "", "not measured") : figure("throughput", count(rate), "/s", members ? `${count(rate / members)} each` : "samples", "", spark(throughput.values, "#2dd4a7")),
     figure("step time p50", ...middle, "slowest worker", "", spark(taken, "#a974f5")),
     job.mode ? figure("goodput", "–", "", "not measured") : figure("goodput", Object.keys(shares).length ? percent(useful) : "–", Object.keys(shares).length ? "%" : "", "of workers' time", useful < 0.7 ? "var(--warn)" : ""),
-    figure("workers", wanted === null ? String(members ?? "–") : `${members ?? "–"}/${wanted}`, "", `view ${job.view?.number ?? "–"}${job.procs_per_worker > 1 ? `, ${job.procs_per_worker} processes each` : ""}`, wanted !== null && members < wanted ? "var(--warn)" : ""),
+    figure("workers", wanted === null ? String(members ?? "–") : `${members ?? "–"}/${wanted}`, "", `${job.procs_per_worker > 1 ? `× ${job.procs_per_worker} processes, ` : ""}view ${job.view?.number ?? "–"}`, wanted !== null && members < wanted ? "var(--warn)" : ""),
     healed ? figure("last recovery", ...healed, `${job.lost_steps ?? 0} steps lost, ${ago(recovery.start_s)}`, "var(--ok)")
       : figure("last recovery", "none", "", "no worker has died"),
     checkpoint(job) ?? figure("leader changes", count(job.leader_changes), "", `term ${job.term ?? "–"}`),
