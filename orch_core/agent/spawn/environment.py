@@ -27,7 +27,8 @@ LARGE_MODELS = (
     f":glibc.cpu.x86_non_temporal_threshold={32 << 20}"
 )
 #: FSDP allocates and frees each layer in each pass. With the settings above, the heap would grow past the whole model.
-SHARDED_MODELS = f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold={1 << 20}"
+#: So large blocks go back to the kernel. They consist mostly of huge pages; smaller ones would cost a fault per 4 KiB.
+SHARDED_MODELS = f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold={16 << 20}:glibc.malloc.trim_threshold={64 << 20}"
 FORK_SERVER = WorkerId("nursery" + "." * 25)
 COLD_START = "ORCH_COLD_START"  # if set, no worker is forked; for measuring, and for scripts that cannot be forked
 
