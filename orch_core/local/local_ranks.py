@@ -93,9 +93,9 @@ class LocalRanks:
         return self.decided(place, lambda: combine([value, *(self._receive(at, place) for at in others)]))
 
     def have_arrived(self, place: str, within_s: float) -> bool:
-        """On rank 0, return whether all other ranks reach their next `gather` or `combined` in time; elsewhere True.
+        """Return whether all other ranks reach their next `gather` or `combined` within `within_s` seconds.
 
-        A rank that waits for rank 0 at another place than `place` fails at once.
+        Only rank 0 waits; the others get True. A rank that waits for rank 0 anywhere but at `place` fails at once.
         """
         if self.rank:
             return True

@@ -1,4 +1,4 @@
-"""What FSDP2 and DTensor need from the fake device: a process group, and storage that can be freed.
+"""Support for FSDP2 and DTensor on the fake device: a process group, and storage that can be freed.
 
 ::
 

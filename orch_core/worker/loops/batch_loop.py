@@ -261,7 +261,10 @@ class BatchLoop:
         self._steps.is_in_pass, self._early_pass = True, (has_raised, self._steps.history.irregular)
 
     def note_failure(self, error: BaseException) -> None:
-        """Decide whether the script has failed in such a pass, or has left it by `break`: both end the loop alike."""
+        """Record whether `error` came from a pass that began before its step was entered.
+
+        The script may instead have left that pass by `break`, which closes the loop in the same way.
+        """
         if self._early_pass is not None and self._steps.is_in_pass:
             has_raised, was_irregular = self._early_pass
             self._steps.is_in_pass = has_raised(error)

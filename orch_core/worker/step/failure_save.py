@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 
 class FailureSave:
-    """One process's part in saving the state of a worker whose script has failed, which takes at most `limit_s`."""
+    """The thread that writes this process's checkpoint files after an exception. An exit waits `limit_s` for it."""
 
     def __init__(self, bridge: ControlBridge, steps: StepDriver, checkpoints: Checkpoints, limit_s: float) -> None:
         self._bridge, self._steps, self._checkpoints, self._limit_s = bridge, steps, checkpoints, limit_s
