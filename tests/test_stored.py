@@ -1,4 +1,4 @@
-"""What users have stored opens in this version: job folders and checkpoints of f5a2894, aa0622f and 566e0ff."""
+"""What users have stored opens in this version: the job folders and checkpoints of earlier releases."""
 
 import json
 import shutil
@@ -21,10 +21,11 @@ from tests.support.frameworks import check_resumed
 STORED = Path(__file__).with_name("stored") / "f5a2894"
 CHECKPOINTS = STORED.with_name("aa0622f") / "checkpoints"
 SCRIPT = STORED.parents[1] / "scripts" / "small.py"  # it has written them
+FROZEN = STORED.with_name("59abd4f0")
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
 
 
-@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job"])
+@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job", "59abd4f0/job"])
 def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     shutil.copytree(STORED.parent / request.param, tmp_path, dirs_exist_ok=True)
     return tmp_path / "old"
@@ -85,6 +86,25 @@ def test_a_coordinator_goes_on_with_its_log(folder: Path) -> None:
     assert (newest.finished.steps, newest.finished.weights_sha256) == (15, SHA256)
 
 
+@pytest.mark.parametrize("folder", ["59abd4f0/job"], indirect=True)
+def test_a_log_with_a_replaced_coordinator_is_read(folder: Path) -> None:
+    log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
+    saved = log.open()
+    log.close()
+    disks = [entry.configuration.voters[CoordinatorId("c1")] for entry in saved.entries if entry.configuration]
+    assert disks == ["c6da02771b394c88", "", "f933d5f0ec707443"]
+    newest = codec.decode(ClusterState, saved.entries[-1].document)
+    assert newest.finished is not None
+    assert newest.finished.weights_sha256 == json.loads((folder / "summary.json").read_text())["weights_sha256"]
+
+
+@pytest.mark.parametrize("folder", ["59abd4f0/job"], indirect=True)
+def test_its_curves_are_read(folder: Path) -> None:
+    losses = orch_jobs.curves("old", folder.parent)["loss"]
+    assert [*losses.index] == [*range(15)]
+    assert (losses[0], losses[14]) == (5.3535072803497314, 3.564104437828064)
+
+
 def test_a_checkpoint_is_good_and_can_be_exported(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     for words in (["ls"], ["verify"], ["export", str(tmp_path / "weights.safetensors")]):
         with pytest.raises(SystemExit) as ended:
@@ -111,3 +131,36 @@ def test_a_job_goes_on_from_a_checkpoint(tmp_path: Path) -> None:
 def test_a_loop_over_a_stream_resumes_in_the_middle_of_an_epoch(tmp_path: Path, step: int, workers: int) -> None:
     stored = STORED.with_name("566e0ff")
     check_resumed(tmp_path, stored / "stream.py", checkpoints=stored / "stream", step=step, workers=workers)
+
+
+@pytest.mark.parametrize("kind", ["allreduce", "paramserver", "topk", "powersgd", "quantized", "sharded"])
+def test_a_checkpoint_of_a_partly_frozen_model_is_good(kind: str, capfd: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as ended:
+        main(["checkpoint", "verify", "--checkpoint", str(FROZEN / kind)])
+    said = capfd.readouterr()
+    assert not ended.value.code, said.err
+    assert "-step-000000004-1 is good" in said.out
+
+
+@pytest.mark.live
+@pytest.mark.parametrize(
+    "kind",
+    [
+        "powersgd",
+        *(
+            pytest.param(kind, marks=pytest.mark.thorough)
+            for kind in ("allreduce", "paramserver", "topk", "quantized", "sharded")
+        ),
+    ],
+)
+def test_a_partly_frozen_model_resumes_with_the_losses_of_an_uninterrupted_job(tmp_path: Path, kind: str) -> None:
+    place = shutil.copytree(FROZEN / kind, tmp_path / "checkpoints")
+    options = ["--coordinators", "1", "--min-workers", "2", "--check-every", "1", "--checkpoint", str(place)]
+    options += ["--resume", *(["--procs-per-worker", "2"] if kind == "sharded" else ["--sync", kind])]
+    with LiveJob(tmp_path, FROZEN / "frozen.py", kind, workers=2, shards=2, options=options, name="old") as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output[-3000:]
+    assert ended.summary is not None
+    assert (ended.summary["resumed_at"], ended.summary["steps"], ended.summary["bit_exact"]) == (4, 12, True)
+    found, expected = (json.loads((one / "result.json").read_text())["losses"] for one in (tmp_path, FROZEN / kind))
+    assert found == pytest.approx(expected, abs=1e-5)
