@@ -24,6 +24,7 @@ from typing import TextIO
 from orch_core.agent.report.display_interface import JobSnapshot
 from orch_core.agent.spawn.log_capture import clean
 from orch_core.cli.output import large_job_messages
+from orch_core.cli.output.lost_speed import LostSpeedNotice
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Recovery
 from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
@@ -66,6 +67,7 @@ class Display:
         self._offered: Sequence[str] = ()
         self._snapshot: JobSnapshot | None = None
         self._formatter = StatusFormatter(since)
+        self._lost_speed = LostSpeedNotice()
         self._plain_at = time.monotonic() + PLAIN_S / 2
         self._plain_text = ""
         self._live = False  # whether the live line is on the screen
@@ -138,7 +140,9 @@ class Display:
                 messages, self._offered = [*self._offered, *self._messages], ()
                 self._messages.clear()
                 snapshot, closing = self._snapshot, self._closing
-            news = self._formatter.new_messages(snapshot) if snapshot is not None else []
+            news = []
+            if snapshot is not None:
+                news = self._formatter.new_messages(snapshot) + self._lost_speed.messages(snapshot, time.monotonic())
             self._write(output, left_out, [*news, *messages])
             if closing and not (self._output or self._messages or self._offered):
                 self._erase()
