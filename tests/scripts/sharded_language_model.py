@@ -37,6 +37,7 @@ parser.add_argument("--meta", action="store_true", help="build the model on the 
 parser.add_argument("--weigh", action="store_true", help="average the loss over some of the words")
 parser.add_argument("--recompute", action="store_true", help="use activation checkpointing")
 parser.add_argument("--average", action="store_true", help="keep a moving average of the weights")
+parser.add_argument("--frozen", action="store_true", help="train only biases and norms")
 parser.add_argument("--save", help="the file for the final state dict")
 args = parser.parse_args()
 warnings.filterwarnings("ignore", "FSDP2-wrapped")
@@ -76,6 +77,8 @@ data = TensorDataset(words, (3 * words + 1) % WORDS)
 with torch.device("meta" if args.meta else "cpu"):
     blocks = [Block(args.width) for _ in range(args.layers)]
     model = nn.Sequential(nn.Embedding(WORDS, args.width), *blocks, nn.Linear(args.width, WORDS))
+for parameter in model.parameters():
+    parameter.requires_grad_(not args.frozen or parameter.dim() == 1)
 if not args.whole:
     mesh, precision = run.mesh(tp=args.tp), MixedPrecisionPolicy(torch.bfloat16 if args.bf16 else None, torch.float32)
     for block in blocks:

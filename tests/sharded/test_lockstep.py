@@ -7,6 +7,7 @@ expensive, so each suffers many faults.
 import json
 import os
 import random
+import re
 import secrets
 import signal
 import subprocess
@@ -184,6 +185,21 @@ def test_a_joiner_whose_feeder_dies_catches_up_from_another_member(tmp_path):
             job.wait_replaced(feeder)
         job.whole()
         job.check()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("options", [[], ["--min-workers", "2"]], ids=["catching up", "within a view"])
+def test_no_process_of_a_joiner_receives_frozen_weights(tmp_path, options):
+    """Each process has 1 MB of them, and as much of their average."""
+    with Job(tmp_path, "--frozen", "--average", "--width", "256", workers=2, options=options) as job:
+        job.send(job.whole()[1], 1)
+        job.wait_replaced("w1.1")
+        job.whole()
+        job.check()
+        logs = "".join(path.read_text(errors="replace") for path in job.home.glob("*/logs/w1.2*"))
+    sizes = re.findall(r"event=(?:follows|part-received|state-received) .*bytes=(\d+)", logs)
+    assert len(sizes) == 2
+    assert max(map(int, sizes)) < 50_000
 
 
 @pytest.mark.thorough

@@ -6,6 +6,7 @@ into reused memory is about five times faster than into fresh memory, and the so
 because the kernel frees its memory first.
 """
 
+import ctypes
 import functools
 import math
 import mmap
@@ -23,6 +24,7 @@ KEPT_PER_SIZE = 64  # free blocks of one size
 _GRAIN = 1 << 20
 _ALIGNED = 64
 _HUGE = getattr(mmap, "MADV_HUGEPAGE", None)
+_trim_heap = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
 
 
 class BufferPool:
@@ -47,6 +49,11 @@ class BufferPool:
         weakref.finalize(array, self._take_back, size, block).atexit = False
         return _shaped(array, shape, dtype)
 
+    def clear(self) -> None:
+        """Return all free blocks to the kernel."""
+        for free in list(self._free.values()):
+            free.clear()
+
     def _take_back(self, size: int, block: mmap.mmap) -> None:
         free = self._free[size]
         if len(free) < self._kept:
@@ -64,6 +71,16 @@ def empty_once(shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
     if wanted < POOLED_FROM:
         return torch.empty(shape, dtype=dtype, device="cpu")
     return _shaped(np.frombuffer(_map(_whole(wanted)), dtype=np.uint8), shape, dtype)
+
+
+def release_free_memory() -> None:
+    """Return the free memory of the pool and of the heap to the kernel, after something rare has needed much of it.
+
+    Neither shrinks by itself: workers set glibc up to keep its heap. The next step has to fault in new pages.
+    """
+    shelf().clear()
+    if _trim_heap is not None:
+        _trim_heap(ctypes.c_size_t(0))
 
 
 def room_for(tensors: Sequence[Tensor]) -> int:

@@ -35,6 +35,7 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnatio
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.reduce.rounds import CursorMismatch
 from orch_core.dataplane.step.reducer import GradientReducer
+from orch_core.dataplane.tensors.buffer_pool import release_free_memory
 from orch_core.dataplane.wire.peer_links_poll_loop import WAIT_NS, WAITS_LIMIT
 from orch_core.local import local_ranks
 from orch_core.protocol.checkpoint.part_writers import Writers, alone
@@ -202,6 +203,7 @@ class StepDriver:
         names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
         self._checkpoints.start(names, prepared, models=prepared.layout(), options=options_of(prepared))
         capture(prepared, Start.of(prepared))  # raises now, rather than when the state has to be sent
+        release_free_memory()  # such as the memory in which the script has built a model that is now on a device
 
     def train(self, training: Training) -> None:
         """Record and report the dimensions of the loops. Raises ConfigurationError if a joined job has other ones."""
@@ -217,7 +219,8 @@ class StepDriver:
 
     def join(self) -> None:
         """Wait until this worker has a training state. Raises Ended if the job ends first."""
-        self._run_between_steps(lambda: self.applied is not None)
+        with self._bridge.own_tensors.lent(self._state.capture().tensors):
+            self._run_between_steps(lambda: self.applied is not None)
 
     def begin_at(self, epoch: int, offset: int) -> None:
         """Start a new job in `epoch`, after `offset` of its samples. This does nothing if the job has a position

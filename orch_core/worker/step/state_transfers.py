@@ -3,6 +3,7 @@
 Every function that uses the connections raises ViewBroken if the view ends.
 """
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 
 from orch_core import failpoints
@@ -14,10 +15,13 @@ from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.protocol.sharding.shard_assignment import Move
 from orch_core.protocol.worker.stepper import Fetch, Give, MoveState
 from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.state_difference import OutgoingState, OwnTensors
+
+logger = logging.getLogger(__name__)
 
 
 def give(links: Group, task: Give, reducer: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
-    """Send each member in `task` what it lacks: the last step's decision, its full results, or the whole state."""
+    """Send each member in `task` what it lacks: the last step's decision, its full results, or the state."""
     decision, results = reducer.decision, reducer.results
     blobs: dict[int, Blob] = {}
     if task.behind:
@@ -29,20 +33,31 @@ def give(links: Group, task: Give, reducer: GradientReducer, snapshot: Callable[
     if blobs:
         links.exchange_blobs(Kind.RESULTS, task.step - 1, blobs, ())
     if task.without:
-        blob = snapshot().pack()
+        _give_state(links, task.step, OutgoingState(snapshot().pack()), task.without)
+
+
+def _give_state(links: Group, step: Step, state: OutgoingState, to: Sequence[int]) -> None:
+    """Send each of the members `to` the tensors of `state` that it does not have."""
+    answers = links.exchange_blobs(Kind.STATE, step, dict.fromkeys(to, Blob(state.samples)), to)
+    first, second = {}, {}
+    for member, answer in answers.items():
+        blob = state.lacking(answer.header)
         half = len(blob.tensors) // 2
-        first, second = Blob(blob.header, blob.tensors[:half]), Blob(None, blob.tensors[half:])
-        links.exchange_blobs(Kind.STATE, task.step, dict.fromkeys(task.without, first), ())
-        failpoints.reach("state-half-sent", task.step)
-        links.exchange_blobs(Kind.STATE, task.step, dict.fromkeys(task.without, second), ())
+        first[member], second[member] = Blob(blob.header, blob.tensors[:half]), Blob(None, blob.tensors[half:])
+    links.exchange_blobs(Kind.STATE, step, first, ())
+    failpoints.reach("state-half-sent", step)
+    links.exchange_blobs(Kind.STATE, step, second, ())
 
 
-def take(links: Group, step: Step, donor: int) -> Snapshot:
-    """Receive the state that member `donor` sends with :func:`give`."""
-    first = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
+def take(links: Group, step: Step, donor: int, own: OwnTensors) -> Snapshot:
+    """Receive the state that member `donor` sends with :func:`give`, except for what is among `own` tensors."""
+    copies = own.copies_like(links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor].header)
+    first = links.exchange_blobs(Kind.STATE, step, {donor: Blob(copies.answer)}, [donor])[donor]
     failpoints.reach("state-half-received", step)
     second = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
-    return Snapshot.unpack(Blob(first.header, [*first.tensors, *second.tensors]), step)
+    received = Blob(first.header, [*first.tensors, *second.tensors])
+    logger.info("event=state-received step=%d bytes=%d", step, sum(tensor.nbytes for tensor in received.tensors))
+    return Snapshot.unpack(copies.complete(received), step)
 
 
 def fetch(links: Group, task: Fetch) -> Blob:

@@ -10,12 +10,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from torch import Tensor
+
 from orch_core.checkpoints import manifests
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import GlobalStep, Shard, Step
+from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.step.reducer import GradientReducer
+from orch_core.dataplane.step.step_results import Results
+from orch_core.dataplane.tensors.buffer_pool import empty, release_free_memory
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.writer import Checkpoints
@@ -35,6 +39,8 @@ from orch_core.worker.step.epoch_logged_values import EpochLog
 from orch_core.worker.step.incoming_state import IncomingState
 from orch_core.worker.step.member_connections import Links
 from orch_core.worker.view.shared_thread_state import ControlBridge
+
+RELEASE_AFTER = 3  # steps; until then a join's last results and the previous view's buffers may be in use
 
 logger = logging.getLogger(__name__)
 
@@ -68,6 +74,8 @@ class HeldState:
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
         self._versions: list[int] = []
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
+        self._members: set[WorkerId] = set()
+        self._release_in = 0  # steps until free memory is returned to the kernel; 0: nothing has taken any
         self._sinks: tuple[Sink, ...] = (bridge.feeds, checkpoints)
 
     @property
@@ -132,12 +140,22 @@ class HeldState:
         `sums` is false for a step without gradients.
         """
         self._prepared.check()
+        self._release_memory_after_joins()
         self._start, self._versions = Start.of(self._prepared), self._parameter_versions()
         self.reducer.open(step, self._start.buffers, self.made, sums=sums)
         self.exactness.begin_step()
         snapshot = self.snapshot if self.is_joinable else None
         for sink in self._sinks:
             sink.begin(step, snapshot, self.reducer.results)
+
+    def _release_memory_after_joins(self) -> None:
+        """Count a step, and return the free memory to the kernel a few steps after a join, on all who took part."""
+        if self._bridge.feeds.has_joiners or self._stepper.plan is None:
+            self._release_in = RELEASE_AFTER
+        elif self._release_in:
+            self._release_in -= 1
+            if not self._release_in:
+                release_free_memory()
 
     def begin_exchange(self, step: Step) -> None:
         """Open a protocol step that has no gradients and takes no snapshot of the script's objects."""
@@ -151,10 +169,14 @@ class HeldState:
         return any(sink.wants_results for sink in self._sinks)
 
     def push_results(self) -> None:
-        """Pass the results of the applied step to all sinks, if they were kept."""
+        """Move the results of the applied step to the host and pass them to all sinks, if they were kept.
+
+        They are kept throughout the next step, in which a device may have no room for them.
+        """
         if self.reducer.results is not None:
+            self.reducer.decision = self.reducer.results = results = _on_host(self.reducer.results)
             for sink in self._sinks:
-                sink.push(self.reducer.results)
+                sink.push(results)
 
     def report_evaluated(self, values: Mapping[str, float]) -> None:
         """Report values that describe the current weights, for display and for the job's curves."""
@@ -171,6 +193,9 @@ class HeldState:
 
     def enter_view(self, plan: Plan, lost: Sequence[Shard]) -> None:
         """Adapt the state to a new view. `lost` lists the shards whose strategy state was lost with a dead worker."""
+        before, self._members = self._members, {*plan.view.workers}
+        if before and self._members - before:  # the others had more shards meanwhile, and buffers of other sizes
+            self._release_in = RELEASE_AFTER
         if plan.donor != plan.me:
             self.arrival.drop_remarks()
         self._checkpoints.enter_view(plan, is_mean=self.reducer.strategy.is_mean)
@@ -252,7 +277,7 @@ class HeldState:
 
         Return False if the view has ended meanwhile. Raises ViewBroken.
         """
-        receive = partial(state_transfers.take, links.to_others, task.step, task.donor)
+        receive = partial(state_transfers.take, links.to_others, task.step, task.donor, self._bridge.own_tensors)
         new = links.agreement.together("receiving a state", receive)
         taken = self._bridge.agreed(
             "adopting a state",
@@ -317,6 +342,7 @@ class HeldState:
         """Adopt `snapshot`; its tensors are installed later. `whole` means that it contains all optimizer state."""
         history = self.history = snapshot.history
         self.arrival = IncomingState(snapshot.state, history.training)
+        self._release_in = RELEASE_AFTER
         self.owners.have(snapshot.step, everything=whole)
         if history.cursor.shards != self.reducer.shards:
             self.reducer.cut(history.cursor.shards)
@@ -332,3 +358,16 @@ class HeldState:
         """Record and report whether this worker has joined in the middle of the current epoch."""
         self._newcomer = newcomer
         self._bridge.tell_now(newcomer=newcomer)
+
+
+def _on_host(results: Results) -> Results:
+    """Return a step's results as other workers need them: without gradients, and with all sums in host memory."""
+
+    def moved(tensor: Tensor) -> Tensor:
+        return tensor if tensor.is_cpu else empty(tensor.shape, tensor.dtype).copy_(tensor)
+
+    rounds = {
+        key: moved(result) if isinstance(result, Tensor) else tuple(map(moved, result))
+        for key, result in results.rounds.items()
+    }
+    return replace(results, gradients=(), rounds=rounds)

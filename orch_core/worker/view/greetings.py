@@ -9,6 +9,7 @@ from typing import Literal, TypeVar
 from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_core.dataplane.wire.tcp_framing import Kind
 from orch_core.local.peer_memory import Window
 from orch_core.protocol.worker.hello_exchange import Introduction
 from orch_core.protocol.worker.leaderless_timeouts import Vote
@@ -16,6 +17,7 @@ from orch_core.protocol.worker.leaderless_timeouts import Vote
 LENGTH = struct.Struct("<I")
 PORT = struct.Struct("<H")
 READS_MEMORY, READS_SOCKET = b"\x01", b"\x00"  # the answers to a link that is dialled on demand
+SAMPLES = Kind.STATE  # on a joiner's connection: the samples that precede a state, which one frame answers
 
 V = TypeVar("V")
 

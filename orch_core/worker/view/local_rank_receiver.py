@@ -9,7 +9,6 @@ import logging
 import socket
 import threading
 
-from orch_core import failpoints
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
@@ -20,11 +19,10 @@ from orch_core.local.local_ranks import LocalRanks
 from orch_core.local.priority import carry_data
 from orch_core.network.links import dial_and_wait
 from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.view.greetings import Greeting, framed
 from orch_core.worker.view.local_rank_messages import FeedEnded, Follow, Received
 from orch_core.worker.view.lockstep_bridges import OtherRankBridge
-from orch_core.worker.view.state_receiver import CONNECT_S, read_blob, read_header
+from orch_core.worker.view.state_receiver import CONNECT_S, read_blob, read_header, read_state
 
 logger = logging.getLogger(__name__)
 
@@ -88,12 +86,14 @@ class LocalRankReceiver:
         return True
 
     def _receive(self, sock: socket.socket, header: Header, order: Follow) -> None:
-        step, is_state = Step(header.step), header.kind is Kind.FOLLOWED_STATE
-        blob = read_blob(sock, header, seldom=is_state)
-        if is_state:
-            failpoints.reach("followed", step)
-        elif order.had is not None and step <= order.had:
-            return  # already received from the previous member
-        item = Snapshot.unpack(blob, step) if is_state else Results.decode(blob)
-        self._bridge.keep_received(item, sum(tensor.nbytes for tensor in blob.tensors))
-        self._ranks.post(Received(order.attempt, self._ranks.rank, Step(step - is_state)))
+        if header.kind is Kind.FOLLOWED_RESULTS:
+            had, blob = Step(header.step), read_blob(sock, header, seldom=False)
+            if order.had is not None and had <= order.had:
+                return  # already received from the previous member
+            self._bridge.keep_received(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors))
+        else:
+            state, size = read_state(sock, header, self._bridge.own_tensors)
+            had = Step(state.step - 1)
+            self._bridge.keep_received(state, size)
+            logger.info("event=part-received rank=%d step=%d bytes=%d", self._ranks.rank, state.step, size)
+        self._ranks.post(Received(order.attempt, self._ranks.rank, had))

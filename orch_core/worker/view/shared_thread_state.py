@@ -33,6 +33,7 @@ from orch_core.protocol.worker.member import EVICTED
 from orch_core.protocol.worker.stepper import ApplyBeside, End, Instructions, Stepper, Task, Wait
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.state.snapshot import Snapshot
+from orch_core.worker.state.state_difference import OwnTensors
 from orch_core.worker.view.state_sender import Feeds
 
 APPLIED_KEPT = 32
@@ -131,6 +132,7 @@ class ControlBridge:
         self.wake = wake
         self.leave: Callable[[int, str], None] = _stay  # ends the process
         self.feeds = Feeds()  # the joiners that catch up from this worker
+        self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
         self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
         self._stepper = Stepper(shards, costs_count=costs_count)
         self._changed = threading.Condition()

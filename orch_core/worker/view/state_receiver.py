@@ -11,6 +11,7 @@
 In a worker with several processes this runs on local rank 0, which directs :mod:`.local_rank_receiver` on the others.
 """
 
+import json
 import logging
 import socket
 import threading
@@ -30,7 +31,8 @@ from orch_core.local.priority import carry_data
 from orch_core.network.links import dial_and_wait
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.view.greetings import PORT, Greeting, framed
+from orch_core.worker.state.state_difference import OwnCopies, OwnTensors
+from orch_core.worker.view.greetings import PORT, SAMPLES, Greeting, framed
 from orch_core.worker.view.local_rank_messages import FeedEnded, Follow, Received, Unfollow
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
@@ -180,19 +182,17 @@ class Following:
             case Kind.OUTPACED:
                 self._give_up()
                 return False
-            case Kind.FOLLOWED_STATE:
-                return self._take_state(sock, header)
-        return self._take_results(sock, header)
+            case Kind.FOLLOWED_RESULTS:
+                return self._take_results(sock, header)
+        return self._take_state(sock, header)
 
     def _take_state(self, sock: socket.socket, header: Header) -> bool:
-        step, blob = Step(header.step), read_blob(sock, header, seldom=True)
-        failpoints.reach("followed", step)
-        self._await_other_ranks(Step(step - 1))
-        if not self._bridge.arrive_state(Snapshot.unpack(blob, step)):
+        state, size = read_state(sock, header, self._bridge.own_tensors)
+        self._await_other_ranks(Step(state.step - 1))
+        if not self._bridge.arrive_state(state):
             return False
-        self.follower.had = Step(step - 1)
-        size = sum(tensor.nbytes for tensor in blob.tensors)
-        logger.info("event=follows worker=%s step=%d bytes=%d", self._me, step, size)
+        self.follower.had = Step(state.step - 1)
+        logger.info("event=follows worker=%s step=%d bytes=%d", self._me, state.step, size)
         self._wake()
         return True
 
@@ -214,9 +214,21 @@ class Following:
 def read_header(sock: socket.socket) -> Header:
     """Read the header of a member's next message to a joiner. Raises OSError, EOFError and MalformedMessage."""
     header = Header.unpack(_exactly(sock, HEADER_BYTES))
-    if header.kind not in (Kind.OUTPACED, Kind.FOLLOWED_STATE, Kind.FOLLOWED_RESULTS):
+    if header.kind not in (Kind.OUTPACED, SAMPLES, Kind.FOLLOWED_STATE, Kind.FOLLOWED_RESULTS):
         raise MalformedMessage(f"{header.key} came where a state or results were expected")
     return header
+
+
+def read_state(sock: socket.socket, header: Header, own: OwnTensors) -> tuple[Snapshot, int]:
+    """Read the state whose first message `header` announces. Return the whole state, and the tensor bytes received."""
+    copies = OwnCopies()
+    if header.kind is SAMPLES:
+        copies = own.copies_like(read_blob(sock, header, seldom=False).header)
+        sock.sendall(framed(json.dumps(copies.answer).encode()))
+        header = read_header(sock)
+    step, blob = Step(header.step), read_blob(sock, header, seldom=True)
+    failpoints.reach("followed", step)
+    return Snapshot.unpack(copies.complete(blob), step), sum(tensor.nbytes for tensor in blob.tensors)
 
 
 def read_blob(sock: socket.socket, header: Header, *, seldom: bool) -> Blob:

@@ -2,34 +2,38 @@
 
 The rules are in :mod:`orch_core.protocol.worker.catch_up`. The script's thread copies the state once, and then passes
 on references to results, which never change. Each joiner has its own sending thread. So a joiner costs the sending
-member one copy of the state, plus memory for the results that are not sent yet. The other members do nothing.
+member one copy of the state, plus memory for the results that are not sent yet, all on the host. The other members do
+nothing. The sending thread leaves out what the joiner has (:mod:`orch_core.worker.state.state_difference`), so the
+script never waits for a hash.
 
 If workers have several processes, each local rank serves the same rank of the joiner. All must send parts of one state,
 so they begin in the same step: the first in which every rank has its connection and the memory for its copy.
 """
 
+import json
 import logging
 import select
 import socket
 import threading
 import time
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
 
 from orch_core import failpoints
+from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.tensors.buffer_pool import empty, empty_once, room_for
-from orch_core.dataplane.tensors.side_stream import HostCopy
-from orch_core.dataplane.wire.peer_links_poll_loop import LOOK_AFTER_MS, Blob, pack_blob
+from orch_core.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
+from orch_core.dataplane.wire.peer_links_poll_loop import JSON_LIMIT, LOOK_AFTER_MS, Blob, pack_blob
 from orch_core.dataplane.wire.tcp_framing import Header, Kind, Sender, unreachable
 from orch_core.local import local_ranks
 from orch_core.local.priority import carry_data
 from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
+from orch_core.worker.state.state_difference import OutgoingState
+from orch_core.worker.view.greetings import LENGTH, SAMPLES
 
 if TYPE_CHECKING:
     from orch_core.worker.state.snapshot import Snapshot
@@ -94,7 +98,10 @@ class Feeds:
         return [ready[key] for key in common]
 
     def push(self, results: Results) -> None:
-        """Queue an applied step's results for every joiner, and drop joiners that are too far behind."""
+        """Queue an applied step's results for every joiner, and drop joiners that are too far behind.
+
+        The results must be in host memory.
+        """
         feeds = self._living()
         item = _item(results) if feeds else None
         for feed in feeds:
@@ -192,7 +199,8 @@ class _Feed:
             return None
         room, self._room = self._room, None
         assert room is not None
-        blob = _Copied.of(packed, room)
+        copies = zip(laid_out(packed.tensors, room), packed.tensors, strict=True)
+        blob = Blob(packed.header, [copy.copy_(tensor.detach()) for copy, tensor in copies])
         took = 1000 * (time.perf_counter() - began)
         logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.joiner_id, step, size, took)
         return Item(step, blob, size, is_state=True)
@@ -245,7 +253,8 @@ class _Feed:
                 self._pump()
             while (item := self._next()) is not None:
                 self._send(item)
-        except (OSError, EOFError) as error:
+                del item  # a copy of the state must not stay until the next step ends
+        except (OSError, EOFError, MalformedMessage) as error:
             logger.info("event=feed-ended follower=%s why=%r", self.joiner_id, str(error))
         finally:
             self.close()
@@ -269,9 +278,7 @@ class _Feed:
 
     def _send(self, item: Item) -> None:
         kind = Kind.FOLLOWED_STATE if item.is_state else Kind.FOLLOWED_RESULTS
-        if isinstance(item.payload, _Copied):
-            item.payload.copy.complete()
-        text, views = pack_blob(item.payload)
+        text, views = pack_blob(self._lacking(item.payload, item.step) if item.is_state else item.payload)
         half = len(views) // 2
         self._sender.put(
             Header(kind, item.step, length=len(text), behind=len(self._backlog)), [memoryview(text), *views[:half]]
@@ -282,32 +289,50 @@ class _Feed:
         self._sender.add(views[half:])
         self._pump()
 
-    def _pump(self) -> None:
-        sender, poll = self._sender, select.poll()
-        poll.register(sender.sock.fileno(), select.POLLOUT)
-        while sender.pending:
-            sender.pump()
-            if not sender.blocked:
+    def _lacking(self, packed: Blob, step: Step) -> Blob:
+        """Ask the joiner which tensors of a state it has, and return the state without those."""
+        state = OutgoingState(packed)
+        if not state.samples:
+            return packed
+        text, _ = pack_blob(Blob(state.samples))
+        self._sender.put(Header(SAMPLES, step, length=len(text)), [memoryview(text)])
+        self._pump()
+        (length,) = LENGTH.unpack(self._receive(LENGTH.size))
+        if length > JSON_LIMIT:
+            raise MalformedMessage(f"a joiner's answer of {length} bytes is larger than {JSON_LIMIT}")
+        try:
+            return state.lacking(json.loads(self._receive(length)))
+        except ValueError as error:
+            raise MalformedMessage(f"a joiner's answer cannot be read: {error}") from error
+
+    def _receive(self, size: int) -> bytearray:
+        data = bytearray(size)
+        rest = memoryview(data)
+        while rest:
+            try:
+                count = self._sender.sock.recv_into(rest)
+            except BlockingIOError:
+                self._wait_for(select.POLLIN)
                 continue
-            while not poll.poll(LOOK_AFTER_MS):
-                if why := unreachable(sender.sock):
-                    raise OSError(why)
+            if count == 0:
+                raise EOFError("the joiner has gone")
+            rest = rest[count:]
+        return data
 
+    def _pump(self) -> None:
+        while self._sender.pending:
+            self._sender.pump()
+            if self._sender.blocked:
+                self._wait_for(select.POLLOUT)
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Copied(Blob):
-    """A blob that is being copied to host memory. The sending thread completes the transfers from the device."""
-
-    copy: HostCopy
-
-    @classmethod
-    def of(cls, blob: Blob, room: Tensor) -> Blob:
-        copy = HostCopy(blob.tensors, room)
-        return cls(blob.header, copy.tensors, copy=copy)
+    def _wait_for(self, event: int) -> None:
+        poll = select.poll()
+        poll.register(self._sender.sock.fileno(), event)
+        while not poll.poll(LOOK_AFTER_MS):
+            if why := unreachable(self._sender.sock):
+                raise OSError(why)
 
 
 def _item(results: Results) -> Item:
     blob = results.encode()
-    if not all(tensor.is_cpu for tensor in blob.tensors):
-        blob = _Copied.of(blob, empty(room_for(blob.tensors), torch.uint8))
     return Item(results.step, blob, sum(tensor.nbytes for tensor in blob.tensors))

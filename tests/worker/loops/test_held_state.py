@@ -121,8 +121,8 @@ class DyingDonor:
 
     me, peers, members = 1, (0,), 2
 
-    def __init__(self, halves, died):
-        self._halves, self._died = list(halves), died
+    def __init__(self, messages, died):
+        self._halves, self._died = list(messages), died
 
     def exchange_blobs(self, kind, step, sends, receives, limit=0):
         blob = self._halves.pop(0)
@@ -144,13 +144,13 @@ class DyingDonor:
 
 
 def test_a_restart_does_not_begin_from_what_a_joiner_got_from_a_donor_that_died_behind_the_last_byte(reference):
-    halves = []
+    messages = []
 
     def donate(what, run):
-        if what == "pass" and run.step == 4 and not halves:
+        if what == "pass" and run.step == 4 and not messages:
             blob = run._session.steps._state.snapshot().pack()
             copies, half = [tensor.clone() for tensor in blob.tensors], len(blob.tensors) // 2
-            halves.extend([Blob(blob.header, copies[:half]), Blob(None, copies[half:])])
+            messages.extend([Blob([]), Blob(blob.header, copies[:half]), Blob(None, copies[half:])])
 
     def view(number, cause, *workers):
         members = tuple(ViewMember(worker, "") for worker in workers)
@@ -169,7 +169,7 @@ def test_a_restart_does_not_begin_from_what_a_joiner_got_from_a_donor_that_died_
     bridge.hear(Instructions(), job_runs=True)
     positions = {donor: Position(applied=Step(3)), joiner: Position()}
     plan = make_plan(view(2, Cause.JOIN, donor, joiner), joiner, positions, SHARDS)
-    bridge.offer(plan, DyingDonor(halves, restart))
+    bridge.offer(plan, DyingDonor(messages, restart))
     session = Session(WorkerSettings(JobSpec(JobName("test"), seed=7, shards=SHARDS), joiner), bridge)
     assert script(Run(session)) == reference[1]
     same([session.steps.finished()], reference)

@@ -1,0 +1,109 @@
+"""Tests of the comparison by which a joiner receives only the tensors that it does not have."""
+
+import json
+import os
+
+import pytest
+import torch
+
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.worker.state import state_difference
+from orch_core.worker.state.digests import raw
+from orch_core.worker.state.state_difference import OutgoingState, OwnCopies, OwnTensors
+
+
+def random(*shape, seed=0):
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed))
+
+
+def over_the_wire(value):
+    return json.loads(json.dumps(value))
+
+
+def transfer(state, built, meanwhile=lambda: None):
+    """Check that `state` arrives whole at a joiner that has `built`. Return what was sent, and what it has then."""
+    outgoing, own = OutgoingState(Blob({"step": 3}, state)), OwnTensors()
+    with own.lent(built):
+        copies = own.copies_like(over_the_wire(outgoing.samples))
+    meanwhile()
+    sent = outgoing.lacking(over_the_wire(copies.answer))
+    whole = copies.complete(Blob(over_the_wire(sent.header), sent.tensors))
+    assert whole.header == {"step": 3}
+    assert [*map(content, whole.tensors)] == [*map(content, state)]
+    return sent.tensors, whole.tensors
+
+
+def content(tensor):
+    return tensor.dtype, tensor.shape, bytes(raw(tensor))
+
+
+def test_only_tensors_that_differ_are_sent_wherever_they_are_in_the_state():
+    trained, moment, count = random(40, 40, seed=1), random(40, 40, seed=2), torch.tensor(7)
+    state = [random(40, 40), trained, moment, count, random(300)]
+    sent, _ = transfer(state, [random(300), random(40, 40), random(40, 40, seed=3)])
+    assert [*map(content, sent)] == [*map(content, (trained, moment, count))]
+
+
+@pytest.mark.parametrize("index", [0, 800, 1599])
+def test_a_tensor_that_differs_in_one_bit_is_sent(index):
+    changed = random(40, 40)
+    changed.data.view(torch.int32).view(-1)[index] ^= 1
+    assert len(transfer([changed], [random(40, 40)])[0]) == 1
+
+
+@pytest.mark.parametrize("other", [torch.zeros(20, 80), torch.zeros(40, 40, dtype=torch.int32), -torch.zeros(40, 40)])
+def test_a_tensor_with_another_shape_dtype_or_sign_of_zero_is_sent(other):
+    assert len(transfer([torch.zeros(40, 40)], [other])[0]) == 1
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: random(8, 6, 3, 3).to(memory_format=torch.channels_last),
+        lambda: random(600, 2).t(),
+        lambda: random(1, 1, 600).bfloat16(),
+        lambda: random(600, 1) > 0,
+        lambda: random(30, 30).to(torch.complex64),
+        lambda: random(30, 30).to(torch.float8_e4m3fn),
+        lambda: torch.full((300,), torch.nan),
+        lambda: torch.nn.Parameter(random(30, 30)),
+    ],
+)
+def test_equal_tensors_of_any_kind_are_not_sent(make):
+    assert transfer([make()], [make()])[0] == []
+
+
+def test_a_write_by_the_joiners_script_after_the_comparison_does_not_reach_the_state():
+    built = random(40, 40)
+    assert transfer([random(40, 40)], [built], meanwhile=built.data.zero_)[0] == []
+
+
+def test_equal_tensors_of_a_state_do_not_share_memory():
+    sent, whole = transfer([torch.zeros(300), torch.zeros(300)], [torch.zeros(300)])
+    assert sent == []
+    assert whole[0].data_ptr() != whole[1].data_ptr()
+
+
+def test_trained_tensors_are_not_hashed(monkeypatch):
+    monkeypatch.setattr(state_difference, "_sha256", lambda tensor: pytest.fail("the samples differ"))
+    transfer([random(40, 40, seed=1)], [random(40, 40)])
+
+
+def test_several_threads_find_the_same_tensors(monkeypatch):
+    monkeypatch.setattr(state_difference, "THREADS_FROM", 0)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(8))
+    state, built = ([random(300, seed=seed) for seed in seeds] for seeds in (range(9), range(8, 0, -1)))
+    assert len(transfer(state, built)[0]) == 1
+
+
+def test_tensors_are_not_read_once_the_script_runs_again():
+    own = OwnTensors()
+    with own.lent([random(300)]):
+        pass
+    assert own.copies_like(OutgoingState(Blob({}, [random(300)])).samples).answer == []
+
+
+def test_a_state_with_a_gap_that_the_joiner_cannot_fill_is_refused():
+    with pytest.raises(MalformedMessage, match="lacks tensor 0"):
+        OwnCopies().complete(Blob({state_difference.OMITTED: [[0, "f" * 64]]}))
