@@ -1,6 +1,7 @@
 """Benchmark of a replacement worker's time to its first counted gradient, and of its effect on the other workers.
 
-    python benchmarks/join.py [--rounds 5] [--kills 4] [--workers 3] [--starts warm] [--wide-joins 4] [--json]
+    python benchmarks/join.py [--rounds 5] [--kills 4] [--workers 3] [--starts warm] [--wide-joins 4]
+                              [--sizes frozen dense] [--json]
 
 Trains an instrumented copy of the digits example, which logs each pass and step, and repeatedly kills a random member
 once the job is stable. Jobs alternate between workers from the fork server (warm) and newly executed ones (cold). Times
@@ -18,6 +19,10 @@ is queued for a core.
 
 Also reported is how much the slowest step exceeds the undisturbed median, both after the scale request and before it.
 The joiner shares the cores and memory while it loads the state and applies every step.
+
+In the third part one of two workers with 50 million parameters is killed and replaced, once with frozen weights and
+small adapters, and once with all weights trained. The results are the bytes that are sent for the joiner's state, and
+the resident memory of both workers before the kill and ten steps after the join.
 """
 
 import argparse
@@ -44,6 +49,7 @@ EXAMPLE = Path(__file__).parent.parent / "examples" / "digits" / "train.py"
 COLD = "ORCH_COLD_START"
 CALM_S = 1.5  # between a join and the next kill
 WARM_STEPS = 3
+SETTLED_STEPS = 10  # after a start or a join, until a worker's size is measured
 MARK = """
 def mark(what: str, step: int) -> None:
     import os, time
@@ -239,6 +245,40 @@ def widen(folder: Path, joins: int) -> dict[str, Any]:
     }
 
 
+def measure_sizes(folder: Path, kind: str) -> dict[str, Any]:
+    """Replace one of two workers, and return the size of the transfer and of the workers before and after it."""
+    (folder / "marks").mkdir(parents=True)
+    script = Path(__file__).parent / "workloads" / "layer_stack.py"
+    env = {"JOIN_MARKS": str(folder / "marks"), "ORCH_LOG": "INFO"}
+
+    def sizes(worker: str, step: int) -> tuple[int, int]:
+        rows = [line.split() for line in (folder / "marks" / worker).read_text().splitlines()]
+        return next((int(resident), int(trained)) for at, resident, trained in rows if int(at) == step)
+
+    with LiveJob(folder, script, kind, workers=2, shards=2, options=["--checkpoint", "off"], env=env) as job:
+        log = job.home / job.name / "logs" / "w0.1.out"
+        job.wait_members(2)
+        before = wait_for_view(log, members=2, behind=0) + SETTLED_STEPS
+        status = job.wait_step(before + 2)
+        job.kill(next(row["pid"] for row in members(status) if row["id"] == "w1.1"))
+        after = wait_for_view(log, members=2, behind=1) + SETTLED_STEPS
+        job.wait_step(after + 2)
+        said = log.read_text(errors="replace")
+    sent = int(re.findall(r"event=state-sent .* bytes=(\d+)", said)[-1])
+    state, copy_ms = re.findall(r"event=captured .* bytes=(\d+) ms=([\d.]+)", said)[-1]
+    result = {
+        "state_mb": round(int(state) / 1e6, 2),
+        "transfer_mb": round(sent / 1e6, 2),
+        "transfer_in_trained_states": round(sent / sizes("w0.1", before)[1], 3),
+        "capture_ms": round(float(copy_ms)),
+    }
+    for role, old, new in (("member", "w0.1", "w0.1"), ("joiner", "w1.1", "w1.2")):
+        first, last = sizes(old, before)[0], sizes(new, after)[0]
+        result[f"{role}_before_mb"], result[f"{role}_after_mb"] = round(first / 1e6), round(last / 1e6)
+        result[f"{role}_size_ratio"] = round(last / first, 3)
+    return result
+
+
 def wait_for_view(log: Path, members: int, behind: int) -> int:
     """Wait for a view with `members` members after the first `behind` such views, and return its first step.
 
@@ -286,6 +326,7 @@ def main() -> int:
     )
     parser.add_argument("--starts", choices=["both", "warm", "cold"], default="both")
     parser.add_argument("--wide-joins", type=int, default=4, help="0: none")
+    parser.add_argument("--sizes", nargs="*", choices=["frozen", "dense"], default=["frozen", "dense"])
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -299,9 +340,11 @@ def main() -> int:
                 joins += disturb(folder, options.workers, options.kills, rng, cold=how == "cold")
                 print(f"{how} job {number + 1}: {told(joins[-options.kills :])}", file=sys.stderr, flush=True)
         wide = widen(Path(name) / "wide", options.wide_joins) if options.wide_joins else None
+        sizes = {kind: measure_sizes(Path(name) / kind, kind) for kind in options.sizes}
     result: dict[str, Any] = {"version": 1, "cores": os.cpu_count(), "workers": options.workers}
     result |= {how: told(joins) for how, joins in found.items() if joins}
     result |= {"wide": wide} if wide else {}
+    result |= sizes
     print(json.dumps(result, indent=2) if options.json else "\n".join(f"{k}: {v}" for k, v in result.items()))
     return 0
 

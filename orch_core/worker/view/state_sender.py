@@ -288,6 +288,8 @@ class _Feed:
             failpoints.reach("state-half-sent", item.step)
         self._sender.add(views[half:])
         self._pump()
+        if item.is_state:
+            logger.info("event=state-sent follower=%s step=%d bytes=%d", self.joiner_id, item.step, self._sender.sent)
 
     def _lacking(self, packed: Blob, step: Step) -> Blob:
         """Ask the joiner which tensors of a state it has, and return the state without those."""
