@@ -1,16 +1,17 @@
 """Pytest setup for the core and the plugins: warm process starts, test selection, and leak checks."""
 
+import gc
 import os
 import signal
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import hypothesis
 import psutil
 import pytest
 
-from tests.support import warm
+from tests.support import open_sockets, warm
 
 GRACE_S = 5.0  # to finish what is already ending
 HELPERS = ("resource_tracker", "forkserver", warm.NAME)  # there is one of each for the whole session
@@ -24,6 +25,7 @@ def pytest_configure() -> None:
     hypothesis.settings.register_profile("orch", deadline=None)  # a busy machine is no failure
     hypothesis.settings.load_profile("orch")
     warm.install()
+    open_sockets.install()
 
 
 def pytest_unconfigure() -> None:
@@ -34,6 +36,18 @@ def pytest_unconfigure() -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Choose between warm and cold starts before the test's fixtures run, because they may start processes."""
     warm.cold = FULL or item.get_closest_marker("cold") is not None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector away from the millions of objects that the imports create, and which never die."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -57,38 +71,50 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.fixture(autouse=True)
 def _nothing_is_left_behind(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail a test that leaks a child process or a non-daemon thread, and kill the leaked processes."""
-    if request.node.get_closest_marker("leaks_processes"):
-        yield
-        return
-    children, threads = set(_children()), set(threading.enumerate())
+    """Fail a test that leaks a child process, a non-daemon thread or a socket, and end the processes and sockets."""
+    pids, threads = set(psutil.pids()), set(threading.enumerate())
+    open_sockets.forget()
     yield
-    left = [child for child in _children() if child not in children and not _is_started_by(child, children)]
-    _, alive = psutil.wait_procs(left, timeout=GRACE_S) if left else ([], [])
-    said = [_describe(child) for child in alive]
+    left = [] if request.node.get_closest_marker("leaks_processes") else _kill_children(pids) + _threads_left(threads)
+    if left := left + open_sockets.close_leaked(GRACE_S):
+        gc.collect()  # whatever else is unclosed must not warn in a later test
+        pytest.fail(f"left behind: {'; '.join(left)}", pytrace=False)
+
+
+def _kill_children(before: set[int]) -> list[str]:
+    """Kill and describe the descendants of this process that are not among the pids `before` and do not end soon."""
+    left = [child for pid in set(psutil.pids()) - before if (child := _new_child(pid, before)) is not None]
+    _, alive = psutil.wait_procs(left, timeout=GRACE_S)
+    described = [_describe(child) for child in alive]
     for child in alive:
         child.kill()
     psutil.wait_procs(alive, timeout=GRACE_S)
-    for thread in set(threading.enumerate()) - threads:
-        if not thread.daemon:
-            thread.join(GRACE_S)
-            if thread.is_alive():
-                said.append(f"thread {thread.name}")
-    if said:
-        pytest.fail(f"left behind: {'; '.join(said)}", pytrace=False)
+    return described
 
 
-def _children() -> list[psutil.Process]:
-    children = psutil.Process().children(recursive=True)
-    return [child for child in children if not any(name in _describe(child) for name in HELPERS)]
+def _threads_left(before: set[threading.Thread]) -> list[str]:
+    new = [thread for thread in set(threading.enumerate()) - before if not thread.daemon]
+    for thread in new:
+        thread.join(GRACE_S)
+    return [f"thread {thread.name}" for thread in new if thread.is_alive()]
 
 
-def _is_started_by(child: psutil.Process, others: set[psutil.Process]) -> bool:
-    """Return whether `child` descends from one of `others`, such as a browser that is shared between tests."""
+def _new_child(pid: int, before: set[int]) -> psutil.Process | None:
+    """Return the process `pid` if the test has started it, and not an older process, such as a shared browser."""
     try:
-        return any(parent in others for parent in child.parents())
+        process = psutil.Process(pid)
+        for parent in process.parents():
+            if parent.pid == os.getpid():
+                return None if _is_helper(process) else process
+            if parent.pid in before and not _is_helper(parent):
+                break
     except psutil.Error:
-        return False
+        pass  # it has ended
+    return None
+
+
+def _is_helper(process: psutil.Process) -> bool:
+    return any(name in _describe(process) for name in HELPERS)
 
 
 def _describe(process: psutil.Process) -> str:

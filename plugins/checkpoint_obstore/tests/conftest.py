@@ -1,5 +1,7 @@
 """Fixtures for S3-compatible servers on loopback, and the environment variables that point clients at them."""
 
+import contextlib
+import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -51,14 +53,32 @@ class Bucket(localbucket.S3Handler):
         pass
 
 
+class Server(ThreadingHTTPServer):
+    """An HTTP server that, when it closes, also ends the connections that clients keep alive."""
+
+    def __init__(self, handler: type[BaseHTTPRequestHandler]) -> None:
+        self._connections: list[socket.socket] = []
+        super().__init__(("127.0.0.1", 0), handler)
+
+    def get_request(self) -> tuple[socket.socket, object]:
+        connection, address = super().get_request()
+        self._connections.append(connection)
+        return connection, address
+
+    def server_close(self) -> None:
+        for connection in self._connections:
+            with contextlib.suppress(OSError):  # it is closed already
+                connection.shutdown(socket.SHUT_RDWR)
+        super().server_close()
+
+
 @pytest.fixture
 def serve() -> Iterator[Serve]:
     """Provide a function that serves a handler on a free port until the test ends, and returns the URL."""
     servers = []
 
     def start(handler: type[BaseHTTPRequestHandler]) -> str:
-        server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
-        server.daemon_threads = True
+        server = Server(handler)
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         servers.append((server, thread))

@@ -10,6 +10,7 @@ import contextlib
 import json
 import logging
 import math
+import urllib.error
 import urllib.request
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -178,8 +179,12 @@ async def _post(address: str, body: bytes) -> None:
             {} if is_loopback(urlsplit(address).hostname or "") else None
         )  # bypass proxies for loopback addresses
         opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
-        with opener.open(request, timeout=SEND_S) as answer:  # the rule parser accepts only http(s) URLs
-            answer.read(ANSWER_LIMIT)
+        try:
+            with opener.open(request, timeout=SEND_S) as answer:  # the rule parser accepts only http(s) URLs
+                answer.read(ANSWER_LIMIT)
+        except urllib.error.HTTPError as error:
+            error.close()  # it holds the connection
+            raise
 
     await asyncio.to_thread(post)
 

@@ -173,6 +173,7 @@ class Job:
         self.workers = {}
         self.view = ()
         self.steps_of_views = []
+        self._groups = []
         for name in names:
             self.add(name)
 
@@ -232,6 +233,26 @@ class Job:
 
     def finish(self, but=None):
         """Deal views until everybody alive (but one) has done the last step; their words about the end."""
+        try:
+            return self._deal_until_done(but)
+        finally:
+            self._close()
+
+    def _close(self):
+        """End all workers, and close the sockets that the kernel would close for a process."""
+        with self._lock:
+            self._is_over = True
+        for worker in self.workers.values():
+            worker.bridge.end()
+            if worker.following is not None:
+                worker.following.stop()
+        for worker in self.workers.values():
+            worker.join(HANG_S)
+            worker.bridge.feeds.close()
+        for group in self._groups:
+            group.close()
+
+    def _deal_until_done(self, but):
         while True:
             assert self.look.wait(HANG_S), "nothing happens any more"
             self.look.clear()
@@ -254,7 +275,7 @@ class Job:
                 if self.view and all(d for w, d in zip(alive, done, strict=True) if w.id in self.view or w.reluctant):
                     done = [d for d in done if d]  # a follower may have been behind when the members ended
                     self._is_over = True
-                    break
+                    return done
                 ready = [
                     w
                     for w, news in zip(alive, told, strict=True)
@@ -268,13 +289,6 @@ class Job:
                 first = not self.view and len(ready) < self.spec.workers
                 if not first and (wanted != self.view or any(lost)):
                     self._deal(wanted)
-        for worker in self.alive():
-            worker.bridge.end()
-        for worker in self.workers.values():
-            if worker.following is not None:
-                worker.following.stop()
-            worker.join(HANG_S)
-        return done
 
     def _part(self):
         """As the leader does: one of two members that are at different places may have to go."""
@@ -328,7 +342,9 @@ class Job:
                 for peer, other in enumerate(members)
                 if other != worker
             }
-            self.workers[worker].bridge.offer(plan, Group(me, links) if links else None)
+            group = Group(me, links) if links else None
+            self._groups += [group] if links else []
+            self.workers[worker].bridge.offer(plan, group)
         self.view = members
         self.steps_of_views.append(plan.step)
         self._dealt.notify_all()
