@@ -37,6 +37,7 @@ class EpochLoop:
         if not steps.started:
             session.prepared.close()
             sharding_checks.check_setup(session.setting.spec, session.mesh, session.prepared, session.carried.names)
+            session.carried.holds_results = session.carried.name in session.prepared.internal
             steps.start(self._guard.remember)
             if (sliced := self._batch_loop.context.sliced) is not None:
                 sliced.start()

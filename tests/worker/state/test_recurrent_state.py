@@ -7,7 +7,7 @@ from torch.utils.data import TensorDataset
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.job import NEWEST
-from orch_core.worker.state.recurrent_state import decode, encode
+from orch_core.worker.state.recurrent_state import CarriedValues, decode, encode
 
 SAMPLES, BATCH = 12, 4
 
@@ -241,3 +241,16 @@ def test_values_travel_as_they_are():
 def test_a_dtype_that_safetensors_lacks_travels_too():
     hidden = torch.tensor([1 + 2j], dtype=torch.complex128)
     assert decode(encode({"hidden": hidden}))["hidden"].equal(hidden)
+
+
+@pytest.mark.parametrize(("holds_results", "read"), [(True, ["of 0", "of 1"]), (False, [None] * 3)])
+def test_only_the_results_of_an_adapter_outlive_a_new_shard_count(holds_results, read):
+    values = CarriedValues(lambda: torch.device("cpu"))
+    values.add({"outcomes": None})
+    values.holds_results = holds_results
+    values.cut(2)
+    values.apply([encode({"outcomes": f"of {shard}"}) for shard in range(2)])
+    values.cut(3)
+    assert [shard["outcomes"] for shard in values.by_shard] == read
+    values.set("outcomes", None)
+    assert len(values.by_shard) == 3
