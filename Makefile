@@ -16,6 +16,8 @@ DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugi
 WATCH   := plugins/dashboard_panel plugins/telemetry_otlp
 CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples sharded) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
+# Python compiles what it imports, which is a small part of what pip would compile.
+INSTALL := $(PIP) install --quiet --no-compile --constraint constraints.txt
 HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
 
 EXAMPLE ?= digits
@@ -42,7 +44,7 @@ run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloc
 
 # More processes than cores, because many tests wait. Exit code 5 means that ARGS has selected no test.
 test: $(STAMP) ## Run the quick tests, among them real jobs with kills (ARGS="-k name" for some)
-	$(PY) -m pytest -m "not live and not clock and not slow or smoke" -n 4 --dist worksteal $(ARGS)
+	OMP_NUM_THREADS=1 $(PY) -m pytest -m "not live and not clock and not slow or smoke" -n 3 --dist worksteal $(ARGS)
 
 test-system: $(STAMP) daemons ## Run the other tests: long jobs, a browser, sshd and Slurm, which root gets from apt
 	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
@@ -183,6 +185,7 @@ conda = if ! test -d $(1) && command -v micromamba >/dev/null; then \
 generate = $(PY) -m grpc_tools.protoc -I protos --python_out=$(1) --pyi_out=$(1) --grpc_python_out=$(1) \
 	$$(find protos -name '*.proto')
 
+# The pip that comes with Python 3.11 spends most of an installation on reading the index's lists of files.
 $(MADE):
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo "orch needs Python 3.11 or newer: make PYTHON=/path/to/python3.11"; exit 1; }
@@ -194,21 +197,26 @@ $(MADE):
 			exit 1; \
 		fi
 	@$(HAS_PIP) || $(PYTHON) -m venv $(VENV)
+	@$(INSTALL) pip
 	@touch $@
 
-# What `make run` needs, and no more: a newcomer waits for it. Python compiles what it imports, which is a small part of torch.
+# What `make run` needs, and no more: a newcomer waits for it.
+# While pip installs the rest, another core compiles what a worker imports; nothing depends on its success.
 # All editables at once without isolation: 3 s instead of 18 s.
 $(RUNS): constraints.txt .ci/requirements.py $(addsuffix /pyproject.toml,$(DEFAULT)) | $(MADE)
 	@echo "installing PyTorch, orch and what the examples need into $(VENV): about a minute, once"
 	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
-	$(PIP) install --quiet --no-compile --constraint constraints.txt --requirement $(VENV)/.requirements hatchling editables
-	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(DEFAULT))
+	$(INSTALL) torch numpy
+	@$(PY) -c 'import torch; torch.optim.SGD([torch.zeros(1)])' >/dev/null 2>&1 & \
+		$(INSTALL) --requirement $(VENV)/.requirements hatchling editables && \
+		$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(DEFAULT)) && \
+		{ $(PY) -c 'import sklearn.datasets' >/dev/null 2>&1; wait; }
 	@touch $@
 
 # What `make run DASHBOARD=1` needs in addition.
 $(PAGES): $(RUNS) $(addsuffix /pyproject.toml,$(WATCH))
 	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
-	$(PIP) install --quiet --constraint constraints.txt --requirement $(VENV)/.requirements
+	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(WATCH))
 	$(PY) -m orch_dashboard_panel.pages --keep
 	@touch $@
@@ -216,13 +224,13 @@ $(PAGES): $(RUNS) $(addsuffix /pyproject.toml,$(WATCH))
 # What makes the wheels: neither PyTorch nor orch itself.
 $(BUILDS): constraints.txt .ci/requirements.py $(addsuffix /pyproject.toml,$(DISTS)) | $(MADE)
 	@$(PY) .ci/requirements.py --to-build $(filter %.toml,$^) > $(VENV)/.requirements
-	$(PIP) install --quiet --constraint constraints.txt --requirement $(VENV)/.requirements build
+	$(INSTALL) --requirement $(VENV)/.requirements build
 	@touch $@
 
 # Everything else: tools, and what the other plugins need.
 $(STAMP): $(RUNS) $(addsuffix /pyproject.toml,$(PLUGINS))
 	@$(PY) .ci/requirements.py $(addsuffix /pyproject.toml,$(DISTS)) > $(VENV)/.requirements
-	$(PIP) install --quiet --constraint constraints.txt --requirement $(VENV)/.requirements
+	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(filter-out $(DEFAULT),$(DISTS)))
 	$(PY) -m orch_dashboard_panel.pages --keep
 	@touch $@

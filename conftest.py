@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 import signal
 import threading
 from collections.abc import Generator, Iterator
@@ -16,6 +17,8 @@ from tests.support import open_sockets, warm
 GRACE_S = 5.0  # to finish what is already ending
 HELPERS = ("resource_tracker", "forkserver", warm.NAME)  # there is one of each for the whole session
 FULL = os.environ.get("ORCH_CHAOS") == "full"
+QUICK = "not live and not clock and not slow or smoke"  # the selection of `make test`
+NONE_IS_QUICK = re.compile(r"^pytestmark = \[?pytest\.mark\.(live|clock|slow)\b", re.MULTILINE)
 
 
 def pytest_configure() -> None:
@@ -58,13 +61,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """With `-m live`, `clock` or `slow`, skip test files without that mark: importing all takes ten seconds."""
-    mark = str(config.getoption("markexpr")).partition(" ")[0]
-    if (
-        mark in ("live", "clock", "slow")
-        and collection_path.name.startswith("test_")
-        and collection_path.suffix == ".py"
-    ):
+    """Skip the test files in which the marks given by `make` select nothing: importing all takes ten seconds."""
+    if not collection_path.match("test_*.py"):
+        return None
+    marks = str(config.getoption("markexpr"))
+    if marks == QUICK:
+        source = collection_path.read_text()
+        return True if NONE_IS_QUICK.search(source) and "pytest.mark.smoke" not in source else None
+    if (mark := marks.partition(" ")[0]) in ("live", "clock", "slow"):
         return True if f"pytest.mark.{mark}" not in collection_path.read_text() else None
     return None
 

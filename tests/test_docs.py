@@ -99,11 +99,13 @@ def author(tmp_path_factory: pytest.TempPathFactory) -> Author:
     return one
 
 
+@pytest.mark.slow
 def test_the_pages_strategy_is_checked_with_the_words_of_the_page(author: Author) -> None:
     shown = author.run("orch_core.cli.main", "plugins", "check", "sync:largest", "--sync-opt", "ratio=0.01")
     assert f"$ orch plugins check sync:largest --sync-opt ratio=0.01\n{shown}```" in PAGE.read_text()
 
 
+@pytest.mark.slow
 def test_the_pages_tests_pass(author: Author) -> None:
     assert "11 passed" in author.run("pytest", "-q", "-W", "error", "-p", "no:cacheprovider", str(author.package))
 

@@ -339,6 +339,7 @@ def fork_server_of(job):
     return next((pid for pid, command in job.living().items() if "orch_core.worker.fork_server" in command), None)
 
 
+@pytest.mark.slow
 def test_workers_that_were_forked_outlive_the_fork_server_and_are_replaced_like_any(run):
     job = run(script=WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")

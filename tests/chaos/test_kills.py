@@ -245,7 +245,6 @@ def test_without_a_majority_training_goes_on_and_views_wait(tmp_path: Path) -> N
         check(hurry(job, 2), LONG)
 
 
-@pytest.mark.smoke
 def test_all_coordinators_die_at_once_and_come_back_from_disk(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2) as job:
         job.wait_step(5)

@@ -100,6 +100,7 @@ def test_a_seed_is_a_schedule():
     assert trace(3) != trace(4)
 
 
+@pytest.mark.slow
 def test_a_seed_is_the_same_schedule_in_every_process():
     command = [sys.executable, "-m", "tests.simulator", "--seeds", "20", "--processes", "1", "--json"]
     found = []

@@ -96,6 +96,7 @@ def start(tmp_path, monkeypatch):
 JOBS = {"PYTHONUNBUFFERED": "1", "PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:backslashreplace", "ODD": "\udcfe=\n"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_of_job", [False, True])
 def test_a_forked_process_is_what_a_cold_start_makes(start, tmp_path, is_of_job):
     elsewhere = {"cwd": tmp_path / "elsewhere", "start_new_session": True, "preexec_fn": end_with_parent, "env": JOBS}

@@ -103,6 +103,7 @@ def framework(tmp_path):
     return {"PYTHONPATH": str(site)}
 
 
+@pytest.mark.slow
 def test_a_script_that_imports_a_framework_finds_it_fitted_to_orch_and_its_numbers_seeded(start, framework):
     said = [start(SCRIPT, "yes", env=framework).communicate(timeout=HANG_S)[0].splitlines() for _ in range(2)]
     assert said[0][:2] == ["the script begins", "the plugin is loaded"]
@@ -110,10 +111,12 @@ def test_a_script_that_imports_a_framework_finds_it_fitted_to_orch_and_its_numbe
     assert said[0] == said[1]
 
 
+@pytest.mark.slow
 def test_a_script_that_does_not_import_it_loads_nothing(start, framework):
     assert start(SCRIPT, "no", env=framework).communicate(timeout=HANG_S)[0] == "the script begins\n"
 
 
+@pytest.mark.slow
 def test_nor_does_one_that_wants_to_be_left_alone(start, framework):
     said, _ = start(SCRIPT, "yes", env=framework, integrations=False).communicate(timeout=HANG_S)
     assert said == "the script begins\nnobody\n"

@@ -86,6 +86,7 @@ SPLITS = """
 """
 
 
+@pytest.mark.slow
 def test_libraries_split_as_for_process_0_of_1(start):
     pytest.importorskip("datasets")
     worker = start(SPLITS)

@@ -28,6 +28,7 @@ def newest(job, name):
     return {dict(series.labels)["stat"]: series.ring.newest for series in job.board.store.named(f"orch.summary.{name}")}
 
 
+@pytest.mark.slow
 def test_only_sampled_and_slow_workers_send_their_steps(job):
     store = job.board.store
     traced = {phase.worker for phase in store.phases(0.0, job.now_s)}

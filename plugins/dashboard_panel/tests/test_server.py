@@ -26,6 +26,8 @@ from orch_dashboard_panel.process import DashboardProcess
 TOKEN = "0123456789abcdef"
 WAIT_S = 20.0
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:

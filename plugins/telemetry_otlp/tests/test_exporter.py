@@ -36,6 +36,8 @@ closing_s = time.monotonic() - began
 print(json.dumps({"closing_s": closing_s, "closed_at": time.time(), "untouched": random.getstate() == before}))
 """
 
+pytestmark = pytest.mark.slow
+
 
 def run(environment, body="pass", process="w1.2", role="worker", check=True):
     env = {key: value for key, value in os.environ.items() if not key.startswith("OTEL_")} | environment

@@ -14,6 +14,8 @@ from tests.worker.loops.threaded_job import BATCH, SAMPLES, Job, alone, data, do
 
 __all__ = ["door", "strategy"]  # fixtures
 
+pytestmark = pytest.mark.slow
+
 
 def winding(run, happened=lambda what, run: None, *, breaks=True):
     """Its epochs learn from what they have made, end by a counter of its own, and go through some batches twice."""
