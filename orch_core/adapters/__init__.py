@@ -6,6 +6,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
   :mod:`.script_state` sends what has changed since training began to new workers and to checkpoints.
 * :mod:`.whole_vs_split_batch_trial` computes real samples whole and in parts. A batch is divided only if the parts give
   the gradient of the whole, and if :mod:`.batch_part_merge_rules` can merge every other value that the passes produce.
+  :mod:`.trial_passes` and :mod:`.shared_trial` run a trial's passes.
 * :mod:`.framework_training_step` runs the steps, with the data of :mod:`.optimizer_step_loaders`.
   :mod:`.shared_evaluation` shares evaluations.
 * :mod:`.custom_training_loop` runs the steps of a script that has a training loop of its own.

@@ -50,6 +50,8 @@ class Evidence:
         obstacle: Why a division was ruled out, for people.
         graphs: The checksums of the autograd graphs that the loss has had.
         is_due: Whether the loss has had a new graph since the last trial.
+        is_shared: Whether the workers may divide the runs of a trial among them.
+        is_random: Whether a trial has seen the script draw random numbers.
     """
 
     trials: int = 0
@@ -61,6 +63,8 @@ class Evidence:
     obstacle: str = ""
     graphs: list[int] = field(default_factory=list)
     is_due: bool = False
+    is_shared: bool = True
+    is_random: bool = False
 
     def add_graphs(self, graphs: Collection[int]) -> None:
         """Record the autograd graph checksums of a step's losses, and request a trial if one of them is new.

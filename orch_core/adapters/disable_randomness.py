@@ -1,5 +1,6 @@
 """A mode in which PyTorch draws no random numbers, so that a batch can be compared with its parts."""
 
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -20,32 +21,42 @@ class ConstantRandomness(TorchDispatchMode):
     """Replaces each random number by a constant, so that a sample gets the same one in any batch.
 
     Operations that it does not know, such as `randperm`, stay random. A comparison then fails, which is the safe
-    result. The mode also notes the precision of the products that it sees, in :attr:`tolerance`.
+    result. The mode also notes the precision of the products that it sees, in :attr:`tolerance`, and whether it has
+    seen a random operation, in :attr:`is_random`.
     """
 
     supports_higher_order_operators = True
     tolerance = EXACT
+    is_random = False
 
     def __torch_dispatch__(
         self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
-        given, name = dict(kwargs or {}), getattr(func, "_opname", "")
-        if torch.Tag.nondeterministic_seeded not in getattr(func, "tags", ()):
+        given, (name, is_seeded) = kwargs or {}, _classify(func)
+        if not is_seeded:
             result = func(*args, **given)
             if name in _PRODUCTS:
                 self.tolerance = max(self.tolerance, HALF if result.itemsize < 4 else EXACT if result.is_cpu else TF32)
             return result
         names = [argument.name for argument in func._schema.arguments]
-        values = dict(zip(names, args, strict=False)) | given
+        values = {**dict(zip(names, args, strict=False)), **given}
+        dropout = _DROPOUT_ARGUMENTS.intersection(names)
+        self.is_random |= not dropout or any(map(values.get, dropout))
         if name == "native_dropout":
             return func(args[0], 0.0, False)
-        if dropout := _DROPOUT_ARGUMENTS & values.keys():
+        if dropout := dropout & values.keys():
             values |= dict.fromkeys(dropout, 0.0)
             return func(*[*values.values()][: len(args)], **{key: values[key] for key in given})
         result = func(*args, **given)
         if (constant := _constant(name, values)) is not None:
             result.copy_(constant) if isinstance(constant, Tensor) else result.fill_(constant)
         return result
+
+
+@functools.cache
+def _classify(operation: Any) -> tuple[str, bool]:
+    """Return the name of an operation, and whether it may draw random numbers."""
+    return getattr(operation, "_opname", ""), torch.Tag.nondeterministic_seeded in getattr(operation, "tags", ())
 
 
 def _constant(name: str, arguments: Mapping[str, Any]) -> Any:

@@ -11,8 +11,8 @@ Whatever a pass changes in the script's objects is undone when the pass ends, an
 can be computed again, and every worker ends the step with the same objects, also one that has computed nothing.
 """
 
-import dataclasses
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from types import FrameType
@@ -30,13 +30,17 @@ from orch_core.adapters.optimizer_step_loaders import IndexedMicroBatches, Strea
 from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_state import ScriptState, listed
 from orch_core.adapters.script_variables import Path, ScriptObjects, is_own, scopes_of
-from orch_core.adapters.whole_vs_split_batch_trial import RunPieces, Sandbox, Trial
+from orch_core.adapters.shared_trial import SharedTrial
+from orch_core.adapters.trial_passes import RunPieces, TrialPasses, sandbox
+from orch_core.adapters.whole_vs_split_batch_trial import Trial
 from orch_core.contracts.errors import NeedsTorchrun
+from orch_core.contracts.status import TRIAL
 from orch_core.worker.loops.epoch_and_batch_iterables import Batch
 from orch_core.worker.run import Run, current
 from orch_core.worker.state.recurrent_state import Carried
 
 LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
+REPORTED_TRIAL_S = 1.0  # a trial that takes longer gets a line of output
 
 MicroBatchLoader = IndexedMicroBatches | StreamMicroBatches
 #: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
@@ -90,6 +94,7 @@ class Training:
         self._evidence: dict[str, Evidence] = defaultdict(Evidence)
         self._warned: set[str] = set()
         self._graphs: set[int] = set()
+        self._opened = 0  # steps, in this process
         self._loader: MicroBatchLoader | None = None
         self._carried: Carried | None = None
 
@@ -194,6 +199,9 @@ class Training:
     def open_step(self, loader: MicroBatchLoader) -> Snapshot:
         """Begin a step of `loader`, and return a snapshot of the script's objects at its start."""
         self._loader, self._graphs = loader, set()
+        self._opened += 1
+        if self._opened <= FIRST_TRIALS and self.run.shards > 1 and self.division is Division.NONE:
+            self.session.tell_doing(f"{TRIAL}an undivided step")  # the others wait, and know no step's duration yet
         self.report_arrival()
         return self.state.hold()
 
@@ -394,32 +402,43 @@ class Training:
         if self.run.shards == 1 or not evidence.wants_trial(step):
             return []
         is_late = evidence.trials >= FIRST_TRIALS
-        if is_late and (
-            not evidence.can_divide(loader.accumulation) or (step > LAST_STREAM_TRIAL and _is_stream(loader))
-        ):
+        if not evidence.can_divide(loader.accumulation) and (is_late or not self.ranks):
+            return []
+        if is_late and step > LAST_STREAM_TRIAL and _is_stream(loader):
             return []
         sizes = [len(span.positions) for span in self._spans()[0]] if self.ranks else self.sizes
         if len(sizes := sizes[:2]) < min(2, loader.accumulation):
             return []
+        if not evidence.attempts:
+            self._announce_trials()
         samples = loader.samples(self.session.loops.position.start, sum(sizes))
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
 
+    def _announce_trials(self) -> None:
+        purpose = "how the values of parts of a batch combine" if self.ranks else "whether workers may share a batch"
+        self.warn(
+            f"trials check {purpose}: the first {FIRST_TRIALS} steps, and steps 10, 20, 40 and so on, compute some "
+            f"samples again and take longer"
+        )
+
     def run_trial(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> None:
-        """Test with `samples` on one worker whether batches may be divided, and send the result to all workers."""
-        loader, before = self._loader, self.evidence
+        """Test with `samples` whether batches may be divided. All workers must call this, and all get the result."""
+        loader, before, began = self._loader, self.evidence, time.monotonic()
         assert loader is not None
-
-        def run(_: None) -> dict[str, Any]:
-            trial = Trial(
-                self.session,
-                Snapshot(self.objects),
-                lambda own, number: self._piece(loader.collated(own), len(own), number),
-                run_pieces,
-                needs_all_values=loader.is_single,
-            )
-            return dataclasses.asdict(trial.run(before, samples, smallest_part=sum(self.sizes) // self.run.shards))
-
-        after = self._evidence[self.site] = Evidence(**self.run.map(run, [None])[0])
+        trial = Trial(
+            Snapshot(self.objects),
+            [buffer.name for buffer in self.session.prepared.buffers],
+            [*map(len, samples)],
+            smallest_part=sum(self.sizes) // self.run.shards,
+            needs_all_values=loader.is_single,
+        )
+        passes = TrialPasses(
+            self.session, samples, lambda own, number: self._piece(loader.collated(own), len(own), number), run_pieces
+        )
+        shared = SharedTrial(self.session, trial, passes, lambda text: self.warn(text, on_any_worker=True))
+        after = self._evidence[self.site] = shared.run(before)
+        if (took_s := time.monotonic() - began) >= REPORTED_TRIAL_S:
+            say(self.run, f"trial {after.attempts} took {took_s:.1f} s")
         if self.ranks:
             return
         if before.trials >= FIRST_TRIALS and (refuted := after.refutes(before, self._division_of(before))):
@@ -442,7 +461,7 @@ class Training:
 
     def probe(self, piece: Piece, compute: Compute) -> float | None:
         """Return the loss of a piece without any effect on the training. `compute` must not run a backward pass."""
-        with Sandbox(self.session)():
+        with sandbox(self.session):
             return self._run_pieces([piece], compute, is_chained=True, is_trial=True)[0].loss
 
     # ---------------------------------------------------------------- state for checkpoints and new workers

@@ -1,14 +1,12 @@
-"""A trial: computes real samples whole and in parts, to find out how a batch may be divided.
+"""A trial: compares real samples computed whole and in parts, to find out how a batch may be divided.
 
-A trial runs after the passes of a step and before its optimizer. It leaves gradients, buffers and the script's objects
-as they were. It compares gradients and not only losses, because at the start of training all samples have nearly the
-same loss, so that any weighting of them looks right.
+A trial runs after the passes of a step and before its optimizer. It compares gradients and not only losses, because at
+the start of training all samples have nearly the same loss, so that any weighting of them looks right.
+:mod:`.trial_passes` computes what is compared here, and :mod:`.shared_trial` divides that work among the workers.
 """
 
-import contextlib
-import io
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
 import torch
@@ -17,162 +15,123 @@ from torch import Tensor
 from orch_core.adapters import batch_part_merge_rules, partial_batch_results
 from orch_core.adapters.allowed_batch_splits import FIRST_TRIALS, Evidence
 from orch_core.adapters.batch_part_merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, Parts
-from orch_core.adapters.disable_randomness import EXACT, ConstantRandomness
+from orch_core.adapters.disable_randomness import EXACT
 from orch_core.adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
-from orch_core.adapters.partial_batch_results import Outcome, Piece
+from orch_core.adapters.partial_batch_results import Outcome
 from orch_core.adapters.script_variables import shown
-from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.seeds import seed_all
-from orch_core.worker.session import Session
+from orch_core.adapters.trial_passes import Selection, TrialRun
 
-SKETCHED = 256  # roughly how many elements of each tensor are compared
 LOSS_OBSTACLE = (
     "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
     "mean over tokens)"
 )
 
-#: Runs forward and backward for pieces one after the other, and then undoes what they have changed.
-RunPieces = Callable[[Sequence[Piece]], list[Outcome]]
 Comparison = tuple[Parts, Any, Sequence[str]]  # the parts' values, the value of the whole, and the rules to try
 Compare = Callable[[Sequence[Outcome]], Iterator[Comparison]]
 
 
-@dataclass(frozen=True, slots=True)
-class _Run:
-    """The result of running forward and backward over some samples in a trial."""
-
-    outcomes: list[Outcome]
-    gradient: Tensor  # a sample of the elements: see `_sketch`
-    buffers: list[Tensor]
-    share: float = 1.0  # of its micro-batch
-
-    @property
-    def loss(self) -> float:
-        return sum(outcome.loss or 0.0 for outcome in self.outcomes)
-
-
-class Sandbox:
-    """Runs the script's passes outside of a step, without random numbers and without lasting effects."""
-
-    def __init__(self, session: Session) -> None:
-        self._session, self._gradients, self._prepared = session, session.steps.gradients, session.prepared
-        self._buffers = [buffer.detach().clone() for buffer in self._prepared.buffer_tensors()]
-        self.tolerance = EXACT
-
-    @contextlib.contextmanager
-    def __call__(self) -> Iterator[None]:
-        """Run the block with empty gradients, constant random numbers and no stdout, then restore gradients and
-        buffers.
-        """
-        mode, outside = ConstantRandomness(), self._gradients.take()  # type: ignore[no-untyped-call]
-        stance = getattr(torch.compiler, "set_stance", lambda name: contextlib.nullcontext())
-        seed_all(0, self._session.generator)
-        try:
-            with contextlib.redirect_stdout(io.StringIO()), stance("force_eager"), mode:
-                yield
-        finally:
-            self.tolerance = max(self.tolerance, mode.tolerance)
-            self._gradients.put(outside)
-            for buffer, value in zip(self._prepared.buffers, self._buffers, strict=True):
-                buffer.put(value)
-
-
 class Trial:
-    """An experiment that computes samples both whole and in parts, to find out how a batch may be divided.
+    """An experiment that compares samples computed whole and in parts, to find out how a batch may be divided.
 
     Args:
         start: The script's objects before the step's passes.
-        make_piece: Collates samples into a piece of the micro-batch with the given number.
+        buffer_names: The names of the prepared models' buffers.
+        sizes: The sizes of the step's first one or two micro-batches.
+        smallest_part: The fewest samples that a shard would get if the step were divided evenly.
         needs_all_values: Whether a value that cannot be sent to other workers rules a division out.
+
+    Attributes:
+        whole: The selection of all samples, with which the other runs are compared.
     """
 
     def __init__(
         self,
-        session: Session,
         start: Snapshot,
-        make_piece: Callable[[Sequence[Any], int], Piece],
-        run_pieces: RunPieces,
+        buffer_names: Sequence[str],
+        sizes: Sequence[int],
         *,
+        smallest_part: int,
         needs_all_values: bool,
     ) -> None:
-        self._session, self._prepared, self._start = session, session.prepared, start
-        self._make_piece, self._run_pieces, self._needs_all_values = make_piece, run_pieces, needs_all_values
-        self._sandbox = Sandbox(session)
+        self._start, self._buffer_names, self._needs_all_values = start, buffer_names, needs_all_values
+        self.whole: Selection = tuple(enumerate(map(range, sizes)))
+        self._singles: list[Selection] = [(one,) for one in self.whole] if sizes[1:] else []
+        size = sizes[0]  # its parts have unequal sizes where possible, so that a wrong weighting shows
+        edge = min(max(1, min(smallest_part, 2), size // 3), size // 2)
+        self._parts: list[Selection] = [((0, range(edge)),), ((0, range(edge, size)),)] if edge else []
+        self._shares = [edge / size, (size - edge) / size]
+        self._tolerance = EXACT
+        self._compute: Callable[[Selection], TrialRun]
 
-    def run(self, evidence: Evidence, batches: Sequence[Sequence[Any]], smallest_part: int) -> Evidence:
-        """Run the trial on a step's first one or two micro-batches, and return an updated copy of `evidence`.
+    @property
+    def selections(self) -> list[Selection]:
+        """The runs that the trial usually needs. Two workers that take them in turn have about equal work."""
+        if self._singles:
+            return [self._singles[0], self.whole, self._singles[1], *self._parts]
+        return [*self._parts[:1], self.whole, *self._parts[1:]]
 
-        Raises:
-            ConfigurationError: A pass changes parameters, which cannot be undone.
-        """
-        self._session.steps.gradients.stop_watching()
+    def run(self, evidence: Evidence, compute: Callable[[Selection], TrialRun]) -> Evidence:
+        """Compare the runs that `compute` returns, and return an updated copy of `evidence`."""
+        self._compute, self._tolerance = compute, EXACT
         found = replace(evidence, attempts=evidence.attempts + 1, is_due=False)
-        weights = _sketch(self._prepared.parameters)
-        reference = self._run(batches)
-        if not torch.equal(weights.nan_to_num(), _sketch(self._prepared.parameters).nan_to_num()):
-            raise ConfigurationError(
-                "the script changes parameters while it computes the loss, and orch may have to compute a loss twice: "
-                "change them after the optimizer's step"
-            )
+        reference = self._run(self.whole)
         if not (reference.gradient.isfinite().all() and reference.gradient.any()):
             return found
         found.trials += 1
-        singles = [self._run([batch], number) for number, batch in enumerate(batches)] if batches[1:] else [reference]
-        if batches[1:] and found.whole:
-            found.whole = self._counts(found, found.whole, reference, singles)
+        singles = [*map(self._run, self._singles)] or [reference]
+        if self._singles and found.whole:
+            found.whole = self._counts(found, found.whole, reference, singles, [1.0] * len(singles))
             compare = _in_sequence(self._start, singles)
-            found.sequence_rules, fits = self._rules(found, found.sequence_rules, compare, reference, batches)
+            found.sequence_rules, fits = self._rules(found, found.sequence_rules, compare, reference, self.whole)
             found.whole = found.whole if fits else []
-        if len(batches[0]) > 1:
-            self._try_parts(found, batches[0], smallest_part, reference, singles)
+        if self._parts:
+            self._try_parts(found, reference, singles)
         elif found.trials <= FIRST_TRIALS:
             found.split = []
         return found
 
-    def _try_parts(
-        self, found: Evidence, samples: Sequence[Any], smallest: int, reference: _Run, singles: Sequence[_Run]
-    ) -> None:
-        """Compute a micro-batch in two parts, and drop from `found` the weightings and merge rules that miss the whole.
-
-        The parts have unequal sizes where possible, so that a wrong weighting shows.
-        """
-        edge = min(max(1, min(smallest, 2), len(samples) // 3), len(samples) // 2)
+    def _try_parts(self, found: Evidence, reference: TrialRun, singles: Sequence[TrialRun]) -> None:
+        """Drop from `found` the weightings and merge rules by which a micro-batch's two parts miss the whole."""
         try:
-            parts = [
-                replace(self._run([own]), share=len(own) / len(samples)) for own in (samples[:edge], samples[edge:])
-            ]
+            parts = [*map(self._run, self._parts)]
+        except torch.OutOfMemoryError:
+            raise
         except Exception as error:  # noqa: BLE001 - plain Python never computes these parts, so they may fail
             found.split, found.obstacle = [], found.obstacle or f"a part of a batch raises {error!r}"
             return
         if found.split:
-            found.split = self._counts(found, found.split, reference, [*parts, *singles[1:]])
+            shares = [*self._shares, *[1.0] * len(singles[1:])]
+            found.split = self._counts(found, found.split, reference, [*parts, *singles[1:]], shares)
         compare = _in_parts(self._start, parts)
-        found.part_rules, fits = self._rules(found, found.part_rules, compare, singles[0], [samples])
+        found.part_rules, fits = self._rules(found, found.part_rules, compare, singles[0], self.whole[:1])
         found.split = found.split if fits else []
 
-    def _run(self, batches: Sequence[Sequence[Any]], first: int = 0) -> _Run:
-        with self._sandbox():
-            found = self._run_pieces([self._make_piece(batch, first + at) for at, batch in enumerate(batches)])
-            parameters = [parameter for parameter in self._prepared.parameters if parameter.requires_grad]
-            gradient = _sketch(
-                [one.grad if one.grad is not None else one.new_zeros(()).expand_as(one) for one in parameters]
-            )
-            return _Run(found, gradient, [_sketch([buffer]) for buffer in self._prepared.buffer_tensors()])
+    def _run(self, selection: Selection) -> TrialRun:
+        run = self._compute(selection)
+        self._tolerance = max(self._tolerance, run.tolerance)
+        return run
 
-    def _counts(self, found: Evidence, candidates: Sequence[str], whole: _Run, parts: Sequence[_Run]) -> list[str]:
+    def _counts(
+        self,
+        found: Evidence,
+        candidates: Sequence[str],
+        whole: TrialRun,
+        parts: Sequence[TrialRun],
+        shares: Sequence[float],
+    ) -> list[str]:
         """Return the `candidates` (such as "samples" or "tokens") that weight the parts to give the whole's gradient
         and loss.
 
-        If there is none, the reason is recorded in `found.obstacle`.
+        `shares` has each part's share of its micro-batch. If no candidate fits, `found.obstacle` gets the reason.
         """
-        tolerance = self._sandbox.tolerance
-        for number, buffer in enumerate(self._prepared.buffers):
+        tolerance = self._tolerance
+        for number, name in enumerate(self._buffer_names):
             if not all(_is_near(part.buffers[number], whole.buffers[number], tolerance) for part in parts):
-                found.obstacle = found.obstacle or f"buffer {buffer.name} depends on the whole batch, as in BatchNorm"
+                found.obstacle = found.obstacle or f"buffer {name} depends on the whole batch, as in BatchNorm"
                 return []
         errors = {}
         for count in candidates:
-            if (weights := _weights(count, parts)) is not None:
+            if (weights := shares if count == SAMPLES else _weights(count, parts)) is not None:
                 weighted = [(weight, part) for weight, part in zip(weights, parts, strict=True) if weight]
                 gradient = sum(weight * part.gradient for weight, part in weighted)
                 length = sum(weight * float(part.gradient.norm()) for weight, part in weighted)
@@ -190,21 +149,23 @@ class Trial:
         found: Evidence,
         known: dict[str, list[str]],
         compare: Compare,
-        whole: _Run,
-        batches: Sequence[Sequence[Any]],
+        whole: TrialRun,
+        selection: Selection,
     ) -> tuple[dict[str, list[str]], bool]:
         """Narrow the `known` merge rules of each value to those that reproduce the value in the run `whole`.
+
+        `selection` has the samples of that run.
 
         Returns:
             The remaining rules by name, and whether every value can be merged. If not, `found.obstacle` has a reason.
         """
-        rules, tolerance = dict(known), self._sandbox.tolerance
+        rules, tolerance = dict(known), self._tolerance
         for parts, value, candidates in compare(whole.outcomes):
             for name, fitting in batch_part_merge_rules.matching(parts, value, candidates, tolerance):
                 if len(parts.values) > 1 or not fitting:
                     rules[name] = [rule for rule in rules.get(name, fitting) if rule in fitting]
         if not all(rules.values()):  # a value that differs between equal runs, such as a time, may come from any part
-            again = _in_sequence(self._start, [self._run(batches)])
+            again = _in_sequence(self._start, [self._run(selection)])
             for parts, value, _ in again(whole.outcomes):
                 rules |= {
                     name: [LAST]
@@ -221,7 +182,7 @@ class Trial:
         return rules, not obstacles
 
 
-def _in_parts(start: Snapshot, runs: Sequence[_Run]) -> Compare:
+def _in_parts(start: Snapshot, runs: Sequence[TrialRun]) -> Compare:
     """Return a function that pairs each value of a micro-batch's outcome with those of its parts."""
     parts = [run.outcomes[0] for run in runs]
 
@@ -237,7 +198,7 @@ def _in_parts(start: Snapshot, runs: Sequence[_Run]) -> Compare:
     return compare
 
 
-def _in_sequence(start: Snapshot, runs: Sequence[_Run]) -> Compare:
+def _in_sequence(start: Snapshot, runs: Sequence[TrialRun]) -> Compare:
     """Return a function that pairs each value after a sequence of micro-batches with those of separate runs."""
     singles = [run.outcomes[-1] for run in runs]
 
@@ -264,20 +225,11 @@ def _missing(whole: Outcome, parts: Sequence[Outcome]) -> Iterator[Comparison]:
     return ((Parts(name, [None], None, ()), None, ()) for name in names)
 
 
-def _weights(count: str, parts: Sequence[_Run]) -> list[float] | None:
+def _weights(count: str, parts: Sequence[TrialRun]) -> list[float] | None:
     """Return the factors of the parts' gradients if they are weighted by `count`, or None if it was not counted."""
-    if count == SAMPLES:
-        return [part.share for part in parts]
     counts = [part.outcomes[0].counts.get(count) for part in parts]
     total = sum(filter(None, counts))
     return None if None in counts or not total else [(own or 0.0) / total for own in counts]
-
-
-def _sketch(tensors: Sequence[Tensor]) -> Tensor:
-    """Return evenly spaced elements of each tensor, fewer than twice SKETCHED of each, in one tensor on the CPU."""
-    flat = (torch.view_as_real(one.detach()) if one.is_complex() else one.detach() for one in tensors)
-    few = [one.reshape(-1)[:: (one.numel() // SKETCHED) | 1].to("cpu", torch.float64, copy=True) for one in flat]
-    return torch.cat(few) if few else torch.zeros(0)
 
 
 def _is_near(one: Tensor, other: Tensor, tolerance: float) -> bool:

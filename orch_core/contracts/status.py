@@ -16,6 +16,9 @@ from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 
+#: The start of `WorkerStatus.doing` during work for a framework adapter's trial, which the other members wait for.
+TRIAL = "trial: "
+
 
 class Phase(StrEnum):
     """The phase of a worker's script, from startup to the end of training."""

@@ -266,6 +266,10 @@ class Session:
         if self._notes is not None:
             self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
 
+    def tell_doing(self, activity: str) -> None:
+        """Report what the script is doing, for the display, until the next step begins."""
+        self._bridge.tell_now(doing=activity)
+
     def tell_epoch(self, epoch: int) -> None:
         self._bridge.tell(epoch=epoch)
 

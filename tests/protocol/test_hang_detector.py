@@ -8,7 +8,8 @@ from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Note, Phase, ProcessState, Stacks
+from orch_core.contracts.status import TRIAL, Note, Phase, ProcessState, Stacks
+from orch_core.protocol.leader import hang_detector
 from orch_core.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
 from tests.protocol.test_decision import A, B, C, running
 
@@ -41,7 +42,7 @@ def beats(job, *workers, seconds):
 
 
 def same(status):
-    kept = ("phase", "applied", "entered", "computing", "view", "opened", "steps_per_s", "left", "cursor")
+    kept = ("phase", "applied", "entered", "computing", "view", "opened", "steps_per_s", "left", "cursor", "doing")
     return {name: getattr(status, name) for name in kept}
 
 
@@ -54,6 +55,17 @@ def test_who_is_waited_for_too_long_is_stuck():
     assert not beats(job, A, B, C, seconds=PATIENCE_S - 0.5).cluster_state.stuck
     (entry,) = beats(job, A, B, C, seconds=0.5).cluster_state.stuck
     assert (entry.worker, entry.step, entry.shard, entry.replaced) == (B, 4, 1, False)
+
+
+@pytest.mark.parametrize("spec", [{}, {"step_timeout_s": 2.0}])
+def test_a_trial_is_a_hang_only_if_one_of_its_passes_takes_very_long(spec, monkeypatch):
+    monkeypatch.setattr(hang_detector, "TRIAL_PATIENCE_S", 3 * PATIENCE_S)
+    job = held_up(where=None, **spec)
+    for number in (1, 2):
+        at(job, B, 3, doing=f"{TRIAL}pass {number}")
+        assert not beats(job, A, B, C, seconds=3 * PATIENCE_S - 1).cluster_state.stuck
+    (entry,) = beats(job, A, B, C, seconds=1).cluster_state.stuck
+    assert entry.worker == B
 
 
 def test_the_event_waits_for_the_stacks_and_carries_them():

@@ -6,6 +6,7 @@ a fork. On orch it is a job of one worker that computes all shards, so it needs 
 
 import json
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -18,6 +19,7 @@ from typing import Any
 
 SHARDS = 3
 HANG_S = 600
+ROUTINE = re.compile(r"trains on orch|^trials check|^trial \d+ took")  # messages that every job prints
 _sizes: SimpleQueue[int] = SimpleQueue()  # not a list, whose changes orch would undo and merge
 
 
@@ -65,7 +67,7 @@ def run(
     for name, (plain, ours) in json.loads(done.stdout.splitlines()[-1]).items():
         assert not plain["error"], f"{name}: {plain['error']}"
         lines = (line.partition("orch: ")[2] for line in ours["output"].splitlines())
-        messages = [line for line in lines if line and "trains on orch" not in line]
+        messages = [line for line in lines if line and not ROUTINE.search(line)]
         found[name] = Compared(
             numbers(plain["result"]), numbers(ours["result"]), messages, ours["sizes"], ours["error"]
         )

@@ -39,7 +39,7 @@ LARGE_JOB_SILENCE_S = 15.0  # for a large job's leader, which may be overloaded;
 STALL_S = 30.0
 TICK_S = 0.001  # a deadline is checked this long after it expires
 
-_POSITION = attrgetter("applied", "entered", "computing", "in_collective")
+_POSITION = attrgetter("applied", "entered", "computing", "in_collective", "doing")
 
 BrokenLinks: TypeAlias = Mapping[WorkerId, Set[WorkerId]]  # each link is listed at both of its ends
 S = TypeVar("S", bound=WorkerStatus | AgentStatus)

@@ -16,6 +16,9 @@ The waiting members hold the state, so its last holder is never killed. A worker
 death in that shard (`incarnations._poison`). If the last remaining member hangs in such a shard too, the job fails,
 because no other worker could continue.
 
+The trials of the framework adapters, and the undivided steps before them, give one member much more work than the
+others before any step's duration is known. A member that reports such work gets at least 10 minutes for each pass.
+
 If *all* members hang, none waits for another and none counts as stuck. `orch run` then shows how long ago the last step
 was, and where each worker is.
 
@@ -27,7 +30,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
 from orch_core.contracts.ids import Shard, Step, WorkerId
-from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
+from orch_core.contracts.status import TRIAL, Phase, ProcessState, Stacks, WorkerStatus
 from orch_core.protocol.leader import device_hangs
 from orch_core.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
 from orch_core.protocol.leader.failure_detector import Heard, Observed, is_stale
@@ -35,6 +38,7 @@ from orch_core.protocol.leader.views import install
 from orch_core.protocol.leader.worker_lifecycle import DEATHS_KEPT
 
 PATIENCE_S = 10.0
+TRIAL_PATIENCE_S = 600.0
 STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them
 
 Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
@@ -124,7 +128,8 @@ def _waited_for(
         waiting, waiting_since, patience_s = by_step[step]
         if waiting and (is_in_script or stalled_s(status) >= patience_s):
             since = max(heard.moved_at, waiting_since)
-            yield status.worker, since + patience_s, stalled_s(status) >= max(STALLED_S, patience_s / 2)
+            allowed_s = max(patience_s, TRIAL_PATIENCE_S) if status.doing.startswith(TRIAL) else patience_s
+            yield status.worker, since + allowed_s, stalled_s(status) >= max(STALLED_S, patience_s / 2)
 
 
 def _has_entered(status: WorkerStatus, view: View, step: Step) -> bool:

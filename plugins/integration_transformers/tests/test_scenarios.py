@@ -33,6 +33,7 @@ TRAINER = {
     "sum": (False, LOSS),
     "BatchNorm": (False, "running_mean"),
     "standard deviation": (False, "trainer.own"),
+    "no room for trials": (False, "a trial has run out of the device's memory"),
 }
 LOOPS = {
     "totals": (True, None),
@@ -50,9 +51,10 @@ LOOPS = {
 
 def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, env=ENVIRONMENT)
-    dropout, moves = found.pop("dropout"), found.pop("moves weights")
+    random, moves = (found.pop("dropout"), found.pop("noise")), found.pop("moves weights")
     scenarios.check(found, TRAINER, BATCH)
-    assert (dropout.error, dropout.messages, dropout.is_split(BATCH)) == ("", [], True)
+    assert [(one.error, one.messages, one.is_split(BATCH)) for one in random] == [("", [], True)] * 2
+    assert found["mean"].sizes[:4] == [BATCH, 2, BATCH, BATCH - 2]  # a step, and one pass for each run of its trial
     assert "the script changes parameters while it computes the loss" in moves.error
 
 

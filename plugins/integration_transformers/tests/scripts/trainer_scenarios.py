@@ -5,6 +5,7 @@ import time
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils._python_dispatch import _get_current_dispatch_mode
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
@@ -177,6 +178,18 @@ class MovesWeights(Net):
         return super().forward(x, labels)
 
 
+class Noise(nn.Module):
+    def forward(self, x):
+        return x + torch.randn_like(x)
+
+
+class NoRoomForTrials(Net):
+    def forward(self, x, labels):
+        if _get_current_dispatch_mode() is not None:
+            raise torch.OutOfMemoryError
+        return super().forward(x, labels)
+
+
 SCENARIOS = {
     "mean": train,
     "two micro-batches": lambda: train(gradient_accumulation_steps=2),
@@ -196,6 +209,8 @@ SCENARIOS = {
     "BatchNorm": lambda: train(lambda: Net(middle=lambda: nn.BatchNorm1d(8)), gradient_accumulation_steps=3),
     "standard deviation": lambda: train(kind=Meters),
     "dropout": lambda: train(lambda: Net(middle=nn.Dropout)),
+    "noise": lambda: train(lambda: Net(middle=Noise)),
+    "no room for trials": lambda: train(NoRoomForTrials),
     "moves weights": lambda: train(MovesWeights),
 }
 

@@ -1,0 +1,97 @@
+"""The division of a trial's passes among the workers, and the reports of its progress.
+
+The workers compute the trial's runs side by side, and one of them then compares the results. Only a trial that finds no
+obstacle is accepted that way, because a difference between two runs could also come from their workers: one of them may
+be the main process, or may never have run the script's pass. Any other trial is repeated on a single worker, and so are
+all later ones.
+"""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from orch_core.adapters.allowed_batch_splits import Evidence
+from orch_core.adapters.trial_passes import Selection, TrialPasses, TrialRun
+from orch_core.adapters.whole_vs_split_batch_trial import Trial
+from orch_core.contracts.status import TRIAL
+from orch_core.worker.session import Session
+
+
+class _NotComputedError(Exception):
+    """The trial needs a run that the workers have not computed in advance."""
+
+
+class SharedTrial:
+    """One worker's side of a trial. `warn` prints a message on this worker."""
+
+    def __init__(self, session: Session, trial: Trial, passes: TrialPasses, warn: Callable[[str], None]) -> None:
+        self._session, self._trial, self._passes, self._warn = session, trial, passes, warn
+        self._begun = 0  # runs on this worker
+
+    def run(self, evidence: Evidence) -> Evidence:
+        """Run the trial together with all other workers, and return an updated copy of `evidence`."""
+        try:
+            runs = self._compute_in_advance(evidence) if evidence.is_shared and not evidence.obstacle else {}
+            (found,) = self._session.gathering.map(lambda _: dataclasses.asdict(self._judge(evidence, runs)), [None])
+            return Evidence(**found)
+        finally:
+            self._session.tell_doing("")
+
+    def _compute_in_advance(self, evidence: Evidence) -> dict[Selection, TrialRun]:
+        """Divide the trial's runs among the workers. Return all of them, or none if one is unusable.
+
+        Intercepting random numbers is slow. So unless the script is known to draw some, only the run over all samples
+        does it, which shows whether the others should have.
+        """
+        selections, whole = self._trial.selections, self._trial.whole
+        is_random = evidence.is_random or any(map(_has_dropout, self._session.prepared.models))
+
+        def compute(selection: Selection) -> list[Any] | None:
+            try:
+                return self._compute(selection, intercepts=is_random or selection == whole).packed()
+            except Exception:  # noqa: BLE001 - the trial on a single worker meets the error again, and knows its meaning
+                return None
+
+        packed = zip(selections, self._session.gathering.map(compute, selections), strict=True)
+        runs = {selection: TrialRun.unpacked(run) for selection, run in packed if run is not None}
+        if len(runs) < len(selections):
+            return {}
+        if runs[whole].is_random and not is_random:
+            evidence.is_random = True
+            return self._compute_in_advance(evidence)
+        return runs
+
+    def _judge(self, evidence: Evidence, runs: Mapping[Selection, TrialRun]) -> Evidence:
+        unused = dict(runs)
+
+        def look_up(selection: Selection) -> TrialRun:
+            if selection not in unused:
+                raise _NotComputedError
+            return unused.pop(selection)
+
+        try:
+            if runs and not (found := self._trial.run(evidence, look_up)).obstacle:
+                return found
+        except _NotComputedError:
+            pass
+        evidence = dataclasses.replace(evidence, is_shared=False)
+        try:
+            return self._trial.run(evidence, self._compute)
+        except torch.OutOfMemoryError:
+            self._warn(
+                "a trial has run out of the device's memory and is left out, so batches are divided only as earlier "
+                "trials allow: use a smaller batch with more gradient accumulation"
+            )
+            return dataclasses.replace(evidence, attempts=evidence.attempts + 1, is_due=False)
+
+    def _compute(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
+        self._begun += 1
+        samples = sum(len(positions) for _, positions in selection)
+        self._session.tell_doing(f"{TRIAL}pass {self._begun}, over {samples} of the step's samples")
+        return self._passes.run(selection, intercepts=intercepts)
+
+
+def _has_dropout(model: torch.nn.Module) -> bool:
+    return any(isinstance(module, torch.nn.Dropout) and module.p > 0 for module in model.modules())
