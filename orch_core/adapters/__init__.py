@@ -12,10 +12,11 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.custom_training_loop` runs the steps of a script that has a training loop of its own.
 """
 
+from orch_core.adapters.batch_streams import as_data_loader
 from orch_core.adapters.custom_training_loop import OwnLoop
 from orch_core.adapters.dataloader_batch_order import Interleaved
 from orch_core.adapters.framework_training_step import MicroBatchLoader, Training, ranks_of, say, start
-from orch_core.adapters.main_first import main_first
+from orch_core.adapters.main_first import from_main, main_first, wait_for_main
 from orch_core.adapters.object_changes import APPEND, Snapshot
 from orch_core.adapters.partial_batch_results import Outcome, Piece, count_tokens
 from orch_core.adapters.script_state import EarlierState, EarlierVariables
@@ -37,7 +38,9 @@ __all__ = [
     "Piece",
     "Snapshot",
     "Training",
+    "as_data_loader",
     "count_tokens",
+    "from_main",
     "is_own",
     "is_own_module",
     "load",
@@ -49,4 +52,5 @@ __all__ = [
     "script_frames",
     "share",
     "start",
+    "wait_for_main",
 ]

@@ -117,6 +117,8 @@ class Training:
         """
         made = optimizer_step_loaders.make_loader(self.session, loader, accumulation, self.ranks, **options)
         made.decide = self.decide
+        if _is_stream(made) and loader.batch_sampler is None and not self.ranks and accumulation < self.run.shards:
+            self.report_obstacle("the stream gives whole batches")
         return made
 
     def with_state_dict(self, names: Collection[str], but: Callable[[Any], bool]) -> list[Any]:

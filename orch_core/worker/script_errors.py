@@ -55,6 +55,12 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
             f"orch: a pass sees one of {session.steps.cursor.shards} parts of the batch, so take sizes from the "
             f"samples, as in x.size(0), and not from the batch size",
         )
+    if "invalid device ordinal" in text:
+        _note(
+            error,
+            "orch: a worker sees only its own GPU: choose the device by run.device, LOCAL_RANK, accelerator.device or "
+            "local_process_index, and not by RANK or process_index",
+        )
     if _wants_process_group(error):
         _note(
             error,

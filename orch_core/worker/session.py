@@ -236,6 +236,12 @@ class Session:
         """Whether other workers have begun to train."""
         return self._bridge.job_runs()
 
+    @property
+    def main_prepares(self) -> bool:
+        """Whether the main worker's script has yet to reach its training loop."""
+        self._bridge.job_runs()  # waits for the first cluster state
+        return self._bridge.main_prepares
+
     def joins(self) -> bool:
         """Return whether this worker is joining a running job. If so, announce the worker so that it can catch up."""
         if not local_ranks.current().decided("joining", self._bridge.job_runs):

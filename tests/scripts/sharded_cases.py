@@ -444,6 +444,18 @@ def whole_tensor_on_one_rank(run):
     train(run, model, optimizer, after=lambda: run.is_main and model[0].weight.full_tensor())
 
 
+def generation(run):
+    """The processes' answers end at different lengths, and each needs the others for every token."""
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 8, "hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2}
+    whole = LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, initializer_range=1.0, pad_token_id=0, **sizes))
+    model, rank = fully_shard(copy.deepcopy(whole), mesh=run.mesh()["dp"]), dist.get_rank()
+    prompt, options = torch.tensor([[3 + rank]]), {"max_new_tokens": 2 + 3 * rank, "eos_token_id": None}
+    assert torch.equal(model.generate(prompt, **options), whole.generate(prompt, **options))
+
+
 def own_all_reduce(run):
     train(run, *sharded(run), after=lambda: all_reduce(torch.ones(())))
 

@@ -54,6 +54,7 @@ def test_slices_cover_a_shard_once_and_every_process_loads_something(samples, sl
         ("evaluation_and_exchanges", 3),
         ("buffers_and_dropout", 2),
         ("restored_state", 2),
+        ("generation", 2),
     ],
 )
 def test_a_sharded_model_gives_the_results_of_the_whole_one(case, processes):

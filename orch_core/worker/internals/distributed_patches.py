@@ -25,6 +25,9 @@ COMBINING = (
     *("all_gather", "all_gather_into_tensor", "all_gather_object", "gather", "gather_object"),
     *("broadcast", "broadcast_object_list", "scatter", "scatter_object_list"),
 )
+#: Modules whose collectives are meant for the processes that share a sharded model, which are those of one worker.
+#: `generate()` keeps calling the model until the sequences of all of them have ended.
+FOR_ONE_MODEL = ("transformers.generation.",)
 ONE_WORKER = (
     "torch.distributed.{name}() would combine only the processes of this worker, not those of the job: use run.log(), "
     'run.sum() or run.gather(). If you mean this worker\'s processes, give it group=run.mesh()["dp"].get_group()'
@@ -178,8 +181,8 @@ def _refusing_the_world(collective: Function) -> Function:
     @functools.wraps(collective)
     def checked(*args: Any, **options: Any) -> Any:
         group = args[position] if len(args) > position else options.get("group")
-        caller = sys._getframe(1).f_code.co_filename
-        if group in (None, dist.group.WORLD) and not caller.startswith(TORCH):
+        caller, module = sys._getframe(1).f_code.co_filename, sys._getframe(1).f_globals.get("__name__", "")
+        if group in (None, dist.group.WORLD) and not (caller.startswith(TORCH) or module.startswith(FOR_ONE_MODEL)):
             advice = IN_A_LIBRARY if caller.startswith(_LIBRARIES) else ONE_WORKER
             raise LoopError(advice.format(name=collective.__name__))
         return collective(*args, **options)

@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from orch_core.worker.seeds import seed_of
 
 FORGETS_BUFFER = "state_dict() lacks what is in the buffer of its shuffle(), unlike that of orch.shuffled()"
@@ -39,8 +41,27 @@ def fit_to_lane(parts: Iterable[Any], lane: int, lanes: int, processes: int) -> 
 
 def why_one_lane(parts: Iterable[Any]) -> str:
     """Return the reason why the stream must not be split into lanes, or "" if none is known."""
-    cuts = any(type(part).__name__ in ("SkipExamplesIterable", "TakeExamplesIterable") for part in parts)
-    return "its skip() and take() would mean other samples in several: choose files instead" if cuts else ""
+    for part in parts:
+        if type(part).__name__ in ("SkipExamplesIterable", "TakeExamplesIterable"):
+            return "its skip() and take() would mean other samples in several: choose files instead"
+        if _stages_from_loader(part):
+            return "its DataLoader splits the files among its own processes"
+    return ""
+
+
+def plain_loader_of(stream: Any) -> Any:
+    """Return the DataLoader of a `WebLoader` that only passes its batches on, or None for any other stream."""
+    stages = _stages_from_loader(stream)
+    is_plain = (
+        len(stages) == 1 and stream.repetitions == 1 and type(stream).__iter__.__module__.startswith("webdataset")
+    )
+    return stages[0] if is_plain else None
+
+
+def _stages_from_loader(value: Any) -> list[Any]:
+    """Return the stages of a WebDataset pipeline that begins with a DataLoader, or an empty list."""
+    stages = getattr(value, "pipeline", []) if is_webdataset(value) else []
+    return stages if stages and isinstance(stages[0], DataLoader) else []
 
 
 def why_no_state(parts: Iterable[Any]) -> str:

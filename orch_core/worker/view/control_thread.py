@@ -36,6 +36,7 @@ from orch_core.protocol.worker import leaderless_timeouts
 from orch_core.protocol.worker.catch_up import Joiner
 from orch_core.protocol.worker.device_stall_clock import Stall, StallClock
 from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
+from orch_core.protocol.worker.main_readiness import main_prepares
 from orch_core.protocol.worker.member import EVICTED, Member
 from orch_core.protocol.worker.member_events import (
     CloseGroup,
@@ -568,6 +569,7 @@ class ControlThread:
         me, view = self._setting.worker, cluster_state.view
         self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
         self._last_hours.has_successor = has_successor(cluster_state, me)
+        self._bridge.main_prepares = main_prepares(cluster_state)
         self._bridge.hear(
             Instructions.of(cluster_state),
             job_runs=view is not None or bool(cluster_state.checkpoints),

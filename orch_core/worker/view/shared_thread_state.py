@@ -134,6 +134,7 @@ class ControlBridge:
         self.feeds = Feeds()  # the joiners that catch up from this worker
         self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
         self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
+        self.main_prepares = False  # the main worker's script has yet to reach its training loop
         self._stepper = Stepper(shards, costs_count=costs_count)
         self._changed = threading.Condition()
         self._waiting = 0  # threads

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
-from orch_core.adapters import Training
+from orch_core.adapters import Training, as_data_loader
 from orch_core.contracts.errors import ConfigurationError
 
 ENDLESS = 2**48  # batches
@@ -52,10 +52,16 @@ class TrainBatches:
         self, trainer: Any, training: Training, loader: Any, *, devices: int, next_epoch: Callable[[], bool]
     ) -> None:
         self._trainer, self._training, self._plain, self._next_epoch = trainer, training, loader, next_epoch
+        loader = as_data_loader(loader, training.ranks)
         self.accumulate = int(trainer.accumulate_grad_batches)
         is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
         self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
         devices = 1 if training.ranks else devices
+        if devices > 1 and loader is not self._plain and loader.batch_sampler is None:
+            raise ConfigurationError(
+                f"orch cannot join the batches of a {type(self._plain).__name__} for {devices} devices: start the job "
+                f"with --workers {devices} --per-worker-batches, or leave out `devices`"
+            )
         is_indexed = is_plain and not self.is_stream and loader.batch_sampler is not None
         self.steps = training.loader(
             loader,

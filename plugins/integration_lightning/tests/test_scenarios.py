@@ -26,6 +26,8 @@ EXPECTED = {
     "confusion matrix": (True, None),
     "buffer": (True, None),
     "batch sampler": (True, None),
+    "WebLoader": (True, None),
+    "WebLoader with stages, three batches": (False, "every worker reads all of WebLoader"),
     "DataLoader subclass": (False, None),
 }
 
@@ -34,4 +36,7 @@ def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPT, tmp_path, env=ENVIRONMENT)
     (late,) = found.pop("hook between batches").messages
     assert "a hook sets self.weight between the batches" in late
+    staged = found.pop("WebLoader with stages")
+    assert staged.ours == pytest.approx(staged.plain, abs=1e-4)
+    assert "because the stream gives whole batches" in staged.messages[0]
     scenarios.check(found, EXPECTED, BATCH)

@@ -236,6 +236,7 @@ class OnOrch(CountsRanks, Accelerator):
 
     def wait_for_everyone(self) -> None:
         if not (self.loops.counted is not None or self._is_writing or process_identity.runs_for_main):
+            adapters.wait_for_main()
             self.run.once(lambda: None)
 
     def end_training(self) -> None:

@@ -1,22 +1,25 @@
 """A worker's identity in Accelerate: it has its own index, but seeds and divides data as process 0 of 1.
 
 orch does the work of a process group. Accelerate would start one if it found LOCAL_RANK, so that is hidden from it.
-The index stays, because frameworks and scripts choose by it who writes files.
+The process index stays, because frameworks and scripts choose by it who writes files. Scripts choose their device by
+the local index, so that one names the device that the worker sees, and does not decide who is the local main process.
 """
 
 import contextlib
 import functools
 import os
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-import accelerate.utils.random
+import accelerate.utils
 from accelerate.state import AcceleratorState, PartialState, do_nothing
+from torch import Tensor
 
-from orch_core.adapters import main_first
+from orch_core.adapters import from_main, main_first, wait_for_main
 
 HIDDEN = "LOCAL_RANK"
-INDICES = ("process_index", "local_process_index")
+INDEX = "process_index"
 DECORATORS = ("on_main_process", "on_local_main_process", "on_last_process", "on_process", "on_local_process")
 
 runs_for_main = False  # a function that only the main process calls is running
@@ -38,14 +41,49 @@ def stand_alone() -> None:
             if rank is not None:
                 os.environ[HIDDEN] = rank
         if is_new:
-            number = int(os.environ.get("RANK", "0"))
-            PartialState._shared_state.update(dict.fromkeys(INDICES, number))
+            PartialState._shared_state.update(
+                process_index=int(os.environ.get("RANK", "0")), local_process_index=int(rank or "0")
+            )
 
     PartialState.__init__ = make
+    PartialState.is_local_main_process = PartialState.is_main_process
+    PartialState.wait_for_everyone = lambda self: wait_for_main()
     PartialState.main_process_first = PartialState.local_main_process_first = lambda self: main_first()
     for name in DECORATORS:
         setattr(PartialState, name, _for_main(getattr(PartialState, name)))
-    accelerate.utils.set_seed = accelerate.utils.random.set_seed = _same_everywhere(accelerate.utils.set_seed)
+    _replace("set_seed", _same_everywhere(accelerate.utils.set_seed))
+    _replace("broadcast", _broadcast)
+    _replace("broadcast_object_list", _broadcast_object_list)
+
+
+def _replace(name: str, function: Callable[..., Any]) -> None:
+    """Replace a function of `accelerate.utils`, also in the modules that have already imported it by name.
+
+    A worker may have imported libraries such as TRL in advance. Accelerate's other modules keep the original.
+    """
+    plain = getattr(accelerate.utils, name)
+    for module_name, module in [*sys.modules.items()]:
+        is_internal = module_name.startswith("accelerate.") and not module_name.startswith("accelerate.utils")
+        if not is_internal and getattr(module, "__dict__", {}).get(name) is plain:
+            setattr(module, name, function)
+
+
+def _broadcast(tensor: Any, from_process: int = 0) -> Any:
+    """Give a tensor, or nested tensors, the values of the main worker before training."""
+
+    def receive(own: Tensor) -> Tensor:
+        if (received := from_main(own)) is not own:
+            own.detach().copy_(received)
+        return own
+
+    return tensor if from_process else accelerate.utils.recursively_apply(receive, tensor)
+
+
+def _broadcast_object_list(object_list: list[Any], from_process: int = 0) -> list[Any]:
+    """Give a list the items of the main worker before training, such as the name of a cache or of a run."""
+    if not from_process:
+        object_list[:] = from_main(object_list)
+    return object_list
 
 
 def _for_main(decorator: Callable[..., Any]) -> Callable[..., Any]:
@@ -88,12 +126,12 @@ def _same_everywhere(set_seed: Callable[..., None]) -> Callable[..., None]:
 @contextlib.contextmanager
 def as_main() -> Iterator[None]:
     """Make Accelerate treat this worker as process 0 within the context, so that it writes the main process's files."""
-    states = [state for state in (PartialState._shared_state, AcceleratorState._shared_state) if INDICES[0] in state]
-    before = {name: states[0][name] for name in INDICES}
+    states = [state for state in (PartialState._shared_state, AcceleratorState._shared_state) if INDEX in state]
+    before = states[0][INDEX]
     for state in states:
-        state.update(dict.fromkeys(INDICES, 0))
+        state[INDEX] = 0
     try:
         yield
     finally:
         for state in states:
-            state.update(before)
+            state[INDEX] = before

@@ -13,7 +13,7 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_core.adapters import Outcome, Piece, Training, count_tokens
+from orch_core.adapters import Outcome, Piece, Training, as_data_loader, count_tokens
 from orch_integration_transformers import trl_token_count
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
 
@@ -40,6 +40,7 @@ class TrainLoader:
 
     def __init__(self, trainer: Any, training: Training, loader: Any) -> None:
         self._training, self._plain = training, loader
+        loader = as_data_loader(loader, training.ranks)
         is_plain = type(loader) in (DataLoader, DataLoaderShard, DataLoaderDispatcher)
         self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
         self.steps = training.loader(
@@ -60,8 +61,8 @@ class TrainLoader:
         return getattr(self._plain, name)
 
     def set_epoch(self, epoch: int) -> None:
-        if self.is_stream and hasattr(self._plain.dataset, "set_epoch"):
-            self._plain.dataset.set_epoch(epoch)
+        if self.is_stream and hasattr(self.steps.dataset, "set_epoch"):
+            self.steps.dataset.set_epoch(epoch)
 
     def __iter__(self) -> Iterator[Any]:
         self.newest = None
@@ -77,6 +78,8 @@ class Steps:
         self._model: Any = None
         self._outcomes: Sequence[Outcome] = ()
         self._uses_items: bool | None = None
+        self._main_input: str | None = None
+        self._ops_per_element = 0
         self.scale = 1.0  # of the loss of the piece that is being computed
         self.logged: list[dict[str, float]] | None = None  # by that piece, for the Trainer to log later
         training.count, training.weigh_rank = self._count, self._weigh_rank
@@ -107,8 +110,23 @@ class Steps:
 
     def _count(self, inputs: Any) -> dict[str, float]:
         items = self._trainer._get_num_items_in_batch([inputs], self._trainer.args.device)
-        counts = count_tokens(inputs) | {FLOPS: float(self._plain.floating_point_ops(inputs))}
+        counts = count_tokens(inputs) | {FLOPS: self._floating_point_ops(inputs)}
         return counts if items is None else counts | {ITEMS: float(items)}
+
+    def _floating_point_ops(self, inputs: Any) -> float:
+        """Return the Trainer's estimate of the operations for `inputs`.
+
+        Its own formula is proportional to the size of the main input, and counts the model's parameters each time,
+        which can take a tenth of a step. That is done only once here, because the parameters cannot change on orch.
+        """
+        estimate = self._plain.floating_point_ops
+        if getattr(estimate, "__module__", "") != "transformers.trainer":
+            return float(estimate(inputs))
+        if self._main_input is None:
+            self._main_input = getattr(self._trainer.model, "main_input_name", "input_ids")
+            self._ops_per_element = estimate({self._main_input: torch.empty(1)})
+        is_counted = self._ops_per_element and self._main_input in inputs
+        return float(self._ops_per_element * inputs[self._main_input].numel() if is_counted else 0)
 
     def _items(self, pieces: Sequence[Piece]) -> torch.Tensor | None:
         """Return the `num_items_in_batch` argument for a pass over `pieces`, or None if the Trainer counts no items.

@@ -45,6 +45,7 @@ def adopt() -> None:
         return self._train_on_orch(sys._getframe(1), *args, **options)
 
     Trainer.train = train
+    Trainer.is_local_process_zero = Trainer.is_world_process_zero  # the local index names a device
 
 
 class Job:

@@ -2,6 +2,7 @@
 
 import os
 import sys
+from itertools import product
 from types import SimpleNamespace
 
 import accelerate.utils.random
@@ -97,19 +98,23 @@ def test_other_loops_are_counted_for_each_epoch_and_handed_on():
 
 
 def test_accelerate_sees_one_process_and_scripts_still_see_their_rank(monkeypatch):
-    for name in ("__init__", "main_process_first", "local_main_process_first", *process_identity.DECORATORS):
+    patched = ("__init__", "main_process_first", "local_main_process_first", "wait_for_everyone")
+    for name in (*patched, "is_local_main_process", *process_identity.DECORATORS):
         monkeypatch.setattr(PartialState, name, getattr(PartialState, name))
-    for module in (accelerate.utils, accelerate.utils.random):
-        monkeypatch.setattr(module, "set_seed", module.set_seed)
+    for name, module in product(("set_seed", "broadcast", "broadcast_object_list"), [*sys.modules.values()]):
+        if name in getattr(module, "__dict__", {}):
+            monkeypatch.setitem(vars(module), name, vars(module)[name])
     monkeypatch.setenv("RANK", "2")
-    monkeypatch.setenv("LOCAL_RANK", "2")
+    monkeypatch.setenv("LOCAL_RANK", "0")  # the one GPU that a worker sees
     process_identity.stand_alone()
     PartialState._reset_state()
     state = PartialState(cpu=True)
     assert (state.num_processes, state.process_index, state.is_main_process) == (1, 2, False)
-    assert os.environ["LOCAL_RANK"] == "2"
+    assert (state.local_process_index, state.is_local_main_process, os.environ["LOCAL_RANK"]) == (0, False, "0")
+    assert state.on_local_main_process(lambda: "ran")() is None
     with process_identity.as_main():
         assert state.is_main_process
+        assert state.is_local_main_process
         assert state.on_main_process(lambda: "ran")() == "ran"
     assert not state.is_main_process
     assert state.on_main_process(lambda: "ran")() is None

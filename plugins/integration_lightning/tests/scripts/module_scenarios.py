@@ -6,6 +6,7 @@ import lightning as L
 import numpy as np
 import torch
 import torch.nn.functional as F
+import webdataset as wds
 from torch import nn
 from torch.utils.data import BatchSampler, DataLoader, SequentialSampler, TensorDataset
 from torchmetrics.classification import MulticlassF1Score
@@ -164,6 +165,20 @@ def points(count, seed):
     return TensorDataset(x, (x[:, 0] > 0).long() + (x[:, 1] > 0.8).long())
 
 
+def in_tar_files(data, files):
+    """Return a WebDataset of the samples, which is written to the current folder."""
+    with wds.ShardWriter("%d.tar", maxcount=-(-len(data) // files), verbose=0) as writer:
+        for number, (x, y) in enumerate(data):
+            writer.write({"__key__": str(number), "x.npy": x.numpy(), "y.cls": int(y)})
+    names = [f"{number}.tar" for number in range(files)]
+    return wds.WebDataset(names, shardshuffle=False).decode().to_tuple("x.npy", "y.cls")
+
+
+def rebatched(data):
+    loader = wds.WebLoader(in_tar_files(data, 4).batched(5), batch_size=None, num_workers=2)
+    return loader.unbatched().batched(BATCH).with_epoch(14)
+
+
 def fit(kind=Module, make_loader=lambda data: DataLoader(data, BATCH, shuffle=True), **options):
     torch.manual_seed(0)
     module, record = kind(), Record()
@@ -188,6 +203,9 @@ SCENARIOS = {
     "batch sampler": lambda: fit(
         make_loader=lambda data: DataLoader(data, batch_sampler=Shorter(SequentialSampler(data), BATCH, False))
     ),
+    "WebLoader": lambda: fit(make_loader=lambda data: wds.WebLoader(in_tar_files(data, 1), batch_size=BATCH)),
+    "WebLoader with stages": lambda: fit(make_loader=rebatched),
+    "WebLoader with stages, three batches": lambda: fit(make_loader=rebatched, accumulate_grad_batches=3),
     "DataLoader subclass": lambda: fit(make_loader=lambda data: Doubling(data, BATCH, True), accumulate_grad_batches=3),
 }
 

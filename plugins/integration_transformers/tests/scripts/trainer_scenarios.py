@@ -9,6 +9,7 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
+from orch_core.adapters.disable_randomness import ConstantRandomness
 from orch_integration_transformers import plugin
 from tests.support import scenarios
 from tests.support.scenarios import note_size
@@ -63,7 +64,13 @@ def train(make=Net, data=points, kind=Trainer, callbacks=(), **settings):
     clocked = ("_runtime", "_per_second", "total_flos")
     log = [{key: value for key, value in row.items() if not key.endswith(clocked)} for row in trainer.state.log_history]
     weights = [one.flatten() for one in trainer.model.state_dict().values()]
-    return {"log": log, "weights": weights, "own": [getattr(one, "own", None) for one in (trainer, *callbacks)]}
+    flops = trainer.state.total_flos
+    return {
+        "log": log,
+        "flops": flops,
+        "weights": weights,
+        "own": [getattr(one, "own", None) for one in (trainer, *callbacks)],
+    }
 
 
 class Divides(Trainer):
@@ -185,7 +192,7 @@ class Noise(nn.Module):
 
 class NoRoomForTrials(Net):
     def forward(self, x, labels):
-        if _get_current_dispatch_mode() is not None:
+        if isinstance(_get_current_dispatch_mode(), ConstantRandomness):
             raise torch.OutOfMemoryError
         return super().forward(x, labels)
 

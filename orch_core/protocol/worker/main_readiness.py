@@ -1,0 +1,19 @@
+"""The rule for how long a worker may wait for the main worker's script before training."""
+
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
+from orch_core.contracts.ids import SlotId
+
+MAIN = SlotId("w0")
+
+
+def main_prepares(cluster_state: ClusterState) -> bool:
+    """Return whether the main worker's script has yet to reach its training loop.
+
+    An empty slot is waited for only before the first view: later the job trains without it.
+    """
+    slot = cluster_state.slots_by_id.get(MAIN)
+    if cluster_state.is_ending or MAIN not in cluster_state.seat_set:
+        return False
+    if slot is None or slot.state is IncarnationState.GONE:
+        return cluster_state.view is None
+    return slot.state is IncarnationState.STARTING

@@ -1,0 +1,31 @@
+"""What two workers do before and in the first steps: they wait for the main worker's files, and share the trials."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing.live import LiveJob
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
+
+SCRIPT = Path(__file__).parent / "scripts" / "prepares.py"
+
+
+def test_workers_wait_for_the_main_workers_files_and_then_share_the_trials(tmp_path):
+    with LiveJob(tmp_path, SCRIPT, "train", workers=2, shards=2, options=["--coordinators", "1"]) as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output[-4000:]
+    assert ended.output.count("orch: trials check whether workers may share a batch") == 1
+    main, other = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in (0, 1))
+    assert main == [[True] * 3, [6, 2, 4] * 3 + [3]]  # three whole steps with the parts of their trials, and a half
+    assert other == [[False] * 3, [6] * 3 + [3]]
+
+
+@pytest.mark.thorough
+def test_nobody_waits_forever_for_a_main_worker_that_ends_without_training(tmp_path):
+    with LiveJob(tmp_path, SCRIPT, workers=2, shards=2, options=["--coordinators", "1"]) as job:
+        ended = job.finish()
+    assert "AssertionError" not in ended.output
+    assert (tmp_path / "0.json").exists()
+    assert not ended.leftovers
