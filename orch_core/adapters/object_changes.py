@@ -149,7 +149,9 @@ class Snapshot:
         old, now = self.table.entries, self._objects.table(scopes=scopes).entries
         found: Changes = {path: (REMOVE, None) for path in old if path not in now and len(path) > 2}
         for path, entry in now.items():
-            if (change := self._change(path, old.get(path), entry)) is not None:
+            if (earlier := old.get(path)) is entry:  # only the entries of unchanged scalars are shared by tables
+                continue
+            if (change := self._change(path, earlier, entry)) is not None:
                 found[path] = change[0], detached(change[1])
                 if path not in old and type(entry.value) is list and now.get(path[:-1], entry).detail == LISTS:
                     found[path] = APPEND, found[path][1]
@@ -277,6 +279,11 @@ def detached(value: Any) -> Any:
     if type(value) is dict:
         return {key: detached(item) for key, item in value.items()}
     return copy.copy(value) if isinstance(value, dict | set | deque) else value
+
+
+def set_aside(tensor: Tensor) -> Tensor:
+    """Return a copy of a tensor, in host memory if it is large, such as a buffer with quantized weights."""
+    return tensor.detach().to("cpu" if _bytes_in(tensor) > COPIED_BYTES else tensor.device, copy=True)
 
 
 def is_equal(one: Any, other: Any) -> bool:

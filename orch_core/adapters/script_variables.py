@@ -13,11 +13,11 @@ import random
 import sys
 import weakref
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
 from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
 import torch
@@ -102,6 +102,19 @@ class Table:
         self.entries.pop(path, None)
 
 
+class _Scalars(NamedTuple):
+    """The entries of an object's scalar attributes, which later tables reuse while no attribute is bound anew.
+
+    Most of a table is the settings of configuration objects. `entries` keeps the scalars alive, so their ids stay
+    unique. `others` names the attributes that have to be visited each time.
+    """
+
+    names: list[str]
+    ids: list[int]
+    entries: dict[Path, Entry]
+    others: list[str]
+
+
 class Variables:
     """The variables of a running function, as a mapping that can be written to."""
 
@@ -129,6 +142,7 @@ class ScriptObjects:
         self.temporaries: set[Path] = set()  # variables that each pass sets before it reads them
         self.changing: set[Path] = set()  # values that passes are known to change
         self._owners: dict[int, Any] = {}
+        self._scalars: dict[Path, _Scalars] = {}  # of the newest table
         self._prepared: dict[int, Any] = {}
         self._parts: dict[int, tuple[weakref.ref[nn.Module], list[tuple[Path, weakref.ref[nn.Module]]]]] = {}
 
@@ -145,6 +159,7 @@ class ScriptObjects:
         """
         self.scopes = {**scopes, **self.scopes}
         self.ignored.update(ignored)
+        self._scalars = {}
         self._owners |= {id(owner): owner for owner in owners}
         self._prepared |= {id(one): one for one in prepared}
 
@@ -166,6 +181,7 @@ class ScriptObjects:
             for key, value in [*holder.items()]:
                 if not key.startswith("__") and (complete or (name, key) not in self.temporaries):
                     walk.visit((name, key), value)
+        self._scalars = walk.scalars
         return walk.table
 
     def follows(self, value: Any) -> bool:
@@ -176,7 +192,7 @@ class ScriptObjects:
         if id(value) in self._owners or is_own(kind) or kind in (SimpleNamespace, argparse.Namespace):
             return True
         has_state = hasattr(kind, "state_dict") and package_of(kind) not in _FRAMEWORKS
-        return has_state or all(isinstance(one, _PLAIN) for one in attributes.values())
+        return has_state or all(map(_is_plain, {*map(type, attributes.values())}))
 
     def is_watched(self, module: nn.Module) -> bool:
         """Return whether the attributes of a module can hold state: it is the script's own, an owner or a metric."""
@@ -208,6 +224,7 @@ class _Walk:
         self._seen: dict[int, Path] = {}
         self._skipped: set[int] = set()  # an ignored object is ignored under its other names, too
         self.table = Table()
+        self.scalars: dict[Path, _Scalars] = {}
 
     def visit(self, path: Path, value: Any) -> None:
         if path in self._ignored:
@@ -226,7 +243,7 @@ class _Walk:
             self._enter(path, value)
 
     def _enter(self, path: Path, value: Any) -> None:
-        entries, kind = self.table.entries, type(value)
+        entries, kind = self.table.entries, cast(Any, type(value))
         if len(path) > MAX_DEPTH or (isinstance(value, dict) and kind.items not in (dict.items, OrderedDict.items)):
             entries[path] = Entry(Kind.OPAQUE, value)
         elif isinstance(value, dict) and len(value) <= MANY and all(type(key) in SCALARS for key in value):
@@ -235,14 +252,16 @@ class _Walk:
         elif isinstance(value, list | tuple) and 0 < len(value) <= MANY and not isinstance(value[-1], _PLAIN):
             entries[path] = Entry(Kind.OBJECT, value, f"{kind.__name__} of {len(value)}")
             self._items(path, value, enumerate(value))
-        elif isinstance(value, _PLAIN):
+        elif _is_plain(kind):
             entries[path] = Entry(Kind.VALUE, value)
         elif isinstance(value, nn.Module):
             entries[path] = Entry(Kind.OBJECT, value, "module")
             self._module(path, value)
         elif isinstance(value, _GENERATORS) and not isinstance(value, random.SystemRandom):
             entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
-            self._attributes(path, _GeneratorState(value))
+            self.table.holders[path] = state = _GeneratorState(value)
+            for name, packed in state.items():
+                self.visit((*path, name), packed)
         elif self._objects.follows(value):
             entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
             self._attributes(path, vars(value))
@@ -254,11 +273,22 @@ class _Walk:
         for key, value in [*items]:
             self.visit((*path, (key,)), value)
 
-    def _attributes(self, path: Path, holder: Any, without: Collection[str] = ()) -> None:
+    def _attributes(self, path: Path, holder: dict[str, Any], is_listed: Callable[[str], bool] | None = None) -> None:
         self.table.holders[path] = holder
-        for name, value in [*holder.items()]:
-            if name not in without:
-                self.visit((*path, name), value)
+        attributes = holder.copy()  # another thread may change the object
+        names, ids = [*attributes], [*map(id, attributes.values())]
+        known = self._objects._scalars.get(path)
+        if known is None or known.ids != ids or known.names != names:
+            known = _Scalars(names, ids, {}, [])
+            for name in filter(is_listed, names):
+                if type(attributes[name]) not in SCALARS:
+                    known.others.append(name)
+                elif (own := (*path, name)) not in self._ignored:
+                    known.entries[own] = Entry(Kind.VALUE, attributes[name])
+        self.scalars[path] = known
+        self.table.entries.update(known.entries)
+        for name in known.others:
+            self.visit((*path, name), attributes[name])
 
     def _module(self, path: Path, model: nn.Module) -> None:
         for inner, part in self._objects.parts_of(model):
@@ -269,9 +299,7 @@ class _Walk:
                 self.table.metrics[own] = part
             elif getattr(part, "_enable_compute_groups", False):  # its metrics would share state from some step on
                 vars(part)["_enable_compute_groups"] = False
-            is_watched = self._objects.is_watched(part)  # of a library's model only the configurations are
-            others = {name for name in vars(part) if not name.endswith("config")}
-            self._attributes(own, vars(part), _MODULE_INTERNALS if is_watched else others)
+            self._attributes(own, vars(part), _is_not_internal if self._objects.is_watched(part) else _is_configuration)
             if self._objects.has_own_buffers(part):
                 self.visit((*own, "_buffers"), part._buffers)
         if self._complete:
@@ -357,6 +385,20 @@ def _main_package() -> str:
     """Return the package of a script that was started with -m, if it is no part of a framework."""
     package = (getattr(sys.modules["__main__"], "__package__", None) or "").partition(".")[0]
     return "" if package == "trl" else package
+
+
+def _is_not_internal(name: str) -> bool:
+    return name not in _MODULE_INTERNALS
+
+
+def _is_configuration(name: str) -> bool:
+    """Return whether an attribute of a library's model is watched, which only its configurations are."""
+    return name.endswith("config")
+
+
+@functools.cache
+def _is_plain(kind: type) -> bool:
+    return issubclass(kind, _PLAIN)
 
 
 def _is_private(path: Path) -> bool:

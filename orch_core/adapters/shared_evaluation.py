@@ -1,15 +1,18 @@
 """Evaluations that the workers share, if the script's evaluation step changes nothing but what orch can merge."""
 
+import functools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
+from torch import Tensor
 from torch.utils.data import DataLoader
 
 from orch_core.adapters import batch_part_merge_rules, object_changes, partial_batch_results
 from orch_core.adapters.framework_training_step import Training
-from orch_core.adapters.object_changes import APPEND, COPIED_BYTES, SENT_BYTES, Changes, Snapshot
+from orch_core.adapters.object_changes import APPEND, COPIED_BYTES, SENT_BYTES, Changes, Saved, Snapshot, set_aside
 from orch_core.adapters.partial_batch_results import Outcome
 from orch_core.adapters.script_variables import Path, Table, shown
+from orch_core.worker.state.prepared_object_registry import NamedBuffer
 
 RANGES = 4  # of batches for each shard, so that little is computed again after a death
 FIRST_COPIED_BYTES = 64 << 20  # for the first batch, after which a step that cannot be shared has to be undone
@@ -40,20 +43,26 @@ def share(
     count = min(len(batches), RANGES * training.run.shards)
     edges = [len(batches) * index // count for index in range(count + 1)]
 
+    @functools.cache  # one copy serves all batches, until one of them changes a buffer
+    def saved_buffers() -> list[tuple[NamedBuffer, Saved, Tensor]]:
+        return [(one, Saved(one.tensor, 0), set_aside(one.tensor)) for one in training.session.prepared.buffers]
+
     def evaluate_range(index: int) -> list[tuple[dict[str, Any], Changes]] | None:
         numbers = range(edges[index], edges[index + 1])
-        found = []
+        found, buffers = [], saved_buffers()
         for number, inputs in zip(numbers, load(loader, [batches[number] for number in numbers]), strict=True):
             before = Snapshot(training.objects, COPIED_BYTES if number > numbers.start else FIRST_COPIED_BYTES)
-            buffers = [(buffer, object_changes.Saved(buffer.tensor, FIRST_COPIED_BYTES)) for buffer in named_buffers]
             results = object_changes.detached(dict(evaluate(inputs, number)))
             changed = object_changes.sendable(before.changes(), SENT_BYTES)
             before.restore(changed)
             moved = [
-                (buffer, saved) for buffer, saved in buffers if buffer.tensor is not saved.value or not saved.is_intact
+                (buffer, copy)
+                for buffer, saved, copy in buffers
+                if buffer.tensor is not saved.value or not saved.is_intact
             ]
-            for buffer, saved in moved:
-                buffer.put(saved.before)
+            for buffer, copy in moved:
+                buffer.put(copy)
+                saved_buffers.cache_clear()
             if (
                 moved
                 or not object_changes.can_send(results, float("inf"))
@@ -63,7 +72,6 @@ def share(
             found.append((results, changed))
         return found
 
-    named_buffers = training.session.prepared.buffers
     ranges = training.run.map(evaluate_range, range(count))
     if any(rows is None for rows in ranges):
         training.shares_evaluations = False

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from orch_core.adapters.disable_randomness import ConstantRandomness
-from orch_core.adapters.object_changes import COPIED_BYTES, SENT_BYTES, can_send
+from orch_core.adapters.object_changes import SENT_BYTES, can_send, set_aside
 from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.worker.seeds import seed_all
@@ -120,10 +120,7 @@ def sandbox(session: Session, *, intercepts: bool = True, offloads: bool = False
         offloads: Whether the present gradients wait in host memory.
     """
     gradients, prepared = session.steps.gradients, session.prepared
-    buffers = [
-        one.detach().to("cpu" if one.nbytes > COPIED_BYTES else one.device, copy=True)
-        for one in prepared.buffer_tensors()
-    ]
+    buffers = [*map(set_aside, prepared.buffer_tensors())]
     outside = gradients.take()
     if offloads:
         outside = [None if one is None else one.cpu() for one in outside]

@@ -305,7 +305,7 @@ class OnOrch:
                 )
 
     def _compute_step(self, given: Placeholder, rest: tuple[Any, ...]) -> None:
-        parameters = [*self.lightning_module.parameters()]
+        parameters = self.training.session.prepared.parameters
         for parameter in parameters:
             parameter.grad = None
         self._in_pass = True

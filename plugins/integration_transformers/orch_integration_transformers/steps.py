@@ -77,6 +77,7 @@ class Steps:
         self._trainer, self._plain, self._training = trainer, plain, training
         self._model: Any = None
         self._outcomes: Sequence[Outcome] = ()
+        self._has_computed = False  # a piece of the present step
         self._uses_items: bool | None = None
         self._main_input: str | None = None
         self._ops_per_element = 0
@@ -92,12 +93,16 @@ class Steps:
         """
         trainer, outcome = self._trainer, Outcome()
         if not placeholder.number:
-            model.train()  # as `training_step` does, which a worker without a shard does not run
+            if not model.training:
+                model.train()
             if callable(getattr(trainer.optimizer, "train", None)):
                 trainer.optimizer.train()
             self._model, trainer.current_gradient_accumulation_steps = model, self._training.micro_batches
             trl_token_count.take_token_count(trainer, "train")  # or the first pass would seem to remove the last step's
+            self._has_computed = False
             self._outcomes = self._training.compute(placeholder.batch, self._compute)
+            if not self._has_computed:
+                model.train()  # as `training_step` does on the others, also for submodules
         if not placeholder.is_padding:
             outcome = self._outcomes[placeholder.number]
             self._training.apply(outcome)
@@ -141,6 +146,7 @@ class Steps:
 
     def _compute(self, piece: Piece, pieces: Sequence[Piece]) -> tuple[float, dict[str, Any]]:
         trainer, state = self._trainer, self._trainer.state
+        self._has_computed = True
         results, seen = {}, state.num_input_tokens_seen
         self._plain._track_num_input_tokens(piece.inputs)
         if state.num_input_tokens_seen != seen:
