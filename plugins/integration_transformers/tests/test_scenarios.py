@@ -54,7 +54,7 @@ def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
     random, moves = (found.pop("dropout"), found.pop("noise")), found.pop("moves weights")
     scenarios.check(found, TRAINER, BATCH)
     assert [(one.error, one.messages, one.is_split(BATCH)) for one in random] == [("", [], True)] * 2
-    assert found["mean"].sizes[:4] == [BATCH, 2, BATCH, BATCH - 2]  # a step, and one pass for each run of its trial
+    assert found["mean"].sizes[:4] == [BATCH, 3, BATCH, BATCH - 3]  # a step, and one pass for each run of its trial
     assert "the script changes parameters while it computes the loss" in moves.error
 
 

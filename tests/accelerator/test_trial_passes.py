@@ -1,0 +1,39 @@
+"""The passes of a framework adapter's trial on an accelerator that is nearly full."""
+
+import weakref
+from types import SimpleNamespace
+
+import pytest
+import torch
+from torch import nn
+
+from orch_core.adapters.partial_batch_results import Outcome, Piece
+from orch_core.adapters.trial_passes import TrialPasses
+from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_core.worker.step.gradient_collection import Gradients
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_steps_gradient_leaves_the_device_only_if_a_pass_needs_its_room(device, is_full):
+    model, prepared = nn.Linear(2, 1, bias=False).to(device), Prepared()
+    prepared.add(model)
+    prepared.add(torch.optim.SGD(model.parameters()))
+    prepared.close()
+    steps = SimpleNamespace(gradients=Gradients(prepared, lambda error: error))
+    session = SimpleNamespace(prepared=prepared, steps=steps, generator=torch.Generator())
+    model.weight.grad = torch.tensor([[7.0, 8.0]]).to(device)
+    waiting = weakref.ref(model.weight.grad)
+
+    def run_pieces(pieces):
+        model(pieces[0].inputs).sum().backward()
+        if is_full and waiting() is not None:
+            raise torch.OutOfMemoryError
+        return [Outcome(1.0)]
+
+    def make_piece(samples, number):
+        return Piece(torch.tensor(samples).to(device), number, {})
+
+    run = TrialPasses(session, [[[1.0, 2.0], [3.0, 4.0]]], make_piece, run_pieces).run(((0, range(2)),))
+    assert run.gradient.tolist() == [4.0, 6.0]
+    assert (model.weight.grad.device.type, model.weight.grad.cpu().tolist()) == (device.type, [[7.0, 8.0]])
+    assert (model.weight.grad is waiting()) != is_full
