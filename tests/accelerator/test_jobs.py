@@ -11,7 +11,7 @@ from torch import nn
 from orch_core import plugins
 from orch_core.contracts.ids import WorkerId
 from orch_core.testing import fake_device
-from tests.worker.loops.threaded_job import BATCH, EPOCHS, SHARDS, Job, alone, data, door, initial, same, strategy
+from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, same, strategy
 
 __all__ = ["door", "strategy"]  # fixtures
 
@@ -130,7 +130,7 @@ def test_transfers_and_waits_of_a_step(device):
     spent = [(before[0], now[0], now[1] - before[1]) for before, now in itertools.pairwise(seen)]
     between = [dict(counts) for before, now, counts in spent if before == now == "pass"]
     ends = [dict(counts) for before, now, counts in spent if now == "outer"]
-    # Up: two tensors of data. Down: twice which buffers have changed, after a pass and before the next. No gradient.
+    # Up: two tensors of data. Down: twice the buffers, after a pass and before the next. No gradient.
     assert all(counts == {"to_device": 2, "to_host": 2, "waits": 4} for counts in between)
-    # Up: running averages, counters. Down: as above, the averages of all shards, and the counters of one.
-    assert all(counts == {"to_device": 2, "to_host": 2 + SHARDS + 1, "waits": 2 + 2 + SHARDS + 1} for counts in ends)
+    # Up: running averages, counters. Down: the buffers after the last pass.
+    assert all(counts == {"to_device": 2, "to_host": 1, "waits": 3} for counts in ends)

@@ -22,7 +22,8 @@ def test_gradients_leave_the_device_as_they_would_lie_on_the_cpu(device):
             on = next(iter(parameters.values())).device
             layout.gather(bucket, [None if grad is None else grad.to(on) for grad in given], flats[-1])
         assert torch.equal(*flats)
-        layout.write(flats[-1:], 0b111, list(there.values()), [None] * 3)
+        nn.ParameterDict(there).zero_grad()
+        bucket.write(flats[-1], 0b111, list(there.values()))
         for parameter, grad in zip(there.values(), given, strict=True):
             assert parameter.grad.device == parameter.device
             assert torch.equal(parameter.grad.cpu(), torch.zeros(()) if grad is None else grad)

@@ -19,11 +19,23 @@ def counted(device):
     return device
 
 
-@pytest.mark.parametrize("narrow", [False, True])
-def test_a_device_adds_as_the_host_does(device, narrow):
-    with Hosted("12", [[0, 1, 2], [3, 4, 5, 6]], device, narrow=narrow) as job:
+@pytest.mark.parametrize("options", [{}, {"narrow": True}, {"dtype": torch.bfloat16, "weighs": True}], ids=str)
+def test_a_device_adds_as_the_host_does(device, options):
+    with Hosted("12", [[0, 1, 2], [3, 4, 5, 6]], device, **options) as job:
         job.train(5)
         assert job.engines[0].overlap.begun
+
+
+@pytest.mark.parametrize(("hosts", "dtype"), [("12", torch.float32), ("11", torch.bfloat16)])
+def test_a_full_device_holds_one_partial_sum_and_does_without_overlap(counted, monkeypatch, hosts, dtype):
+    monkeypatch.setattr(torch.fake, "free", 100)
+    with Hosted(hosts, [[0, 1, 2], [3, 4, 5, 6]], counted, dtype=dtype) as job:
+        job.train(3) if hosts == "12" else job.form_collective()
+        job.compute()
+        for mean in job.engines[1]._open.means:
+            assert [value.is_cpu for value in mean.partials.sums.values()] == [True, False]
+        job.apply(job.finish())
+        assert not job.engines[0].overlap.begun
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import torch
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.dataplane.device.transport_selection import TransportOptions
+from orch_core.dataplane.reduce.widening import Weight
 from orch_core.dataplane.step.barrier import MemberReport
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.bucket_layout import Layout
@@ -18,14 +19,22 @@ BUCKETS = 5
 
 
 class Hosted:
-    """`hosts`: a digit for each member. `agents`: a letter for each member, if a host has several."""
+    """`hosts`: a digit for each member. `agents`: a letter for each member, if a host has several.
 
-    def __init__(self, hosts, deal, device="cpu", *, narrow=False, agents="", **options):
+    With `weighs`, each shard has a weight of its own, as from ``run.weigh``.
+    """
+
+    def __init__(
+        self, hosts, deal, device="cpu", *, narrow=False, dtype=torch.float32, weighs=False, agents="", **options
+    ):
+        self.dtype, self.weighs = dtype, weighs
         self.deal, self.device, self.step = deal, device, 0
         self.shards, self.narrow = sum(map(len, deal)), narrow
         strategy = AllReduce()
         strategy.adds_bfloat16 = narrow
-        self.models = [[torch.nn.Parameter(torch.zeros(size, device=device)) for size in SIZES] for _ in hosts]
+        self.models = [
+            [torch.nn.Parameter(torch.zeros(size, dtype=dtype, device=device)) for size in SIZES] for _ in hosts
+        ]
         layout = Layout.of(((str(at), one) for at, one in enumerate(self.models[0])), 68_000, aligned=True)
         assert len(layout.buckets) == BUCKETS
         self.engines = [
@@ -54,7 +63,10 @@ class Hosted:
 
     def gradients(self, shard):
         source = torch.Generator().manual_seed(100 * self.step + shard)
-        return [torch.randn(size, generator=source).to(self.device) for size in SIZES]
+        return [torch.randn(size, generator=source).to(self.dtype).to(self.device) for size in SIZES]
+
+    def weight(self, shard):
+        return Weight(0.3 * (1 + (shard + self.step) % 3), is_explicit=True) if self.weighs else Weight(0.75)
 
     def compute(self, late=lambda me, model: None):
         """`late`: what a script does after its backward pass."""
@@ -63,13 +75,20 @@ class Hosted:
             for shard in mine:
                 tell = None
                 if shard == mine[-1] and engine.overlap.is_wanted:
-                    tell = engine.begin_last_pass(shard, self.deal, me, Cursor(self.shards), model, lambda: 0.75)
+                    tell = engine.begin_last_pass(
+                        shard, self.deal, me, Cursor(self.shards), model, partial(self.weight, shard)
+                    )
                 for position, gradient in reversed(list(enumerate(self.gradients(shard)))):
                     model[position].grad = gradient
                     if tell:
                         tell(position)
                 late(me, model)
-                engine.contribute(shard, [one.grad for one in model], share=0.75)
+                engine.contribute(
+                    shard,
+                    [one.grad for one in model],
+                    share=0.75,
+                    weight=self.weight(shard).factor if self.weighs else None,
+                )
 
     def finish(self):
         def finish(me):
@@ -86,13 +105,16 @@ class Hosted:
         values = [[one.cpu() for one in self.gradients(shard)] for shard in range(self.shards)]
         for shard, gradients in enumerate(values):
             late(shard, gradients)
-        values = [(0.75 * torch.cat(one)).to(torch.bfloat16 if self.narrow else torch.float32) for one in values]
+        factors = [self.weight(shard).factor for shard in range(self.shards)]
+        values = [factor * torch.cat(one).float() for factor, one in zip(factors, values, strict=True)]
+        values = [one.bfloat16() for one in values] if self.narrow else values
         while len(values) > 1:
             values = [sum(values[at + 1 : at + 2], values[at]) for at in range(0, len(values), 2)]
+        mean = values[0].float() * (1 / self.shards) * (self.shards / sum(factors) if self.weighs else 1.0)
         assert not [outcome for outcome in outcomes if isinstance(outcome, Exception)]
         for engine, model, results in zip(self.engines, self.models, outcomes, strict=True):
             engine.write(results, model, [None] * len(model))
-            assert torch.equal(torch.cat([one.grad.cpu() for one in model]), values[0].float() * (1 / self.shards))
+            assert torch.equal(torch.cat([one.grad.cpu() for one in model]), mean.to(self.dtype))
             engine.apply(results)
         assert len({engine.transport.uses_collective for engine in self.engines}) == 1
         self.step += 1

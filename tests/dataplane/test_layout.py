@@ -55,7 +55,8 @@ def test_what_is_gathered_and_written_is_what_was_there(bucket_bytes: int) -> No
     layout = Layout.of(parameters, bucket_bytes)
     tensors = [nn.Parameter(tensor, requires_grad=name != "counter") for name, tensor in parameters]
     grads: list[Tensor | None] = [None if name == "counter" else torch.ones_like(t) * 0.5 for name, t in parameters]
-    layout.write(gathered(layout, grads), layout.presence(grads), tensors, [None] * len(tensors))
+    for bucket, flat in zip(layout.buckets, gathered(layout, grads), strict=True):
+        bucket.write(flat, layout.presence(grads), tensors)
     for (name, _), parameter, grad in zip(parameters, tensors, grads, strict=True):
         if grad is None:
             assert parameter.grad is None
@@ -79,7 +80,9 @@ def test_a_mean_is_added_to_what_was_left_and_absent_gradients_stay_absent() -> 
     parameters = [nn.Parameter(torch.zeros(2)) for _ in range(4)]
     layout = Layout.of([(str(i), p) for i, p in enumerate(parameters)], 1 << 20)
     left = [torch.tensor([1.0, 2.0]), None, torch.tensor([5.0, 5.0]), None]
-    layout.write([torch.full((8,), 10.0)], 0b0011, parameters, left)
+    for parameter, before in zip(parameters, left, strict=True):
+        parameter.grad = before
+    layout.buckets[0].write(torch.full((8,), 10.0), 0b0011, parameters)
     assert parameters[0].grad is left[0]
     assert [p.grad.tolist() if p.grad is not None else None for p in parameters] == [[11, 12], [10, 10], [5, 5], None]
 
@@ -87,7 +90,7 @@ def test_a_mean_is_added_to_what_was_left_and_absent_gradients_stay_absent() -> 
 def test_written_gradients_do_not_share_memory_with_the_results() -> None:
     parameter = nn.Parameter(torch.zeros(4))
     mean = torch.ones(4)
-    Layout.of([("a", parameter)], 1 << 20).write([mean], 1, [parameter], [None])
+    Layout.of([("a", parameter)], 1 << 20).buckets[0].write(mean, 1, [parameter])
     assert parameter.grad is not None
     parameter.grad.mul_(0)
     assert mean.tolist() == [1] * 4
@@ -96,7 +99,7 @@ def test_written_gradients_do_not_share_memory_with_the_results() -> None:
 def test_a_low_precision_mean_is_rounded_once() -> None:
     parameter = nn.Parameter(torch.zeros(1).bfloat16())
     mean = torch.tensor([1.00390625])  # halfway between two bfloat16
-    Layout.of([("a", parameter)], 1 << 20).write([mean], 1, [parameter], [None])
+    Layout.of([("a", parameter)], 1 << 20).buckets[0].write(mean, 1, [parameter])
     assert parameter.grad is not None
     assert torch.equal(parameter.grad, mean.bfloat16())
 
@@ -150,9 +153,13 @@ class TestInPlace:
             layout.gather(bucket, grads, flat)
             assert torch.equal(torch.cat(layout.pieces(bucket, grads)), flat)
 
-    @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.complex64])
-    def test_what_has_to_be_converted_is_gathered_whatever_its_gradients_are(self, dtype: torch.dtype) -> None:
-        assert not self.layout(torch.zeros(1 << 16, dtype=dtype)).buckets[0].in_place
+    def test_16_bit_gradients_stay_in_place_in_buckets_of_their_own(self) -> None:
+        dtypes = (torch.float16, torch.float32, torch.bfloat16)
+        buckets = self.layout(*(torch.zeros(1 << 16, dtype=dtype) for dtype in dtypes)).buckets
+        assert [(one.narrow, one.in_place) for one in buckets] == [(dtypes[2], True), (None, True), (dtypes[0], True)]
+
+    def test_what_has_to_be_converted_is_gathered_whatever_its_gradients_are(self) -> None:
+        assert not self.layout(torch.zeros(1 << 16, dtype=torch.complex64)).buckets[0].in_place
         assert not self.layout(*[torch.zeros(10)] * 20).buckets[0].in_place, "a copy of small ones costs less"
 
     def test_a_gradient_that_the_script_refers_to_is_copied(self) -> None:
@@ -182,7 +189,7 @@ class TestInPlace:
         parameters = [nn.Parameter(torch.zeros(size)) for size in (5, 1000, 3)]
         layout = self.layout(*parameters)
         mean = torch.arange(layout.buckets[0].size, dtype=torch.float32)
-        layout.write([mean], 0b111, parameters, [None] * 3, [True])
+        layout.buckets[0].write(mean, 0b111, parameters, is_free=True)
         for parameter in parameters:
             assert parameter.grad is not None
             assert parameter.grad.data_ptr() % 64 == 0

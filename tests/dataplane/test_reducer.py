@@ -177,7 +177,9 @@ def test_every_deal_gives_the_bits_of_the_reference(chunks: bool, sync: type[Mea
             for outcome in finish_all(engines, deal):
                 assert isinstance(outcome, Results), outcome
                 [mean] = outcome.gradients
-                assert bytes(mean.numpy()) == exact.astype(added_in).tobytes()
+                expected = torch.from_numpy(exact.astype(added_in))
+                expected = expected.to(dtype) if sync.is_mean else expected  # as `.grad` rounds it
+                assert same_bits(mean.view(torch.uint8), expected.view(torch.uint8))
 
         check()
 

@@ -6,6 +6,7 @@ import torch
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.strategy.strategy_state import StateKey, StrategyState
+from orch_core.dataplane.tensors.bucket_layout import Layout
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 
 
@@ -81,3 +82,15 @@ def test_bits_and_names_are_the_same_on_all_members() -> None:
 def test_nonsense_is_malformed(header: Any) -> None:
     with pytest.raises(MalformedMessage):
         StrategyState(3).take(Blob(header, []))
+
+
+def test_state_in_the_shape_of_the_gradient_follows_its_parameters_and_other_state_restarts():
+    layout = Layout.of([(name, torch.zeros(2)) for name in "abcde"], 16)  # buckets: ed, cb, a
+    state = StrategyState(1)
+    staged = [(StateKey("residual", Shard(0), at), 10.0 * at + torch.arange(size)) for at, size in enumerate((4, 4, 2))]
+    staged += [(StateKey("factor", None, at), torch.tensor([7.0 + at])) for at in range(3)]
+    state.apply(staged, [Shard(0)])
+    assert state.rearrange(layout.buckets, layout.covering(0b11011).buckets) == ["factor"]  # ed, ba
+    assert [state.read("residual", Shard(0), at, None).tolist() for at in (0, 1)] == [[0, 1, 2, 3], [12, 13, 20, 21]]
+    assert [state.read("factor", None, at, torch.ones(1)).item() for at in (0, 1)] == [7, 0]
+    assert state.export(None).header["kinds"] == [["residual", at, [4], "float32"] for at in (0, 1)]

@@ -5,11 +5,13 @@ import threading
 import weakref
 
 import pytest
+import torch
 
 from orch_core.contracts.errors import ViewBroken
 from orch_core.dataplane.device.process_group import Collective
 from orch_core.dataplane.reduce import rounds
 from orch_core.dataplane.reduce.rounds import CursorMismatch
+from orch_core.dataplane.step.backward_overlap import checksums
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
 VIEWS = [
@@ -40,6 +42,40 @@ def test_every_way_gives_the_canonical_sum(view, options):
         before = job.engines[-1].overlap.begun
         job.train()
         assert job.engines[-1].overlap.begun == before + BUCKETS
+
+
+@pytest.mark.parametrize("view", VIEWS)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"dtype": torch.float16},
+        {"dtype": torch.bfloat16, "weighs": True},
+        {"dtype": torch.bfloat16, "weighs": True, "transport": "collective"},
+        {"dtype": torch.bfloat16, "weighs": True, "narrow": True},
+    ],
+    ids=str,
+)
+def test_16_bit_gradients_get_the_rounded_mean_of_their_float32_values(view, options):
+    with Hosted(*view, overlap="on", **options) as job:
+        job.train(3)
+        if "transport" in options:
+            job.form_collective()
+        before = job.engines[-1].overlap.begun
+        job.train()
+        assert job.engines[-1].overlap.begun == before + BUCKETS
+
+
+def test_two_members_send_weighted_bfloat16_gradients_in_two_bytes_each():
+    with Hosted("12", [[0], [1]], dtype=torch.bfloat16, weighs=True) as job:
+        job.train()
+        assert sum(group.bytes_sent for group in job.groups) == pytest.approx(2 * 2 * sum(SIZES), rel=0.05)
+
+
+def test_a_weight_that_changes_after_it_was_sent_ends_the_view():
+    with Hosted("11", [[0], [1]], dtype=torch.bfloat16, overlap="on") as job:
+        job.train(4)
+        job.compute(lambda me, _: setattr(job, "weighs", me == 1))
+        assert all(isinstance(outcome, ViewBroken) for outcome in job.finish())
 
 
 @pytest.mark.parametrize(("narrow", "width"), [(False, 4), (True, 2)])
@@ -97,6 +133,14 @@ def test_a_gradient_that_changes_after_it_was_sent_ends_the_view_and_is_sent_aga
         job.enter_view()
         job.apply(job.finish(), clip_there)
         assert not any(engine.overlap.is_wanted for engine in job.engines)
+
+
+@pytest.mark.parametrize("dtype", [torch.float64, torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("change", [torch.neg, lambda x: x / 16, lambda x: x.flip(0), lambda x: x.roll(4 * 1021)])
+def test_the_checksums_of_a_guess_notice_a_change_of_all_values(dtype, change):
+    values = torch.randn(1 << 20, generator=torch.Generator().manual_seed(0)).to(dtype)
+    assert torch.equal(checksums(values), checksums(values.clone()))
+    assert not torch.equal(checksums(values), checksums(change(values)))
 
 
 def test_nobody_waits_for_a_collective_that_hangs(monkeypatch):

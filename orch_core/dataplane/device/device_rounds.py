@@ -26,7 +26,8 @@ from orch_core.contracts.errors import ViewBroken
 from orch_core.dataplane.device.process_group import Collective
 from orch_core.dataplane.device.wait_thread import Job, WaitThread
 from orch_core.dataplane.reduce import rounds
-from orch_core.dataplane.reduce.rounds import Call, CursorMismatch, Operation, Round, RoundContext
+from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext, check_mark
+from orch_core.dataplane.reduce.widening import is_single
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.multi_tensor_flat_view import whole
 from orch_core.dataplane.tensors.side_stream import moment, pinned
@@ -66,7 +67,7 @@ class Island:
         self._order, self._absent = deque((way, bucket) for _, way, bucket in turns), len(self.members) - 1
         header = Header(Kind.ROLL_CALL, context.step, mark=context.mark)
         if len(self.islands) == 1:  # it may span any number of hosts
-            AllGather(group, header, lambda _: self._count(self._absent), partial(_check, context.mark)).start(b"")
+            AllGather(group, header, lambda _: self._count(self._absent), partial(check_mark, context.mark)).start(b"")
             return
         for member in self.members:
             if member != context.me:
@@ -81,7 +82,7 @@ class Island:
         self._ready.clear()
 
     def _answered(self, member: int, mark: int, header: Header) -> Fill:
-        _check(mark, member, header)
+        check_mark(mark, member, header)
         yield ()
         self._count(1)
 
@@ -118,9 +119,8 @@ class DeviceRound:
         self._stays = isinstance(by, Island) and len(by.islands) == 1
         size, count, rank = call.operation.size, len(self._members), self._members.index(context.me)
         self._sizes = [stop - start for start, stop in pairwise(reduction_routes.slices(size, count))]
-        self._sum = torch.empty(
-            count * reduction_routes.width(size, count), dtype=call.operation.added_in, device=device
-        )
+        padded, dtype = count * reduction_routes.width(size, count), call.operation.added_in
+        self._sum = torch.empty(padded, dtype=dtype, device=device) if call.spare is None else call.spare[:padded]
         self._padded = self._sum.view(count, -1)[rank]
         self._slice = self._padded[: self._sizes[rank]]
         self._made = moment(device)
@@ -140,9 +140,9 @@ class DeviceRound:
             self._by.give(job)
 
     def _over_links(self) -> None:
-        call, context, chunks = replace(self._call, partials=self._leaving), self._context, None
+        call, context, chunks = replace(self._call, partials=self._leaving, spare=None), self._context, None
         if isinstance(self._by, Island):
-            sizes = call.operation.size, rounds.CHUNK_BYTES // self._sum.itemsize
+            sizes = call.operation.size, rounds.chunk_size(call)
             chunks = reduction_routes.by_islands(
                 *sizes, context.subtrees, self._by.islands, context.me, context.shards, context.hosts, call.bucket
             )
@@ -154,35 +154,52 @@ class DeviceRound:
     # ---------------------------------------------------------------- in the wait thread
 
     def _way_out(self) -> None:
-        values = {subtree: whole(value) for subtree, value in self._call.partials.items()}
+        values = {subtree: whole(value).to(self._sum.device) for subtree, value in self._call.partials.items()}
         if self._collective is not None:
-            values = self._scattered(self._collective, values)
-        size, dtype = len(self._slice), self._sum.dtype
+            values = self._added(self._scattered(self._collective, values))
+        size = len(self._slice)
         if self._stays:
             [total] = values.values()
-            rounds.conclude(total, self._call.operation, self._context.shards, self._slice)
+            self._call.conclude(total, self._context.shards, self._slice)
         elif size:
-            self._arriving = self._on_host(size, dtype)
-            if parts := list(values.values()):
+            self._arriving = self._on_host(size, self._sum.dtype)
+            for dtype in {value.dtype for value in values.values()}:
+                subtrees, parts = zip(*(item for item in values.items() if item[1].dtype == dtype), strict=True)
                 here = self._on_host(size * len(parts), dtype).copy_(torch.cat(parts) if parts[1:] else parts[0])
-                self._leaving = dict(zip(values, here.split(size), strict=True))
+                self._leaving.update(zip(subtrees, here.split(size), strict=True))
 
     def _scattered(self, collective: Collective, own: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:
-        """Exchange partial sums within the island, and return this member's slice of them, added as far as possible.
+        """Exchange partial sums within the island, and return this member's slice of each.
 
-        All members send their first partial, then their second, and so on.
+        For one dtype after the other, all members send their first partial, then their second, and so on.
         """
-        context = self._context
+        context, dtype_of = self._context, self._call.dtype_of
         values: dict[Subtree, Tensor] = {}
-        held, mine = [context.subtrees[member] for member in self._members], context.subtrees[context.me]
-        for turn in range(max(map(len, held))):
-            sent = (own[mine[turn]], self._sizes) if turn < len(mine) else (self._sum[:0], [0] * len(held))
-            sizes = [len(self._slice) * (turn < len(theirs)) for theirs in held]
-            with _ending_the_view():
-                parts = collective.scatter(*sent, sizes).split(sizes)
-            values |= {theirs[turn]: part for theirs, part in zip(held, parts, strict=True) if turn < len(theirs)}
-        for left, right, subtree in joined(values, context.shards)[0]:
-            values[subtree] = values.pop(left).add_(values.pop(right))
+        everyone = [context.subtrees[member] for member in self._members]
+        for dtype in dict.fromkeys(dtype_of(subtree) for subtrees in everyone for subtree in subtrees):
+            held = [[subtree for subtree in subtrees if dtype_of(subtree) == dtype] for subtrees in everyone]
+            mine, nothing = (
+                held[self._members.index(context.me)],
+                (self._sum.new_empty(0, dtype=dtype), [0] * len(held)),
+            )
+            for turn in range(max(map(len, held))):
+                sent = (own[mine[turn]], self._sizes) if turn < len(mine) else nothing
+                sizes = [len(self._slice) * (turn < len(theirs)) for theirs in held]
+                with _ending_the_view():
+                    parts = collective.scatter(*sent, sizes).split(sizes)
+                values |= {theirs[turn]: part for theirs, part in zip(held, parts, strict=True) if turn < len(theirs)}
+        return values
+
+    def _added(self, values: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:
+        """Add the received slices in place, as far as they are siblings in the summation tree."""
+        weights = self._call.weights
+
+        def operand(subtree: Subtree) -> Tensor:
+            value = values.pop(subtree)
+            return weights.widened(subtree, [value]) if weights is not None and is_single(subtree) else value
+
+        for left, right, subtree in joined(values, self._context.shards)[0]:
+            values[subtree] = operand(left).add_(operand(right))
         return values
 
     def _way_back(self) -> None:
@@ -191,11 +208,6 @@ class DeviceRound:
         if self._collective is not None:
             with _ending_the_view():
                 self._collective.gather(self._padded, self._sum)
-
-
-def _check(mark: int, member: int, header: Header) -> None:
-    if header.mark != mark:
-        raise CursorMismatch(member)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from orch_core.dataplane.device.process_group_agreement import Formation, Histor
 from orch_core.dataplane.device.wait_thread import WaitThread
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
+from orch_core.protocol.sharding import reduction_routes
 from orch_core.protocol.sharding.member_tree import together
 
 PROVEN = 1000  # a view that ends after this many barriers does not count as a failure of its collective
@@ -119,6 +120,11 @@ class Transport:
             )
         by = self._island or self._wait_thread_for(self.group)
         return DeviceRound(call, context, ended, self._device, by, pins=self._formation is None)
+
+    def padded(self, size: int) -> int:
+        """Return the number of elements that a round needs for a result of `size` elements."""
+        members = 1 if self._island is None else len(self._island.members)
+        return members * reduction_routes.width(size, members)
 
     def _wait_thread_for(self, group: Group) -> WaitThread:
         if self._wait_thread is None:

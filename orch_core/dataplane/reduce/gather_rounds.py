@@ -19,7 +19,7 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.reduce.partial_sums import Partials
-from orch_core.dataplane.reduce.rounds import SMALL_BYTES, Call, CursorMismatch, RoundContext
+from orch_core.dataplane.reduce.rounds import SMALL_BYTES, Call, RoundContext, check_mark
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value
 from orch_core.dataplane.wire.tcp_framing import Fill, Header, Kind, bytes_of
@@ -123,8 +123,7 @@ class GatherRound:
             self._end()
 
     def _check(self, member: int, header: Header) -> None:
-        if header.mark != self._context.mark:
-            raise CursorMismatch(member)
+        check_mark(self._context.mark, member, header)
         if header.signature != self._header.signature:
             raise self._disagreement(member)
 

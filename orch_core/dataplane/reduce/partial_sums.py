@@ -11,18 +11,23 @@ from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard
+from orch_core.dataplane.reduce.widening import is_single, widened
 from orch_core.dataplane.tensors.buffer_pool import empty
-from orch_core.dataplane.tensors.multi_tensor_flat_view import Scattered, Value, whole
+from orch_core.dataplane.tensors.multi_tensor_flat_view import Scattered, Value, pieces_of, whole
 from orch_core.protocol.sharding.summation_tree import Subtree, joined, leaf, parent
 
 
 class Partials:
-    """A member's partial sums, by subtree. All values are flat, contiguous, and of one kind, size, dtype and device."""
+    """A member's partial sums, by subtree. All values are flat, contiguous and of one size.
+
+    A shard that has an entry in `factors` is narrow and unweighted until it is added (see `widening.py`).
+    """
 
     def __init__(self, shards: int) -> None:
         self._shards = shards
         self._sums: dict[Subtree, Value] = {}
         self._own: set[Subtree] = set()  # sums whose memory nothing else uses, so they can be added to in place
+        self.factors: dict[int, float] = {}
 
     @property
     def sums(self) -> dict[Subtree, Value]:
@@ -39,7 +44,7 @@ class Partials:
             sibling = addition.right if subtree == addition.left else addition.left
             if sibling not in self._sums:
                 break
-            other = self._sums.pop(sibling)
+            value, other = self._operands(subtree, value, sibling, self._sums.pop(sibling))
             if isinstance(value, Scattered):
                 assert isinstance(other, Scattered)
                 value = value.add_(other) if subtree == addition.left else other.add_(value)
@@ -59,8 +64,25 @@ class Partials:
         """Return the partial sums that would result from adding one more contribution, without storing it."""
         sums = {**self._sums, leaf(shard): value}
         for left, right, subtree in joined(sums, self._shards)[0]:
-            sums[subtree] = whole(sums.pop(left)) + whole(sums.pop(right))
+            first, second = (whole(self._addable(one, sums.pop(one))).to(value.device) for one in (left, right))
+            sums[subtree] = first + second
         return sums
+
+    def offload(self) -> None:
+        """Move all partial sums but the newest from their device to the host. They return when they are needed."""
+        for subtree, value in [*self._sums.items()][:-1]:
+            self._sums[subtree] = whole(value).cpu()
+
+    def _operands(self, subtree: Subtree, value: Value, sibling: Subtree, other: Value) -> tuple[Value, Value]:
+        """Return a new partial sum and its stored sibling in the form in which they are added."""
+        if isinstance(value, Tensor) and isinstance(other, Tensor) and other.device != value.device:
+            other = other.to(value.device)
+        return self._addable(subtree, value), self._addable(sibling, other)
+
+    def _addable(self, subtree: Subtree, value: Value) -> Value:
+        if self.factors and is_single(subtree):
+            return widened(pieces_of(value), self.factors[subtree.lo])
+        return value
 
     def keep(self, shards: Collection[Shard]) -> None:
         """Discard the partial sums of all shards except `shards`. Raises StrategyError if that would split a sum."""

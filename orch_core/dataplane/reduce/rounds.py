@@ -17,6 +17,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.ids import Shard
+from orch_core.dataplane.reduce.widening import WIDE, ShardWeights, is_single
 from orch_core.dataplane.tensors.buffer_pool import empty
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, add, cut_out, within
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
@@ -90,6 +91,12 @@ class CursorMismatch(ViewBroken):
         self.member = member
 
 
+def check_mark(mark: int, member: int, header: Header) -> None:
+    """Raise CursorMismatch if a frame from `member` belongs to another position in the script than `mark`."""
+    if header.mark != mark:
+        raise CursorMismatch(member)
+
+
 class RoundContext:
     """The data that all rounds of one step in one view share: the shard assignment and the links to the members."""
 
@@ -134,6 +141,21 @@ class Call(Generic[Asked]):
     round: int
     operation: Asked
     partials: Mapping[Subtree, Value]  # of the shards that are assigned to this member
+    weights: ShardWeights | None = None  # given if single shards and the result are narrow: see `widening.py`
+    spare: Tensor | None = None  # memory that may take the result, and that begins with one of the partial sums
+
+    def dtype_of(self: "Call[Operation]", subtree: Subtree) -> torch.dtype:
+        """Return the dtype in which the partial sum of `subtree` is sent."""
+        return self.operation.added_in if self.weights is None or is_single(subtree) else WIDE
+
+    def conclude(self: "Call[Operation]", total: Tensor, shards: int, out: Tensor) -> None:
+        """Write the result to `out`: `total`, the sum over all shards, divided by `shards` for a mean."""
+        if self.weights is not None:
+            self.weights.conclude(total, out)
+        elif self.operation.name == "mean":
+            torch.mul(total, 1.0 / shards, out=out)
+        elif total is not out:
+            out.copy_(total)
 
 
 class Round:
@@ -158,26 +180,29 @@ class Round:
         self._ended = ended
         self._dtype = operation.added_in
         self._signature = operation.signature
+        neighbours = min(len(context.subtrees), RADIX) - 1
+        self._is_small = chunks is None and operation.size * self._dtype.itemsize * neighbours <= SMALL_BYTES
+        if out is None and call.spare is not None and not self._is_small:
+            out = call.spare[: operation.size]  # a chunk's sum exists only after all of its partial sums were read
         self._sum = empty(operation.size, self._dtype) if out is None else out
-        self._is_small = chunks is None and self._sum.nbytes * (min(len(context.subtrees), RADIX) - 1) <= SMALL_BYTES
         self._chunks = self._all_chunks() if chunks is None else chunks
         self._waiting: dict[int, int] = {}  # by unfinished chunk: the number of members whose partials are missing
         # received partials and their sums; a peer may be reading them
         self._arrived: dict[int, dict[Subtree, Tensor]] = {}
 
     def _all_chunks(self) -> Sequence[Chunk]:
-        size, width, where = self._sum.numel(), self._dtype.itemsize, self._context
+        size, where = self._sum.numel(), self._context
         view = where.subtrees, where.hosts, where.me, where.shards
         if self._is_small:
             return reduction_routes.along_tree(size, *view)
-        return reduction_routes.by_hosts(size, CHUNK_BYTES // width, *view, self._call.bucket)
+        return reduction_routes.by_hosts(size, chunk_size(self._call), *view, self._call.bucket)
 
     def start(self) -> None:
         """Queue this member's frames, and register the frames that it expects."""
         call, where = self._call, self._context
         if where.group is not None and not (self._is_small and all(where.subtrees)):  # otherwise all send up the tree
             header = Header(Kind.PARTIALS, where.step, call.bucket, call.round, 0, self._signature, mark=where.mark)
-            check_in(where.group, header, functools.partial(self._check, count=0))
+            check_in(where.group, header, functools.partial(self._check, length=0))
         self._waiting = {chunk.number: len(chunk.route.inputs) for chunk in self._chunks}
         if not self._chunks:
             self._ended(self._sum)
@@ -204,11 +229,10 @@ class Round:
             self._send(Kind.PARTIALS, chunk, [piece for subtree in sorted(values) for piece in values[subtree]], to)
 
     def _fill_partials(self, member: int, held: Sequence[Subtree], chunk: Chunk, header: Header) -> Fill:
-        count = chunk.stop - chunk.start
-        self._check(member, header, count * len(held))
-        scratch = empty(count * len(held), self._dtype)
-        yield [bytes_of(scratch)]
-        parts = [scratch] if len(held) == 1 else torch.split_with_sizes(scratch, [count] * len(held))
+        parts = [empty(chunk.stop - chunk.start, self._call.dtype_of(subtree)) for subtree in held]
+        views = [*map(bytes_of, parts)]
+        self._check(member, header, sum(map(len, views)))
+        yield views
         self._arrived[chunk.number].update(zip(held, parts, strict=True))
         self._waiting[chunk.number] -= 1
         if not self._waiting[chunk.number]:
@@ -222,8 +246,14 @@ class Round:
         """
         route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum_of(chunk)
         values = self._own(chunk) | {subtree: [value] for subtree, value in scratch.items()}
+        weights = self._call.weights
         for left, right, subtree in route.additions:
-            target = out if route.up is None and subtree in route.sums else scratch[left if left in scratch else right]
+            for operand in (left, right):
+                if weights is not None and is_single(operand):
+                    scratch[operand] = weights.widened(operand, values[operand])
+                    values[operand] = [scratch[operand]]
+            is_total = route.up is None and subtree in route.sums and weights is None
+            target = out if is_total else scratch[left if left in scratch else right]
             add(values.pop(left), values.pop(right), target)
             scratch[subtree], values[subtree] = target, [target]
         if route.up is not None:
@@ -232,12 +262,12 @@ class Round:
         [[total, *rest]] = values.values()
         if rest:  # only this member has contributed
             total = torch.cat([total, *rest], out=out)
-        conclude(total, self._call.operation, self._context.shards, out)
+        self._call.conclude(total, self._context.shards, out)
         self._end_chunk(chunk, out)
 
     def _fill_sum(self, member: int, chunk: Chunk, header: Header) -> Fill:
         out = self._sum_of(chunk)
-        self._check(member, header, out.numel())
+        self._check(member, header, out.nbytes)
         yield [bytes_of(out)]
         self._end_chunk(chunk, out)
 
@@ -261,11 +291,10 @@ class Round:
         key = Key(kind, self._context.step, self._call.bucket, self._call.round, chunk.number)
         self._context.group.expect(member, key, fill)
 
-    def _check(self, member: int, header: Header, count: int) -> None:
+    def _check(self, member: int, header: Header, length: int) -> None:
         """Verify a frame's script position, operation and length before its payload is added."""
-        if header.mark != self._context.mark:
-            raise CursorMismatch(member)
-        if header.signature != self._signature or header.length != count * self._dtype.itemsize:
+        check_mark(self._context.mark, member, header)
+        if header.signature != self._signature or header.length != length:
             call, context = self._call, self._context
             raise StrategyError(
                 f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
@@ -274,11 +303,6 @@ class Round:
             )
 
 
-def conclude(total: Tensor, operation: Operation, shards: int, out: Tensor) -> None:
-    """Write the operation's result to `out`: `total`, the sum over all shards, divided by `shards` for a mean."""
-    if operation.name == "mean" and total is out:
-        out.mul_(1.0 / shards)
-    elif operation.name == "mean":
-        torch.mul(total, 1.0 / shards, out=out)
-    elif total is not out:
-        out.copy_(total)
+def chunk_size(call: Call[Operation]) -> int:
+    """Return the number of elements in a chunk of `call`."""
+    return CHUNK_BYTES // (call.operation.added_in if call.weights is None else WIDE).itemsize

@@ -2,8 +2,10 @@
 
 A gradient is not known to be final before the pass has ended: the script may call backward again, change `.grad`, or
 weigh the pass. So orch guesses, and checks the guess. A bucket is copied when it has received as many gradients as in
-the previous step, and compared bit by bit when the pass has ended. Nothing is sent until a guess has been right once. A
-wrong guess turns overlap off; if it was sent, the view ends before the barrier, and the next view reduces again.
+the previous step, and its checksums are compared when the pass has ended. Nothing is sent until a guess has been right
+once. A wrong guess turns overlap off; if it was sent, the view ends before the barrier, and the next one reduces again.
+
+The round writes its result over the copy, so on a member with one shard overlap takes no memory of its own.
 
 Each member decides for itself, because a frame that arrives early waits on its connection. While the script computes, a
 background thread drives the connections.
@@ -11,27 +13,30 @@ background thread drives the connections.
 
 import logging
 import threading
+import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+import torch
 from torch import Tensor
 
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import Shard
 from orch_core.dataplane.device.transport_selection import Transport
 from orch_core.dataplane.reduce.rounds import RoundContext
+from orch_core.dataplane.reduce.widening import Weight
 from orch_core.dataplane.step.mean_round import MeanRound
 from orch_core.dataplane.step.step_in_progress import OpenStep
 from orch_core.dataplane.tensors.bucket_layout import Layout
-from orch_core.dataplane.tensors.model_buffers import same_bits
-from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, whole
-from orch_core.dataplane.tensors.side_stream import has_room
+from orch_core.dataplane.tensors.multi_tensor_flat_view import Value, empty_on, whole
 from orch_core.dataplane.tensors.torch_mode_isolation import in_plain_mode
 from orch_core.dataplane.wire.peer_links_poll_loop import Group
 
-SLOW_S = 0.02  # links are slow if a step's rounds wait longer than this,
-SLOW_TIMES = 3  # and this many times their CPU time, in this many steps in a row
+SLOW_S = 0.002  # links are slow if a step's rounds wait longer than this,
+SLOW_SHARE = 0.05  # and for this share of the step,
+SLOW_STEPS = 3  # in this many steps in a row
+ROW_WORDS = 1021  # 64-bit words in a row of a checksum; odd, so that the same change of all of them cannot cancel
 
 logger = logging.getLogger(__name__)
 
@@ -44,9 +49,11 @@ class LastPass:
     shard: Shard
     context: RoundContext
     transport: Transport
-    take: Callable[[MeanRound], Tensor]  # what the shard would contribute if the pass ended now
+    parameters: Sequence[Tensor]
+    weight: Callable[[], Weight]  # as far as the script has set it
+    guessed_weight: Weight | None = None  # at the first guess
     counts: Counter[int] = field(default_factory=Counter)  # gradients so far, by bucket
-    guesses: dict[int, Tensor] = field(default_factory=dict)
+    guesses: dict[int, Tensor] = field(default_factory=dict)  # checksums, by bucket
     driver: threading.Thread | None = None
 
 
@@ -54,26 +61,34 @@ class Overlap:
     """The policy and mechanism that start a step's rounds during its last backward pass. `mode` is ``--overlap``."""
 
     def __init__(self, layout: Layout, mode: str) -> None:
-        self._bucket_of = {slot.position: bucket.index for bucket in layout.buckets for slot in bucket.slots}
-        self._is_off = mode == "off" or len(layout.buckets) < 2
+        self._is_off = mode == "off"
         self._gains = mode == "on" or layout.device.type != "cpu"
         self._slow_steps = 0  # in a row
-        self._usual: Counter[int] = Counter()
-        self._was_right = False
+        self._measured_at = time.perf_counter()
         self._pass: LastPass | None = None
-        self._layout, self._mode = layout, mode
         self.has_misled = False  # this member has sent a gradient that changed afterwards
         self.begun = 0  # the number of rounds started during backward passes
+        self._layout = layout
+        self._bucket_of: dict[int, int] = {}  # by position
+        self._usual: Counter[int] = Counter()
+        self._was_right = False
+
+    def follow(self, layout: Layout) -> None:
+        """Use the buckets of `layout` in the open step. If they are new, no guess has been right for them yet."""
+        if layout is not self._layout or not self._bucket_of:
+            self._layout, self._usual, self._was_right = layout, Counter(), False
+            self._bucket_of = {position: bucket.index for bucket in layout.buckets for position in bucket.positions}
 
     @property
     def is_wanted(self) -> bool:
-        return self._gains and not self._is_off
+        return self._gains and not self._is_off and len(self._layout.buckets) > 1
 
     def measured(self, took_s: float, computed_s: float) -> None:
         """Record the wall and CPU time of a step's rounds between hosts, and enable overlap if the links prove slow."""
-        is_slow = took_s - computed_s > max(SLOW_S, SLOW_TIMES * computed_s)
+        before, self._measured_at = self._measured_at, time.perf_counter()
+        is_slow = took_s - computed_s > max(SLOW_S, SLOW_SHARE * (self._measured_at - before))
         self._slow_steps = self._slow_steps + 1 if is_slow else 0
-        self._gains = self._gains or self._slow_steps >= SLOW_TIMES
+        self._gains = self._gains or self._slow_steps >= SLOW_STEPS
 
     def begin(self, last: LastPass) -> None:
         self._pass = last
@@ -89,11 +104,13 @@ class Overlap:
 
         This runs in the thread that computes the gradients.
         """
-        last, index = self._pass, self._bucket_of[position]
+        last, index = self._pass, self._bucket_of.get(position)
         assert last is not None
+        if index is None:
+            return
         last.counts[index] += 1
         if last.counts[index] == self._usual[index]:
-            before = [one for one in range(index) if not self._usual[one] and one not in last.guesses]  # frozen ones
+            before = [one for one in range(index) if not self._usual[one] and one not in last.guesses]  # unused ones
             for one in (*before, index):
                 self._guess(last, one)
 
@@ -103,34 +120,40 @@ class Overlap:
         bucket, group = last.step.buckets[index], last.context.group
         if not isinstance(bucket, MeanRound) or group is None or group.aborted:
             return
-        last.guesses[index] = guess = last.take(bucket)
+        weight = last.guessed_weight = last.guessed_weight or last.weight()
+        grads: list[Tensor | None] = [None] * len(last.parameters)
+        for position in bucket.layout.positions if weight.factor else ():
+            grads[position] = last.parameters[position].grad
+        room = empty_on(self._layout.device, last.transport.padded(bucket.layout.size), bucket.dtype)
+        guess = whole(bucket.value_of(last.shard, self._layout, grads, weight.factor, room[: bucket.layout.size]))
+        last.guesses[index] = checksums(guess)
         if not self._was_right:
             return
         if last.driver is None:
-            last.step.begin(last.context, last.transport)
+            last.step.begin(last.context, last.transport, {last.shard: weight})
             group.callbacks.listens = True
             last.driver = threading.Thread(target=_drive, args=(last, group), name="orch-overlaps", daemon=True)
             last.driver.start()
-        group.callbacks.post(bucket.prepare(last.context, last.transport, bucket.partials.with_(last.shard, guess)))
+        partials = bucket.partials.with_(last.shard, guess)
+        group.callbacks.post(bucket.prepare(last.context, last.transport, last.step.weights, partials, room))
         self.begun += 1
 
-    def checked(self, index: int, value: Value) -> Value:
-        """Compare a bucket's final `value` with its guess, and return a value with the same bits as `value`.
+    def check(self, index: int, value: Value, weight: Weight) -> None:
+        """Compare a bucket's final `value` and the pass's `weight` with the guess.
 
         A mismatch turns overlap off, and ends the view if any guess has been sent.
         """
         last = self._pass
         if last is None or (guess := last.guesses.get(index)) is None:
-            return value
-        if same_bits(guess, whole(value)):
-            return guess if isinstance(value, Tensor) else value  # one of the two need not be kept
+            return
+        if weight == last.guessed_weight and torch.equal(guess, checksums(whole(value))):
+            return
         if not self._is_off:
             logger.info("event=overlap-off step=%d why='a gradient has changed after it was taken'", last.step.made)
         self._is_off = True
         if last.driver is not None:
             self.has_misled = True
             last.step.failures.append(ViewBroken("a gradient has changed after it was sent"))
-        return value
 
     def end(self) -> None:
         """Finish the pass after all buckets are checked, and stop the background thread.
@@ -140,7 +163,6 @@ class Overlap:
         last, self._pass = self._pass, None
         if last is None:
             return
-        self._is_off = self._is_off or (not self._was_right and self._mode == "auto" and _lacks_room(self._layout))
         self._usual, self._was_right = last.counts, self._was_right or bool(last.guesses)
         if last.driver is not None and (group := last.context.group) is not None:
             group.callbacks.post(lambda: setattr(group.callbacks, "listens", False))
@@ -148,10 +170,15 @@ class Overlap:
         last.guesses.clear()
 
 
-def _lacks_room(layout: Layout) -> bool:
-    """Return whether an accelerator lacks memory for the guesses and sums while the pass holds its activations."""
-    size = sum(bucket.size * bucket.dtype.itemsize for bucket in layout.buckets)
-    return layout.device.type != "cpu" and not has_room(layout.device, size)
+def checksums(flat: Tensor) -> Tensor:
+    """Return the sums of the rows and of the columns of a matrix of `flat`'s bits, and the bytes that fill no row.
+
+    They change with any change that is not designed to evade them, and need no temporary memory.
+    """
+    raw = flat.view(torch.uint8)
+    rows = len(raw) // (8 * ROW_WORDS)
+    words = raw[: rows * 8 * ROW_WORDS].view(torch.int64).view(rows, ROW_WORDS)
+    return torch.cat([words.sum(0), words.sum(1), raw[words.nbytes :].long()])
 
 
 def _drive(last: LastPass, group: Group) -> None:

@@ -17,6 +17,8 @@ from msgspec import field
 from orch_core.contracts.cursor import NO_RESHARDING, Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
+from orch_core.dataplane.reduce import widening
+from orch_core.dataplane.reduce.widening import Weight
 from orch_core.protocol.sharding.summation_tree import combine, leaf
 
 NOT_HERE = -1  # the digest of a tensor that this member does not hold
@@ -39,6 +41,7 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     inexact: str = ""
     payload: str = ""  # said
     saves: int = 0
+    leftovers: str = ""
 
 
 EMPTY_REPORT = MemberReport()
@@ -54,7 +57,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     # in an evaluation, the weight of each sum
     counts: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)
     weighed: bool = False  # the script has called run.weigh(), so the shares need not add up to the shard count
-    presence: int = 0  # bit i: parameter i of the layout had a gradient in one of its shards
+    presence: int = 0  # bit i: parameter i had a gradient in one of its shards
     stop: bool = False
     digests: tuple[int, ...] | None = None  # crc32 of each tensor of State(step), when this step is checked
     reset: tuple[Shard, ...] = ()  # shards whose strategy state was lost
@@ -68,6 +71,8 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     said: str = ""  # its payload in a gather, or the findings of its stream readers
     forms: str = ""  # its progress in forming a process group: see `transport_selection.py`
     misled: bool = False  # it has once sent a gradient too early: see `backward_overlap.py`
+    frozen: str = ""  # a hexadecimal mask of parameters that may leave the buckets: see `trained_parameters.py`
+    leftovers: str = ""  # what its script has done with the previous step's gradients: see `leftover_gradients.py`
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,9 +117,8 @@ def correction(parts: Parts, shards: int) -> float:
     """Return the factor that turns a mean over shards into a mean over the ``run.weigh`` weights; 1 without those."""
     if not any(part.weighed for part in parts):
         return 1.0
-    shares = sorted((shard, part.shares.get(shard, 1.0)) for part in parts for shard in part.shards)
-    total = sum(share for _, share in shares)
-    return shards / total if total else 0.0
+    weights = {shard: Weight(part.shares.get(shard, 1.0), part.weighed) for part in parts for shard in part.shards}
+    return widening.correction(weights, shards)
 
 
 def presence(parts: Parts) -> int:
@@ -231,6 +235,8 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         **({"said": part.said} if part.said else {}),
         **({"forms": part.forms} if part.forms else {}),
         **({"misled": True} if part.misled else {}),
+        **({"frozen": part.frozen} if part.frozen else {}),
+        **({"leftovers": part.leftovers} if part.leftovers else {}),
     }
 
 
@@ -257,6 +263,8 @@ def decode(raw: Any) -> BarrierPart:
             learnt=int(raw.get("learnt", 0)),  # older checkpoints have none of these
             inexact=str(raw.get("inexact", "")),
             misled=bool(raw.get("misled")),
+            frozen=str(raw.get("frozen", "")),
+            leftovers=str(raw.get("leftovers", "")),
             forms=str(raw.get("forms", "")),
             said=str(raw.get("said", "")),
             cursor=None if raw["cursor"] is None else Cursor.of(raw["cursor"]),

@@ -9,7 +9,7 @@ the barrier.
 """
 
 import functools
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor
@@ -20,9 +20,10 @@ from orch_core.dataplane.device.device_rounds import DeviceRound
 from orch_core.dataplane.device.transport_selection import Transport
 from orch_core.dataplane.reduce.partial_sums import Partials
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
+from orch_core.dataplane.reduce.widening import ShardWeights
 from orch_core.dataplane.strategy.comm import Result
 from orch_core.dataplane.strategy.strategy_state import StateKey
-from orch_core.dataplane.tensors.bucket_layout import BucketLayout
+from orch_core.dataplane.tensors.bucket_layout import BucketLayout, Layout
 from orch_core.dataplane.tensors.multi_tensor_flat_view import Value
 from orch_core.protocol.sharding.summation_tree import Subtree
 
@@ -30,38 +31,66 @@ _operation = functools.lru_cache(maxsize=1024)(Operation)  # each step has the s
 
 
 class MeanRound:
-    """One bucket's partial sums, and the round that averages them over all members. Sums are added in `dtype`."""
+    """One bucket's partial sums, and the round that averages them over all members.
+
+    With `adds_bfloat16`, every shard's gradient and every sum is rounded to bfloat16.
+    """
 
     stages_shard_state = False
 
-    def __init__(self, layout: BucketLayout, strategy: str, dtype: torch.dtype, shards: int) -> None:
-        self.layout, self.dtype, self._strategy, self._shards = layout, dtype, strategy, shards
+    def __init__(self, layout: BucketLayout, strategy: str, shards: int, *, adds_bfloat16: bool) -> None:
+        self.layout, self._strategy, self._shards, self._adds_bfloat16 = layout, strategy, shards, adds_bfloat16
+        #: Whether the shards' weights are applied in the round, whose result is then final: see `widening.py`.
+        self.widens = layout.narrow is not None and not adds_bfloat16
+        self.dtype = torch.bfloat16 if adds_bfloat16 else layout.narrow or layout.dtype  # of a shard's contribution
         self.partials = Partials(shards)
         self._round: Round | DeviceRound | None = None  # peers may read its sum until the barrier has ended
         self._context: RoundContext | None = None  # the context of that round
         self._through = False
         self._result: Tensor | None = None
 
+    def value_of(
+        self, shard: Shard, layout: Layout, grads: Sequence[Tensor | None], weight: float, out: Tensor | None = None
+    ) -> Value:
+        """Return what `shard` adds to the partial sums. `out` is memory for it, as in :meth:`Layout.weighted`."""
+        if self.widens:
+            self.partials.factors[shard], weight = weight, 1.0
+        return layout.weighted(self.layout, grads, weight, self.dtype, out)
+
     def keep(self, shards: Collection[Shard]) -> None:
         """Drop the contributions of all shards but `shards`."""
         self.partials.keep(shards)
 
+    def leave_view(self, *, keeps_result: bool) -> None:
+        """Free the memory of a round whose view has ended. A result that is still needed moves to the host."""
+        self._round = None
+        self._result = self._result.cpu() if keeps_result and self._result is not None else None
+
+    def drop_partials(self) -> None:
+        """Free the partial sums, which no member needs once the step is applied."""
+        self._round, self.partials = None, Partials(self._shards)
+
     def close(self) -> None:
-        self._round = self._result = None
-        self.partials = Partials(self._shards)
+        self.drop_partials()
+        self._result = None
 
     def has_begun(self, context: RoundContext) -> bool:
         return self._context is context
 
     def prepare(
-        self, context: RoundContext, transport: Transport, partials: Mapping[Subtree, Value]
+        self,
+        context: RoundContext,
+        transport: Transport,
+        weights: ShardWeights,
+        partials: Mapping[Subtree, Value],
+        spare: Tensor | None = None,
     ) -> Callable[[], None]:
-        """Set up the round over `partials`, and return the function that starts it."""
-        is_narrow = self.dtype != self.layout.dtype
-        operation = _operation("sum" if is_narrow else "mean", self.dtype, (self.layout.size,), widens=False)
-        call = Call(self._strategy, self.layout.index, 0, operation, dict(partials))
+        """Set up the round over `partials`, and return the function that starts it. `spare` may take the result."""
+        operation = _operation("sum" if self._adds_bfloat16 else "mean", self.dtype, (self.layout.size,), widens=False)
+        scaled_by = weights if self.widens else None
+        call = Call(self._strategy, self.layout.index, 0, operation, dict(partials), scaled_by, spare)
         self._round, self._context, self._through = transport.round(call, context, self._end), context, False
-        return self._round.start
+        return weights.deferred(self._round.start) if self.widens else self._round.start
 
     def _end(self, result: Tensor) -> None:
         self._result, self._through = result, True
@@ -86,7 +115,7 @@ class MeanRound:
 
     def gradient(self, layout: BucketLayout) -> Tensor:
         assert self._result is not None
-        return self._result if self.dtype == layout.dtype else self._result.to(layout.dtype).mul_(1.0 / self._shards)
+        return self._result.to(layout.dtype).mul_(1.0 / self._shards) if self._adds_bfloat16 else self._result
 
     def is_sum(self, gradient: Tensor) -> bool:
         """Return True: the gradient is always memory of this round, which the script may take over."""

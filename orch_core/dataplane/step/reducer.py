@@ -5,7 +5,7 @@
     reducer = GradientReducer(strategy, "topk", Layout.of(named_parameters, bucket_bytes),
                               BufferLayout.of(named_buffers), seed=7, shards=12)
 
-    reducer.open(s, buffers)                            # opens step s, and drops all earlier contributions
+    reducer.open(s, buffers, parameters=parameters)     # opens step s, and drops all earlier contributions
     reducer.restore_buffers(buffers)                    # before each pass: as at the start of the step
     reducer.contribute(shard, grads, buffers, logged)   # after each pass: starts the strategy's coroutines
     results = reducer.finish(deal, me, group, report)   # runs all rounds, then the barrier
@@ -20,7 +20,7 @@
   and `group` is None in a view of one. If the view ends, `finish` raises ViewBroken and commits nothing. Call it again
   with the next view's assignment and group, after the passes over newly assigned shards: all rounds run again and give
   the same bits. If strategy state was lost, every member calls `start_again` first.
-* `grads` has one entry per parameter of the layout: its `.grad` or None. `buffers` has one entry per buffer of the
+* `grads` has one entry per parameter: its `.grad` or None. `buffers` has one entry per buffer of the
   layout: its current tensor, which may be another object than last time.
 * An evaluation sends only logged values: `open(s, buffers, sums=False)`, then `report(shard, sums, counts)`.
 * With `carries`, each pass may leave bytes for the next pass over its shard: `contribute(..., carried=...)`. Every
@@ -33,8 +33,13 @@
 **A member without shards runs a phantom shard** with zero gradients that counts nowhere. By the strategies' contract it
 issues the same rounds as every other shard, so no member has to announce what a strategy will do.
 
-**Gradients are copied as rarely as possible.** If the strategy is a plain mean, they stay on their device, large CPU
-gradients are summed where backward has left them, and a job with one worker and one shard does nothing at all. The
+**A gradient for a parameter outside the buckets**, which the script has just unfrozen, waits on the host. The barrier
+shows it to all members. Instead of applying the step, they then run rounds for those parameters, and a second barrier.
+So a member that has applied a step still knows that all others have every sum of it.
+
+**Gradients are copied as rarely as possible.** If the strategy is a plain mean, they stay on their device and in their
+dtype, large CPU gradients are summed where backward has left them, and a job with one worker and one shard does nothing
+at all. A member with one shard holds two copies: its own gradient, which a later view may need again, and the mean. The
 script's `.grad` is the memory in which the last round's result has arrived, unless a joiner or the strategy needs it.
 
 **One mechanism compares states.** Digests travel in the barrier of step 0 and of every 100th step (`--check-every`). So
@@ -58,18 +63,18 @@ from orch_core.contracts.ids import BEFORE_FIRST_STEP, GlobalStep, Shard, Step
 from orch_core.contracts.sync import GradientSync
 from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
 from orch_core.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
+from orch_core.dataplane.reduce.widening import UNWEIGHTED, Weight
 from orch_core.dataplane.step import barrier
 from orch_core.dataplane.step.backward_overlap import LastPass, Overlap
 from orch_core.dataplane.step.barrier import EMPTY_REPORT, BarrierPart, MemberReport
-from orch_core.dataplane.step.mean_round import MeanRound
+from orch_core.dataplane.step.gradient_buckets import GradientBuckets, Release
 from orch_core.dataplane.step.step_in_progress import Contribution, OpenStep
 from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
-from orch_core.dataplane.strategy.comm import Reducer, ShardComm, hand_on, mean_of
-from orch_core.dataplane.strategy.strategy_state import StateKey, StrategyState
-from orch_core.dataplane.tensors import model_buffers
+from orch_core.dataplane.strategy.comm import Reducer, hand_on
 from orch_core.dataplane.tensors.bucket_layout import Layout, add_up
+from orch_core.dataplane.tensors.buffer_values import BufferValues
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
+from orch_core.dataplane.tensors.side_stream import has_room
 from orch_core.dataplane.tensors.torch_mode_isolation import in_plain_mode
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
 from orch_core.dataplane.wire.tcp_framing import Kind, UnexpectedFrame
@@ -104,28 +109,47 @@ class GradientReducer:
 
         `carries` means that passes leave bytes for the next pass over their shard.
         """
-        self.layout = layout
         self.buffer_layout = buffer_layout or BufferLayout()
-        self.shards = shards
-        self.strategy = strategy
         self.name = name
         self.decision: Decision | None = None  # of the last applied step
         self.results: Results | None = None  # that decision with the sums, if they were to be kept
-        self._seed = seed
         self._carries = carries
-        self._state = StrategyState(shards)
+        self._buckets = GradientBuckets(strategy, name, layout, seed=seed, shards=shards)
+        self._state = self._buckets.state
         self._open = OpenStep(BEFORE_FIRST_STEP)
-        self._flats: list[Tensor | None] = []  # by bucket: memory for the gradient of the present or the next pass
+        self._extra: OpenStep | None = None  # the open step's rounds for parameters outside the layout
+        self._start = self.buffer_layout.capture(())
         self._waiting: Callable[[], None] | None = None  # contributes the only shard, if a round is needed after all
+        self._most_members = 1  # of any view so far
         self._options = options or TransportOptions()
         self.transport = Transport(None, layout.device, self._options)
         self.overlap = Overlap(layout, self._options.overlap)
+
+    @property
+    def layout(self) -> Layout:
+        """The buckets of the open or next step."""
+        return self._buckets.layout
+
+    @property
+    def strategy(self) -> GradientSync[Tensor]:
+        return self._buckets.strategy
+
+    @strategy.setter
+    def strategy(self, strategy: GradientSync[Tensor]) -> None:
+        self._buckets.strategy = strategy
+
+    @property
+    def shards(self) -> int:
+        return self._buckets.shards
 
     def enter_view(self, group: Group | None, addresses: Sequence[str] = ()) -> None:
         """Switch to the connections of a new view. The members' `addresses` show which of them share a host."""
         options = self._options if self.strategy.is_mean else replace(self._options, transport="links")
         self.transport.close()
         self.transport = Transport(group, self.layout.device, options, addresses, self.transport)
+        self._most_members = max(self._most_members, 1 if group is None else group.members)
+        for rounds in self._all_rounds:
+            rounds.leave_view()
 
     # The open step
 
@@ -141,23 +165,35 @@ class GradientReducer:
         return tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
 
     def open(
-        self, step: Step, present_buffers: Sequence[Tensor] = (), made: GlobalStep | None = None, *, sums: bool = True
+        self,
+        step: Step,
+        present_buffers: Sequence[Tensor] = (),
+        made: GlobalStep | None = None,
+        *,
+        sums: bool = True,
+        parameters: Sequence[Tensor] = (),
     ) -> None:
         """Open protocol step `step`, and drop all earlier contributions.
 
         `present_buffers` are the model's buffers at the start of the step, and `made` is the global step, which the
-        strategy sees. Without `sums` the step has no gradients, and consists only of a barrier.
+        strategy sees. Without `sums` the step has no gradients, and consists only of a barrier. `parameters` show which
+        are frozen; without them, all stay in the buckets.
         """
-        self._begin(step, model_buffers.capture(present_buffers), made, sums=sums)
+        made = GlobalStep(step) if made is None else made
+        self._start = self.buffer_layout.capture(present_buffers)
+        if sums:
+            self._buckets.open(made, parameters)
+            self.overlap.follow(self.layout)
+        self._begin(step, made, sums=sums)
 
     @property
-    def start_buffers(self) -> Sequence[Tensor]:
+    def start_buffers(self) -> BufferValues:
         """The model's buffers as they were when the open step began."""
-        return self._open.start
+        return self._start
 
     def restore_buffers(self, present_buffers: Sequence[Tensor]) -> None:
         """Reset `present_buffers` to their values at the start of the step, before a pass."""
-        model_buffers.restore(self._open.start, present_buffers)
+        self._start.restore(present_buffers)
 
     def begin_last_pass(
         self,
@@ -166,7 +202,7 @@ class GradientReducer:
         me: int,
         cursor: Cursor,
         parameters: Sequence[Tensor],
-        weight: Callable[[], float],
+        weight: Callable[[], Weight],
     ) -> Callable[[int], None] | None:
         """Let rounds start during this member's last pass of the step, and return the callback that triggers them.
 
@@ -175,12 +211,23 @@ class GradientReducer:
         """
         if not (self._open.means and self.shards > 1 and self.transport.barriers and self.transport.group):
             return None
-
-        def take(mean: MeanRound) -> Tensor:
-            return self.layout.weighted_copy(mean.layout, [one.grad for one in parameters], weight(), mean.dtype)
-
-        self.overlap.begin(LastPass(self._open, shard, self._context(deal, me, cursor), self.transport, take))
+        if self._open.contributions and self._options.overlap == "auto" and self._saves_memory():
+            return None  # the earlier shards' partial sums, `.grad` and the results would exist together
+        context = self._context(deal, me, cursor)
+        self.overlap.begin(LastPass(self._open, shard, context, self.transport, parameters, weight))
         return self.overlap.arrived
+
+    def _saves_memory(self) -> bool:
+        """Return whether this member must do without a third copy of the gradients on its accelerator.
+
+        It does if the device has no room, and while the members stand in for a missing one: a job that has fitted so
+        far must not run out of memory while it recovers.
+        """
+        layout, members = self.layout, 1 if self.transport.group is None else self.transport.group.members
+        if layout.device.type == "cpu":
+            return False
+        size = sum(bucket.size * bucket.dtype.itemsize for bucket in layout.buckets)
+        return (members < self._most_members and self.shards % members > 0) or not has_room(layout.device, size)
 
     @in_plain_mode
     def contribute(
@@ -192,38 +239,42 @@ class GradientReducer:
         share: float = 1.0,
         weight: float | None = None,
         carried: Callable[[], Tensor] | None = None,
+        release: Release = lambda positions: None,
     ) -> None:
         """Take the results of a pass, and run the strategy's coroutines for its shard up to their first rounds.
 
         Args:
             shard: The shard that was computed.
-            grads: The gradient of each parameter of the layout, or None.
+            grads: The gradient of each parameter, or None.
             present_buffers: The model's buffers after the pass.
             logged: The values that the pass has logged.
             share: The factor for the shard's gradients, averaged buffers and logged values that makes the mean over
                 shards equal the mean over samples. The shares of a step add up to the number of shards.
             weight: Replaces `share` for gradients and logged values; :meth:`write` divides by the sum of all weights.
             carried: Returns the bytes for the shard's next pass. It is called only if they have to be sent.
+            release: Called with the positions of gradients that have been taken, so that their memory can be freed.
 
         Raises:
             ConfigurationError: If a gradient is sparse.
             StrategyError: If the strategy fails, or the shard has contributed already.
         """
-        counts = share if weight is None else weight
-        if not counts:
+        counts = Weight(share) if weight is None else Weight(weight, is_explicit=True)
+        if not counts.factor:
+            release(range(len(grads)))
             grads = [None] * len(grads)  # a weight of zero discards any gradient, even NaN
-        presence = self.layout.presence(grads)
-        contribution = Contribution(dict(logged or {}), presence, (), counts, weighed=weight is not None)
+        contribution = Contribution(dict(logged or {}), self.layout.presence(grads), weight=counts)
 
         def bring_in() -> None:
-            changes = model_buffers.changes(self._open.start, present_buffers) if present_buffers else {}
-            self._contribute(shard, contribution, self._reduces(grads, changes, share, counts, carried))
-            for mean in self._open.means:
-                value = self.layout.weighted(mean.layout, grads, counts, mean.dtype)
-                mean.partials.add(shard, self.overlap.checked(mean.layout.index, value), given=True)
+            step = self._open
+            buffers = self._start.after(present_buffers) if present_buffers else self._start
+            uncovered = self._buckets.set_aside(grads, contribution.presence, release)
+            reduces = chain(self._buckets.reduces(step, grads, counts, release), self._others(buffers, share, carried))
+            self._contribute(step, shard, replace(contribution, uncovered=uncovered), reduces)
+            self._add(step, shard, grads, counts, release)
             self.overlap.end()
 
-        is_result = self.shards == 1 and self.strategy.is_mean and not self.strategy.adds_bfloat16 and counts == 1.0
+        is_mean = self.strategy.is_mean and not self.strategy.adds_bfloat16
+        is_result = self.shards == 1 and is_mean and counts.factor == 1.0
         if is_result and all(grad is None or grad.layout == torch.strided for grad in grads):
             self._waiting = bring_in
             self._open.contributions[shard] = contribution
@@ -232,13 +283,26 @@ class GradientReducer:
 
     def report(self, shard: Shard, sums: Mapping[str, float], counts: Mapping[str, float]) -> None:
         """Contribute a shard to a step without gradients: the `sums` of its logged values, and each sum's weight."""
-        self._open.contribute(shard, Contribution(sums, 0, (), counts=counts), ())
+        self._open.contribute(shard, Contribution(sums, 0, counts=counts), ())
 
-    def _contribute(self, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
+    def _contribute(self, step: OpenStep, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
         if self.has_shard_state:  # for `start_again`
             reduces = tuple(reduces)
             contribution = replace(contribution, reduces=reduces)
-        self._open.contribute(shard, contribution, reduces)
+        step.contribute(shard, contribution, reduces)
+
+    def _add(
+        self, step: OpenStep, shard: Shard, grads: Sequence[Tensor | None], weight: Weight, release: Release
+    ) -> None:
+        """Add a shard's gradients to the partial sums of the buckets that are a plain mean."""
+        offloads = len(maximal(step.contributions, self.shards)) > 1 and self._saves_memory()
+        for mean in step.means:
+            value = mean.value_of(shard, self.layout, grads, weight.factor)
+            self.overlap.check(mean.layout.index, value, weight)
+            release(mean.layout.positions)
+            mean.partials.add(shard, value, given=True)
+            if offloads:
+                mean.partials.offload()
 
     @in_plain_mode
     def start_again(self, lost: Collection[Shard]) -> None:
@@ -253,11 +317,11 @@ class GradientReducer:
             return
         self._state.lose(lost)
         contributions = self._open.contributions
-        if not self._open.buckets or self.strategy.is_mean:
+        if self._open.layout is None or self.strategy.is_mean:
             return
-        self._begin(self._open.step, self._open.start, self._open.made)
+        self._begin(self._open.step, self._open.made)
         for shard, contribution in contributions.items():
-            self._contribute(shard, contribution, contribution.reduces)
+            self._contribute(self._open, shard, contribution, contribution.reduces)
 
     # The end of the step
 
@@ -305,36 +369,63 @@ class GradientReducer:
             self.enter_view(group)
         self._open.keep(deal[me])
 
-        def run_rounds() -> BarrierPart:
-            if self._waiting is None:
-                self._run_rounds(self._context(deal, me, report.cursor))
-            forms = self.transport.say()
-            return self._open.part(me, self.state_shards, report, forms=forms, misled=self.overlap.has_misled)
+        def exchange(step: OpenStep) -> Decision:
+            def run_rounds() -> BarrierPart:
+                if self._waiting is None:
+                    self._run_rounds(step, self._context(deal, me, report.cursor))
+                forms, misled, frozen = self.transport.say(), self.overlap.has_misled, self._buckets.trained.frozen
+                return self._open.part(me, self.state_shards, report, forms=forms, misled=misled, frozen=frozen)
 
-        def run_barrier(part: BarrierPart) -> tuple[BarrierPart, ...]:
-            try:
-                summed()
-                return self._run_barrier(part, group)
-            except UnexpectedFrame as error:
-                raise self._explain(error) from error
+            def run_barrier(part: BarrierPart) -> tuple[BarrierPart, ...]:
+                try:
+                    summed()
+                    return self._run_barrier(part, group)
+                except UnexpectedFrame as error:
+                    raise self._explain(error) from error
 
-        parts = run_barrier(run_rounds()) if lockstep is None else lockstep(self.step, run_rounds, run_barrier)
-        self.transport.hear([one.forms for one in parts])
-        if any(one.misled for one in parts):
-            self.overlap.give_up()
-        decision = Decision(self.step, self.shards, parts, ended_in)
-        return decision if self._waiting is not None else self._with_sums(decision)
+            parts = run_barrier(run_rounds()) if lockstep is None else lockstep(self.step, run_rounds, run_barrier)
+            self.transport.hear([one.forms for one in parts])
+            if any(one.misled for one in parts):
+                self.overlap.give_up()
+            return Decision(self.step, self.shards, parts, ended_in)
 
-    def _run_rounds(self, context: RoundContext) -> None:
-        self._open.stand_in(self._reduces(None, {}))
-        is_timed = len(context.hosts) > 1 and self._open.means
+        decision = exchange(self._open)
+        if self._waiting is not None:
+            return decision
+        if (extra := self._open_extra(decision)) is not None:
+            decision = exchange(extra)
+        return self._with_sums(decision)
+
+    def _run_rounds(self, step: OpenStep, context: RoundContext) -> None:
+        self._stand_in(step)
+        is_timed = len(context.hosts) > 1 and step.means
         began = (time.perf_counter(), time.thread_time()) if is_timed else None
         try:
-            self._open.run_rounds(context, self.transport)
+            step.run_rounds(context, self.transport)
         except UnexpectedFrame as error:
             raise self._explain(error) from error
+        step.is_summed = True
         if began is not None:
             self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
+
+    def _open_extra(self, decision: Decision) -> OpenStep | None:
+        """Set up the rounds for the gradients that `decision` shows outside the layout. Return None if there are none.
+
+        They replace those of an earlier view, whose sums no member can ask for after a barrier in this one.
+        """
+        if self._extra is not None:
+            self._extra.close()
+            self._extra = None
+        if self._open.layout is None or not (uncovered := decision.presence & ~self.layout.covered):
+            return None
+        layout = self.layout.covering(uncovered, len(self._open.buckets))
+        extra = self._extra = OpenStep(self.step, layout, self._buckets.rounds(layout), self._open.made)
+        for shard, one in self._open.contributions.items():
+            kept = one.uncovered or [None] * len(layout.parameters)
+            grads = [None if grad is None else grad.clone() for grad in kept]  # they may be added to in place
+            extra.contribute(shard, one, self._buckets.reduces(extra, grads, one.weight))
+            self._add(extra, shard, grads, one.weight, lambda positions: None)
+        return extra
 
     def _explain(self, error: UnexpectedFrame) -> CursorMismatch | StrategyError:
         """Return the error that names the cause of an unexpected frame."""
@@ -356,15 +447,14 @@ class GradientReducer:
         return self._with_sums(decision)
 
     def _with_sums(self, decision: Decision) -> Results:
-        buckets = self._open.buckets
+        buckets = [bucket for step in self._all_rounds for bucket in step.buckets]
         for bucket in buckets:  # a shard assigned here since then is in the sums, but has not seen them
             bucket.finish_from(bucket.results)
         sums = {key: result for rounds in buckets for key, result in rounds.results.items()}
         return Results.of(decision, self._gradients(), sums)
 
     def _gradients(self) -> tuple[Tensor, ...]:
-        buckets = zip(self.layout.buckets, self._open.buckets, strict=False)
-        return tuple(rounds.gradient(layout) for layout, rounds in buckets)
+        return tuple(gradient for step in self._all_rounds for gradient in step.gradients())
 
     def _check(self, decision: Decision) -> None:
         if decision.step != self.step or decision.shards != self.shards:
@@ -382,9 +472,11 @@ class GradientReducer:
         """Finish the open step from the results that another member has kept, as if this member's rounds had ended."""
         self._check(results)
         self._waiting = None
-        self._open.stand_in(self._reduces(None, {}))
-        for bucket in self._open.buckets:
-            bucket.finish_from(results.rounds)
+        self._open_extra(results)
+        for step in self._all_rounds:
+            self._stand_in(step)
+            for bucket in step.buckets:
+                bucket.finish_from(results.rounds)
         return Results.of(results, self._gradients(), results.rounds)
 
     def write(
@@ -402,49 +494,44 @@ class GradientReducer:
         if not isinstance(results, Results):
             add_up(parameters, left)
             return
-        gradients, correction = results.gradients, results.correction
-        given = [not keep and b.is_sum(g) for b, g in zip(self._open.buckets, gradients, strict=False)]
-        if correction != 1.0:
-            gradients, given = tuple(gradient * correction for gradient in gradients), [True] * len(gradients)
-        self.layout.write(gradients, results.presence, parameters, left, given)
+        for parameter, before in zip(parameters, left, strict=True):
+            parameter.grad = before
+        gradients = iter(results.gradients)
+        for step in self._all_rounds:
+            step.write(gradients, results, parameters, keep=keep)
 
     def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor]) -> tuple[str, ...]:
         """Set the buffers to the step's results, and return the names of those that took only shard 0's value."""
         if not isinstance(results, Results) or not present_buffers:
             return ()  # the only pass has already left the right values in them
-        first = len(self.layout.buckets)
-        groups = range(first, first + len(self.buffer_layout.groups))
-        rounds = [(flags, results.sum_of(i, 1)) for i in groups if (flags := results.sum_of(i, 0)) is not None]
-        model_buffers.write(self.buffer_layout, rounds, self._open.start, present_buffers)
-        return model_buffers.taken_from_first_shard(self.buffer_layout, rounds) if self.shards > 1 else ()
+        sums = results.sums_of(len(self.layout.buckets))
+        taken = self.buffer_layout.write(sums, self.shards, self._start, present_buffers)
+        return tuple(taken) if self.shards > 1 else ()
 
     def carried(self, results: Decision) -> Sequence[Tensor] | None:
         """Return the bytes that each shard's pass has left for its next pass; None if nothing had to be sent."""
         if not (self._carries and isinstance(results, Results)):
             return None
-        sent = results.rounds[len(self.layout.buckets) + len(self.buffer_layout.groups), 0]
+        sent = results.rounds[len(self._open.buckets) - 1, 0]
         assert isinstance(sent, tuple)
         return sent
 
-    def apply(self, results: Decision, *, keep: bool = False) -> None:
-        """Close the step: commit the strategy's staged state, and drop the contributions. `keep` retains the sums."""
-        staged: dict[StateKey, Tensor] = {}
-        for bucket in self._open.buckets:
-            for key, value in bucket.staged():
-                staged.setdefault(key, value)
-        if self._open.buckets:
-            self._state.apply(staged.items(), self._open.contributions)
+    def apply(self, results: Decision, *, keep: bool = False) -> list[str]:
+        """Close the step: commit the strategy's staged state, and drop the contributions. `keep` retains the sums.
+
+        Return the names of the strategy's state that restarts, because the set of trained parameters has changed.
+        """
+        lost = [] if self._open.layout is None else self._buckets.apply(self._all_rounds, results)
         self.decision = results
         self.results = results if keep and isinstance(results, Results) else None
         if isinstance(results, Results) and not keep:
             self.decision = Decision(results.step, results.shards, results.parts, results.ended_in)
-        self._open.close()
-        self._open, self._waiting = OpenStep(results.step), None
-        self._flats = [None] * len(self.layout.buckets)
+        self._begin(results.step, GlobalStep(results.step), sums=False)
+        return lost
 
     def cut(self, shards: int) -> None:
         """Change the shard count from the next step on, which discards all per-shard strategy state."""
-        self.shards = shards
+        self._buckets.shards = shards
         self._state.cut(shards)
 
     # State of strategies
@@ -457,9 +544,9 @@ class GradientReducer:
     @property
     def state_shards_when_applied(self) -> tuple[Shard, ...]:
         """The value that :attr:`state_shards` will have if the open step is applied with its current contributions."""
-        if not self._open.buckets:
+        if self._open.layout is None:
             return self.state_shards
-        staged = any(bucket.stages_shard_state for bucket in self._open.buckets)
+        staged = any(bucket.stages_shard_state for step in self._all_rounds for bucket in step.buckets)
         return tuple(sorted(self._open.contributions)) if staged or self.has_shard_state else self.state_shards
 
     @property
@@ -469,11 +556,18 @@ class GradientReducer:
 
     def export_state(self) -> Blob:
         """Return the strategy state that all shards share, which is part of the training state."""
-        return self._state.export(None)
+        return self._buckets.export()
 
     def import_state(self, blob: Blob) -> None:
         """Replace the shared strategy state with one from :meth:`export_state`. Raises MalformedMessage."""
-        self._state.take(blob)
+        self._buckets.load(blob)
+
+    def leave_out_frozen(self, requires_grad: Sequence[bool]) -> list[str]:
+        """Convert the imported state of an older checkpoint, whose buckets cover the frozen parameters too.
+
+        Return the names of the strategy's state that restarts.
+        """
+        return self._buckets.choose(requires_grad)
 
     def export_shard(self, shard: Shard) -> Blob:
         """Return one shard's strategy state, as of the last applied step."""
@@ -485,72 +579,38 @@ class GradientReducer:
 
     # Internals
 
-    def _begin(self, step: Step, start: Sequence[Tensor], made: GlobalStep | None, *, sums: bool = True) -> None:
-        self._open.close()
-        self._waiting = None
-        self._flats = [None] * len(self.layout.buckets)
-        names = [self.name] * len(self.layout.buckets) + ["buffers"] * len(self.buffer_layout.groups)
-        names += ["carried"] * self._carries
-        self._open = OpenStep(step, start, [self._rounds(i, name) for i, name in enumerate(names) if sums], made)
+    @property
+    def _all_rounds(self) -> tuple[OpenStep, ...]:
+        return (self._open,) if self._extra is None else (self._open, self._extra)
 
-    def _rounds(self, index: int, name: str) -> BucketRounds | MeanRound:
-        if self.strategy.is_mean and index < len(self.layout.buckets) and (bucket := self.layout.buckets[index]).size:
-            return MeanRound(bucket, name, torch.bfloat16 if self.strategy.adds_bfloat16 else bucket.dtype, self.shards)
-        return BucketRounds(index, name, self._comm, shards=self.shards)
-
-    def _flat(self, bucket: int) -> Tensor:
-        """Return the flat tensor that receives the current pass's gradients of `bucket`, allocating it if needed."""
-        flat = self._flats[bucket]
-        if flat is None:
-            flat = self._flats[bucket] = self.layout.flat(self.layout.buckets[bucket])
-        return flat
-
-    def _reduces(
-        self,
-        grads: Sequence[Tensor | None] | None,
-        changed: Mapping[int, Tensor],
-        share: float = 1.0,
-        weight: float = 1.0,
-        carried: Callable[[], Tensor] | None = None,
-    ) -> Iterator[Reducer]:
-        """Yield one shard's reduce function for each bucket that is not a plain mean.
-
-        `grads` of None stands for zeros. `share` scales the buffers, and `weight` the gradients.
-        """
-        if not self._open.buckets:
+    def _begin(self, step: Step, made: GlobalStep, *, sums: bool = True) -> None:
+        for rounds in self._all_rounds:
+            rounds.close()
+        self._waiting = self._extra = None
+        if not sums:
+            self._open = OpenStep(step, made=made)
             return
-        lasting = self.strategy.reads_grad_later or self.has_shard_state  # `start_again` needs all gradients
-        for bucket, rounds in zip(self.layout.buckets, self._open.buckets, strict=False):
-            if isinstance(rounds, MeanRound):
-                continue
-            if not bucket.size:  # only empty parameters: strategies need not handle those
-                yield partial(mean_of, torch.empty(0, dtype=bucket.dtype))
-                continue
-            flat = self._flat(bucket.index)
-            rounds.scratch = None if lasting else flat
-            if grads is None:
-                flat.zero_()
-            else:
-                self.layout.gather(bucket, grads, flat)
-                if weight != 1.0:
-                    flat.mul_(weight)
-            yield partial(self.strategy.reduce, self.layout.bucket(bucket, flat))
-            self._flats[bucket.index] = rounds.scratch  # None: its memory is in use from now on
-        for group in self.buffer_layout.groups:
-            yield partial(model_buffers.reduce_buffers, group, self._open.start, changed, share)
+        others = ["buffers"] * bool(self.buffer_layout.names) + ["carried"] * self._carries
+        self._open = OpenStep(step, self.layout, self._buckets.rounds(self.layout, others), made)
+
+    def _others(self, buffers: BufferValues, share: float, carried: Callable[[], Tensor] | None) -> Iterator[Reducer]:
+        """Yield one shard's reduce functions for the model's `buffers` and for carried values."""
+        if self.buffer_layout.names:
+            yield partial(self.buffer_layout.reduce, buffers, share)
         if self._carries:
             yield partial(hand_on, torch.empty(0, dtype=torch.uint8) if carried is None else carried())
 
-    def _comm(self, shard: Shard, bucket: int) -> ShardComm:
-        return ShardComm(
-            step=self._open.made, shard=shard, shards=self.shards, seed=self._seed, bucket=bucket, read=self._state.read
-        )
+    def _stand_in(self, step: OpenStep) -> None:
+        """Run the coroutines of `step` for a phantom shard with zero gradients, if this member has no shard."""
+        if step.layout is not None and not step.contributions:
+            zeros = self._buckets.reduces(step, [None] * len(step.layout.parameters), UNWEIGHTED)
+            step.stand_in(chain(zeros, self._others(self._start, 1.0, None) if step is self._open else ()))
 
     def _run_barrier(self, part: BarrierPart, group: Group | None) -> tuple[BarrierPart, ...]:
         """Exchange barrier parts with all members, and return them in the order of the view."""
         parts = [part]
         if group is not None:
-            kind = Kind.BARRIER if self._open.buckets else Kind.EVALUATION
+            kind = Kind.EVALUATION if self._open.layout is None else Kind.BARRIER
             own = barrier.pack(part)
             parts += (
                 barrier.unpack(one) for one in tell_all(group, kind, self.step, own, self._barrier_sent) if one != own

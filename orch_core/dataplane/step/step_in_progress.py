@@ -1,19 +1,24 @@
 """The open step on one member: its shards' contributions and the rounds of all buckets, until the step is applied."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_core.dataplane.device.transport_selection import Transport
-from orch_core.dataplane.reduce.rounds import RoundContext
+from orch_core.dataplane.reduce.rounds import RoundContext, check_mark
+from orch_core.dataplane.reduce.widening import UNWEIGHTED, ShardWeights, Weight
 from orch_core.dataplane.step.barrier import BarrierPart, MemberReport
 from orch_core.dataplane.step.mean_round import MeanRound
+from orch_core.dataplane.step.step_results import Decision
 from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
 from orch_core.dataplane.strategy.comm import Reducer
-from orch_core.dataplane.wire.tcp_framing import Key, Kind
+from orch_core.dataplane.tensors.bucket_layout import Layout
+from orch_core.dataplane.wire.tcp_framing import Header, Key, Kind
+from orch_core.dataplane.wire.tree_exchange import AllGather
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,11 +26,11 @@ class Contribution:
     """The record of one shard's part in a step: its logged values, its weight and which parameters had gradients."""
 
     logged: Mapping[str, float]
-    presence: int  # bit i: parameter i of the layout had a gradient
-    reduces: Sequence[Reducer]  # by bucket; kept only if the strategy may have to run again
-    share: float = 1.0  # the shard's weight in the mean
-    weighed: bool = False  # the script has called run.weigh()
+    presence: int  # bit i: parameter i had a gradient
+    reduces: Sequence[Reducer] = ()  # by bucket; kept only if the strategy may have to run again
+    weight: Weight = UNWEIGHTED
     counts: Mapping[str, float] | None = None  # in an evaluation, the weight of each logged sum
+    uncovered: Sequence[Tensor | None] = ()  # by parameter: the gradients that the layout has no place for, if any
 
 
 class OpenStep:
@@ -34,21 +39,21 @@ class OpenStep:
     def __init__(
         self,
         step: Step,
-        start: Sequence[Tensor] = (),
+        layout: Layout | None = None,
         buckets: Sequence[BucketRounds | MeanRound] = (),
         made: GlobalStep | None = None,
     ) -> None:
-        """Create protocol step `step`.
-
-        `start` holds the model's buffers at its start, and `made` is its global step.
-        """
+        """Create protocol step `step`, whose global step is `made`. A step without gradients has no `layout`."""
         self.step = step
         self.made = GlobalStep(step) if made is None else made
-        self.start = start  # buffers
-        self.buckets = buckets  # gradient buckets, then one per group of buffers, then carried values
+        self.layout = layout
+        self.buckets = buckets  # those of the layout, then the model's buffers, then carried values
         self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
         self._coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
+        self._first = layout.buckets[0].index if layout is not None and layout.buckets else 0
         self.failures: list[Exception] = []  # errors of rounds that began during the last backward pass
+        self.weights = ShardWeights(0)  # of all members' shards, in the view in which rounds have begun
+        self.is_summed = False  # all rounds have ended in some view, so a later one may need their sums
         self._begun: RoundContext | None = None
         self.contributions: dict[Shard, Contribution] = {}
         self._ended: list[BucketRounds] = []  # their round has a result that the coroutines have not seen
@@ -62,10 +67,9 @@ class OpenStep:
         self.contributions[shard] = contribution
 
     def stand_in(self, reduces: Iterable[Reducer]) -> None:
-        """Run every bucket's coroutine for a phantom shard that counts nowhere, if this member has no shard."""
-        if not self.contributions:
-            for bucket, reduce in zip(self._coroutines, reduces, strict=True):
-                bucket.stand_in(reduce)
+        """Run every bucket's coroutine for a phantom shard that counts nowhere, on a member without shards."""
+        for bucket, reduce in zip(self._coroutines, reduces, strict=True):
+            bucket.stand_in(reduce)
 
     def keep(self, shards: Collection[Shard]) -> None:
         """Drop the contributions of all shards but `shards`. Raises StrategyError if that would split a partial sum."""
@@ -76,11 +80,32 @@ class OpenStep:
         for bucket in self.buckets:
             bucket.keep(shards)
 
-    def begin(self, context: RoundContext, transport: Transport) -> None:
-        """Prepare the transport for this step's rounds, before the first of them starts in a view."""
-        self._begun = context
+    def leave_view(self) -> None:
+        """Free the memory of the rounds of a view that has ended, which the passes of the next view may need."""
+        self.weights.abandon()
+        for mean in self.means:
+            mean.leave_view(keeps_result=self.is_summed)
+
+    def begin(
+        self, context: RoundContext, transport: Transport, expected: Mapping[Shard, Weight] | None = None
+    ) -> None:
+        """Prepare this step's rounds, before the first of them starts in a view.
+
+        `expected` has the weight of a shard whose pass has not ended yet.
+        """
+        self._begun, self.weights = context, ShardWeights(context.shards)
         self.failures.clear()
         transport.begin(context, [bucket.layout.index for bucket in self.means])
+        if not any(mean.widens for mean in self.means):
+            return
+        own = ShardWeights.pack(
+            {**{shard: one.weight for shard, one in self.contributions.items()}, **(expected or {})}
+        )
+        if context.group is None:
+            self.weights.receive([own])
+        else:
+            header = Header(Kind.WEIGHTS, self.step, mark=context.mark)
+            AllGather(context.group, header, self.weights.receive, partial(check_mark, context.mark)).start(own)
 
     def run_rounds(self, context: RoundContext, transport: Transport) -> None:
         """Run all remaining rounds of all buckets. Raises ViewBroken, UnexpectedFrame, StrategyError."""
@@ -91,7 +116,7 @@ class OpenStep:
             raise self.failures.pop()
         for mean in self.means:
             if not mean.has_begun(begun):
-                mean.prepare(begun, transport, mean.partials.sums)()
+                mean.prepare(begun, transport, self.weights, mean.partials.sums)()
         self._ended.clear()
         for bucket in self._coroutines:
             bucket.begin(context, self._ended.append)
@@ -100,18 +125,18 @@ class OpenStep:
             context.group.run(go_on=self._advance_buckets, to_come=self._to_come)
 
     def part(
-        self, member: int, state: Collection[Shard], report: MemberReport, *, forms: str, misled: bool
+        self, member: int, state: Collection[Shard], report: MemberReport, *, forms: str, misled: bool, frozen: int
     ) -> BarrierPart:
         """Build this member's barrier part. `state` lists the shards whose strategy state this member holds."""
         shards, logged, shares, counts = tuple(sorted(self.contributions)), {}, {}, {}
         weighed, bits = False, 0
         for shard in shards:
             one = self.contributions[shard]
-            weighed, bits = weighed or one.weighed, bits | one.presence
+            weighed, bits = weighed or one.weight.is_explicit, bits | one.presence
             if one.logged:
                 logged[shard] = one.logged
-            if one.share != 1.0:
-                shares[shard] = one.share
+            if one.weight.factor != 1.0:
+                shares[shard] = one.weight.factor
             if one.counts is not None:
                 counts[shard] = one.counts
         reset = tuple(sorted(self.contributions.keys() - state))
@@ -136,10 +161,38 @@ class OpenStep:
             said=report.payload,
             forms=forms,
             misled=misled,
+            frozen=f"{frozen:x}" if frozen else "",
+            leftovers=report.leftovers,
         )
+
+    def gradients(self) -> list[Tensor]:
+        """Return the reduced gradient of each bucket of the layout. Raises StrategyError."""
+        buckets = () if self.layout is None else self.layout.buckets
+        return [rounds.gradient(bucket) for bucket, rounds in zip(buckets, self.buckets, strict=False)]
+
+    def write(
+        self, gradients: Iterator[Tensor], decision: Decision, parameters: Sequence[Tensor], *, keep: bool
+    ) -> None:
+        """Add the next of `gradients` to `.grad` for each bucket, after the barrier that gave `decision`.
+
+        `keep` means that the gradients are still needed, so the script must not get their memory.
+        """
+        assert self.layout is not None
+        for mean in self.means:
+            mean.drop_partials()
+        correction, presence = decision.correction, decision.presence
+        for bucket, rounds, mean in zip(self.layout.buckets, self.buckets, gradients, strict=False):
+            is_free = not keep and rounds.is_sum(mean)
+            if correction == 1.0 or (isinstance(rounds, MeanRound) and rounds.widens):
+                bucket.write(mean, presence, parameters, is_free=is_free)
+            else:
+                bucket.write(
+                    mean.mul_(correction) if is_free else mean * correction, presence, parameters, is_free=True
+                )
 
     def close(self) -> None:
         self.failures.clear()
+        self.weights.abandon()
         for bucket in self.buckets:
             bucket.close()
 
@@ -162,4 +215,5 @@ class OpenStep:
         if key.kind not in (Kind.PARTIALS, Kind.SUM, Kind.GATHERED) or key.step != self.step:
             return False
         follows = key.kind is Kind.GATHERED  # such a frame is expected only at the end of its round
-        return key.bucket < len(self.buckets) and self.buckets[key.bucket].may_expect(key.round + follows)
+        at = key.bucket - self._first
+        return 0 <= at < len(self.buckets) and self.buckets[at].may_expect(key.round + follows)

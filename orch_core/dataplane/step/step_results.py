@@ -47,7 +47,7 @@ class Decision:
 
     @property
     def presence(self) -> int:
-        """A bit mask in which bit i is set if parameter i of the layout had a gradient in any shard."""
+        """A bit mask in which bit i is set if parameter i had a gradient in any shard."""
         return barrier.presence(self.parts)
 
     @property
@@ -134,11 +134,12 @@ class Results(Decision):
     gradients: tuple[Tensor, ...]  # the strategy's flat result per bucket; not serialized, see `encode`
     rounds: Mapping[tuple[int, int], Result]  # by (bucket, round); buffers come after the buckets
 
-    def sum_of(self, bucket: int, index: int) -> Tensor | None:
-        """Return the summed result of round `index` of `bucket`, or None if that round did not take place."""
-        result = self.rounds.get((bucket, index))
-        assert not isinstance(result, tuple)
-        return result
+    def sums_of(self, bucket: int) -> list[Tensor]:
+        """Return the results of all rounds of `bucket`, which must be sums, in their order."""
+        sums: list[Tensor] = []
+        while isinstance(result := self.rounds.get((bucket, len(sums))), Tensor):
+            sums.append(result)
+        return sums
 
     @classmethod
     def of(

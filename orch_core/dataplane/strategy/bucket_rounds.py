@@ -25,8 +25,8 @@ from orch_core.dataplane.reduce.partial_sums import Partials
 from orch_core.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_core.dataplane.strategy.comm import Reducer, Result, Run, ShardComm
 from orch_core.dataplane.strategy.strategy_state import StateKey
-from orch_core.dataplane.tensors import model_buffers
 from orch_core.dataplane.tensors.bucket_layout import BucketLayout
+from orch_core.dataplane.tensors.buffer_values import same_bits
 
 PHANTOM = Shard(0)
 
@@ -181,7 +181,7 @@ class BucketRounds:
                     f"{run.where}: it returned {run.result.dtype} of shape {tuple(run.result.shape)}; the gradient is "
                     f"{layout.dtype} of shape {(layout.size,)}"
                 )
-            if run.result is not first and not model_buffers.same_bits(run.result, first):
+            if run.result is not first and not same_bits(run.result, first):
                 raise StrategyError(
                     f"{run.where}: it returned something else than shard {self._runs[0].comm.shard}; every shard must "
                     f"return the same tensor, so make it from results of rounds and rng('step') only"

@@ -1,6 +1,6 @@
 """The persistent state of a sync strategy, keyed by name, shard (None for job-wide state) and bucket."""
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -8,6 +8,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import MalformedMessage, StrategyError
 from orch_core.contracts.ids import Shard
+from orch_core.dataplane.tensors.bucket_layout import BucketLayout
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 
 
@@ -68,6 +69,39 @@ class StrategyState:
         for key in [key for key in self._values if key.shard in shards]:
             del self._values[key]
         self._held -= set(shards)
+
+    def rearrange(self, old: Sequence[BucketLayout], new: Sequence[BucketLayout]) -> list[str]:
+        """Move the state from the `old` buckets to the `new` ones, and return the names of the state that is lost.
+
+        A bucket whose parameters stay the same keeps all of its state. Of any other, state in the shape of its gradient
+        follows the parameters, with zeros for a new one. The layout of other state is unknown, so it restarts.
+        """
+        sources, same = {bucket.index: bucket for bucket in old}, {bucket.slots: bucket.index for bucket in new}
+        places = {slot.position: (bucket, slot.offset) for bucket in new for slot in bucket.slots}
+        kinds, values, lost = self._kinds, self._values, set()
+        self._kinds, self._values = {}, {}
+        for (name, index), (shape, dtype) in kinds.items():
+            targets = [places[slot.position][0] for slot in sources[index].slots if slot.position in places]
+            if sources[index].slots in same:
+                self._kinds[name, same[sources[index].slots]] = shape, dtype
+            elif shape == (sources[index].size,):
+                self._kinds |= {(name, target.index): ((target.size,), dtype) for target in targets}
+            elif targets:
+                lost.add(name)
+        while values:
+            key, value = values.popitem()
+            source = sources[key.bucket]
+            staying = [(slot, *places[slot.position]) for slot in source.slots if slot.position in places]
+            if source.slots in same:
+                self._values[key._replace(bucket=same[source.slots])] = value
+            elif value.shape == (source.size,):
+                for slot, target, offset in staying:
+                    if (moved := key._replace(bucket=target.index)) not in self._values:
+                        self._values[moved] = value.new_zeros(target.size)
+                    self._values[moved][offset : offset + slot.size] = value[slot.offset : slot.offset + slot.size]
+            elif staying:
+                lost.add(key.name)
+        return sorted(lost)
 
     def export(self, shard: Shard | None) -> Blob:
         """Serialize one shard's state or, for None, the job-wide state and the shapes of the per-shard state."""

@@ -2,22 +2,28 @@
 
 Every pass starts from the buffers as they were at the start of the step. After the step, a buffer that no shard changed
 is unchanged, and running means and variances become the canonical mean over the shards. All other buffers take the
-values of shard 0, as under DistributedDataParallel, because a mean of codebooks, queues or pointers is meaningless. A
-step first determines which buffers have changed and sends only those, so constant tables cost nothing.
+values of shard 0, as under DistributedDataParallel, because a mean of codebooks, queues or pointers is meaningless.
+
+The first round finds the buffers that any shard has changed. It also carries those of the normalization layers, which
+change in nearly every step. Other buffers need a round of their own, but only if they have changed, so constant tables
+cost no traffic.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import functools
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from orch_core.contracts.sync import Comm
+from orch_core.dataplane.tensors.buffer_values import BufferValues, Flags, Positions, bits
 from orch_core.dataplane.tensors.dtypes import OPAQUE
 
 AVERAGED = ("running_mean", "running_var")  # the names in torch's normalization layers
 COUNTED = "num_batches_tracked"  # equal in all shards
-_BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+_DIGITS = 4  # a counter is sent as this many 16-bit digits, which float32 holds exactly
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,118 +32,115 @@ class BufferGroup:
 
     dtype: torch.dtype
     averaged: bool  # averaged over the shards; otherwise taken from shard 0
-    positions: tuple[int, ...]  # among the layout's buffers
+    is_usual: bool  # they belong to normalization layers, and travel in the first round
+    positions: Positions  # among the layout's buffers
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BufferLayout:
+    """The division of a model's buffers into groups."""
+
     names: tuple[str, ...] = ()
     groups: tuple[BufferGroup, ...] = ()
 
     @classmethod
     def of(cls, buffers: Iterable[tuple[str, Tensor]]) -> "BufferLayout":
         named = list(buffers)
-        positions: dict[tuple[torch.dtype, bool], list[int]] = {}
+        positions: dict[tuple[torch.dtype, bool, bool], list[int]] = {}
         for position, (name, buffer) in enumerate(named):
-            dtype = _added_in(buffer.dtype)
-            averaged = dtype.is_floating_point and name.rpartition(".")[2] in AVERAGED
-            positions.setdefault((dtype, averaged), []).append(position)
+            dtype, key = _added_in(buffer.dtype), name.rpartition(".")[2]
+            averaged = dtype.is_floating_point and key in AVERAGED
+            is_usual = dtype == torch.float32 if averaged else key == COUNTED and buffer.dtype == torch.int64
+            positions.setdefault((dtype, averaged, is_usual), []).append(position)
         groups = tuple(BufferGroup(*kind, tuple(where)) for kind, where in positions.items())
         return cls(tuple(name for name, _ in named), groups)
 
+    @functools.cached_property
+    def _positions(self) -> tuple[Positions, ...]:
+        return tuple(group.positions for group in self.groups)
 
-def capture(buffers: Sequence[Tensor]) -> list[Tensor]:
-    """Return copies of the buffers, each on its own device."""
-    return [buffer.detach().clone() for buffer in buffers]
+    def capture(self, buffers: Sequence[Tensor]) -> BufferValues:
+        """Return a copy of `buffers`, which are those of this layout, or none."""
+        return BufferValues(buffers, self._positions if buffers else ())
 
+    async def reduce(self, values: BufferValues, share: float, comm: Comm[Tensor]) -> Tensor:
+        """Reduce the `values` that one shard's pass has left. `share` is the shard's relative weight in a mean."""
+        first = [torch.from_numpy(values.changed.astype(np.float32))]
+        for group in self.groups:
+            if group.is_usual:
+                own = _contribution(group, group.positions, values, share, comm)
+                first.append(
+                    own if group.averaged else torch.from_numpy(own.numpy().view(np.uint16).astype(np.float32))
+                )
+        moved = self._moved(await comm.sum(torch.cat(first)))
+        for group in self.groups:
+            if not group.is_usual and (positions := _among(group, moved)):
+                await comm.sum(_contribution(group, positions, values, share, comm))
+        return torch.empty(0)
 
-def restore(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> None:
-    """Copy the values captured in `start` back into the buffers that have changed."""
-    with torch.no_grad():
-        for position in _changed(start, buffers):
-            buffers[position].copy_(start[position])
+    def write(self, sums: Sequence[Tensor], shards: int, start: BufferValues, buffers: Sequence[Tensor]) -> list[str]:
+        """Set `buffers` to a step's results, from the `sums` of its rounds and their values at its `start`.
 
-
-def changes(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> dict[int, Tensor]:
-    """Return copies of the buffers that differ bitwise from those captured in `start`, by position."""
-    return {position: buffers[position].detach().clone() for position in _changed(start, buffers)}
-
-
-def same_bits(left: Tensor, right: Tensor) -> bool:
-    """Return whether two tensors are bitwise equal. Unlike in torch.equal, NaN equals itself and 0.0 is not -0.0."""
-    if left.shape != right.shape or left.dtype != right.dtype or left.device != right.device:
-        return False
-    return torch.equal(_bits(left), _bits(right))
-
-
-def _changed(start: Sequence[Tensor], buffers: Sequence[Tensor]) -> list[int]:
-    """Return the positions of the buffers that differ bitwise from `start`, synchronizing each device only once."""
-    changed: list[int] = []
-    elsewhere: dict[torch.device, list[int]] = {}
-    for position, (before, buffer) in enumerate(zip(start, buffers, strict=True)):
-        if before.is_cpu or (before.shape, before.dtype, before.device) != (buffer.shape, buffer.dtype, buffer.device):
-            if not same_bits(before, buffer):
-                changed.append(position)
-        else:
-            elsewhere.setdefault(before.device, []).append(position)
-    for positions in elsewhere.values():
-        befores, nows = ([_bytes(tensors[position]) for position in positions] for tensors in (start, buffers))
-        differs = (torch.cat(befores) != torch.cat(nows)).split([len(before) for before in befores])
-        flags = torch.stack([part.any() for part in differs]).cpu().tolist()
-        changed += [position for position, flag in zip(positions, flags, strict=True) if flag]
-    return sorted(changed)
-
-
-async def reduce_buffers(
-    group: BufferGroup, start: Sequence[Tensor], changed: Mapping[int, Tensor], share: float, comm: Comm[Tensor]
-) -> Tensor:
-    """Reduce a group of buffers for one shard: round 0 finds those that any shard changed, and round 1 adds them.
-
-    `share` is the shard's relative weight in a mean over the shards.
-    """
-    flags = torch.tensor([position in changed for position in group.positions], dtype=torch.int32)
-    moved = _moved(group, await comm.sum(flags))
-    if not moved:
-        return torch.empty(0, dtype=group.dtype)
-    parts = [_reals(changed.get(position, start[position]), group.dtype) for position in moved]
-    if group.averaged:
-        values = _together(parts)
-        return await comm.mean(values if share == 1.0 else values * share)
-    return await comm.sum(_together(parts) if comm.shard == 0 else torch.zeros(sum(map(len, parts)), dtype=group.dtype))
-
-
-def taken_from_first_shard(layout: BufferLayout, rounds: Sequence[tuple[Tensor, Tensor | None]]) -> tuple[str, ...]:
-    """Return the names of the changed buffers that take shard 0's values, except BatchNorm's batch counters."""
-    found: list[str] = []
-    for group, (flags, values) in zip(layout.groups, rounds, strict=True):
-        if values is not None and not group.averaged:
-            found += [layout.names[position] for position in _moved(group, flags)]
-    return tuple(name for name in found if not name.endswith(COUNTED))
-
-
-def write(
-    layout: BufferLayout,
-    rounds: Sequence[tuple[Tensor, Tensor | None]],
-    start: Sequence[Tensor],
-    buffers: Sequence[Tensor],
-    put: Callable[[Tensor, Tensor], object] = Tensor.copy_,
-) -> None:
-    """Set the buffers to the step's results. `rounds` has each group's flags and values."""
-    restore(start, buffers)
-    with torch.no_grad():
-        for group, (flags, values) in zip(layout.groups, rounds, strict=True):
-            moved = _moved(group, flags)
-            if not moved or values is None:
+        Return the names of the changed buffers that take shard 0's values, except BatchNorm's batch counters.
+        """
+        moved, end, later, taken = self._moved(sums[0]), len(self.names), iter(sums[1:]), []
+        if not moved.all():
+            start.restore(buffers)
+        for group in self.groups:
+            if group.is_usual:
+                positions, begin = group.positions, end
+                end += _size(positions, start) * (1 if group.averaged else _DIGITS)
+                total = sums[0][begin:end]
+                if not group.averaged:
+                    total = torch.from_numpy(total.numpy().astype(np.uint16).view(np.int64))
+            elif positions := _among(group, moved):
+                total = next(later)
+                taken += [] if group.averaged else [self.names[position] for position in positions]
+            else:
                 continue
-            if len({start[position].device for position in moved}) == 1:
-                values = values.to(start[moved[0]].device)
-            sizes = [start[position].numel() * (2 if start[position].is_complex() else 1) for position in moved]
-            for position, flat in zip(moved, torch.split_with_sizes(values, sizes), strict=True):
-                put(buffers[position], _like(start[position], flat))
+            _put(positions, total * (1.0 / shards) if group.averaged else total, start, buffers, moved)
+        return [name for name in taken if not name.endswith(COUNTED)]
+
+    def _moved(self, first: Tensor) -> Flags:
+        """Return which buffers any shard has changed, from the sum of the first round."""
+        moved: Flags = first.numpy()[: len(self.names)] != 0
+        return moved
 
 
-def _moved(group: BufferGroup, flags: Tensor) -> list[int]:
-    return [position for position, flag in zip(group.positions, flags.tolist(), strict=True) if flag]
+def _among(group: BufferGroup, moved: Flags) -> Positions:
+    return tuple(position for position in group.positions if moved[position])
+
+
+def _contribution(
+    group: BufferGroup, positions: Positions, values: BufferValues, share: float, comm: Comm[Tensor]
+) -> Tensor:
+    """Return what a shard adds to the sum of the buffers at `positions`, as a flat tensor on the host."""
+    if not group.averaged and comm.shard:
+        return torch.zeros(_size(positions, values), dtype=group.dtype)
+    if (flat := values.packed(positions)) is None:
+        flat = _together([_reals(values[position], group.dtype) for position in positions])
+    flat = flat.to(group.dtype)
+    return flat * share if group.averaged and share != 1.0 else flat
+
+
+def _put(positions: Positions, flat: Tensor, start: BufferValues, buffers: Sequence[Tensor], moved: Flags) -> None:
+    """Copy the parts of `flat` into those of the buffers at `positions` that have moved."""
+    if start.packed(positions) is not None:
+        start.put(positions, flat, buffers, moved)
+        return
+    if len({buffers[position].device for position in positions}) == 1:
+        flat = flat.to(buffers[positions[0]].device)
+    with torch.no_grad():
+        for position, part in zip(positions, flat.split([_size((at,), start) for at in positions]), strict=True):
+            if moved[position]:
+                buffers[position].copy_(_like(start[position], part))
+
+
+def _size(positions: Positions, values: BufferValues) -> int:
+    """Return the number of reals in the buffers at `positions`."""
+    if (flat := values.packed(positions)) is not None:
+        return len(flat)
+    return sum(values[position].numel() * (2 if values[position].is_complex() else 1) for position in positions)
 
 
 def _added_in(dtype: torch.dtype) -> torch.dtype:
@@ -153,22 +156,11 @@ def _together(parts: Sequence[Tensor]) -> Tensor:
     return torch.cat([part.cpu() for part in parts] if alone else list(parts)).cpu()
 
 
-def _bytes(tensor: Tensor) -> Tensor:
-    return _bits(tensor).reshape(-1).view(torch.uint8)
-
-
-def _bits(tensor: Tensor) -> Tensor:
-    plain = tensor.detach().contiguous()
-    if plain.is_complex():
-        plain = torch.view_as_real(plain.resolve_conj())
-    return plain.view(_BITS[plain.dtype.itemsize])
-
-
 def _reals(buffer: Tensor, dtype: torch.dtype) -> Tensor:
     if buffer.is_complex():
         buffer = torch.view_as_real(buffer.resolve_conj())
     elif buffer.dtype in OPAQUE:
-        buffer = _bits(buffer)
+        buffer = bits(buffer)
     return buffer.reshape(-1).to(dtype)
 
 
@@ -176,5 +168,5 @@ def _like(start: Tensor, flat: Tensor) -> Tensor:
     if start.is_complex():
         return torch.view_as_complex(flat.clone().view(*start.shape, 2)).to(start.dtype)  # see bucket_layout.py
     if start.dtype in OPAQUE:
-        return flat.view(start.shape).to(_BITS[start.dtype.itemsize]).view(start.dtype)
+        return flat.view(start.shape).to(bits(start).dtype).view(start.dtype)
     return flat.view(start.shape).to(start.dtype)

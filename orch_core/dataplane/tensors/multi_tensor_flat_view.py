@@ -8,6 +8,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from orch_core.dataplane.tensors.buffer_pool import empty
+
 
 class Scattered:
     """A flat value that is stored as a sequence of tensors.
@@ -42,6 +44,16 @@ Value: TypeAlias = Tensor | Scattered
 def whole(value: Value) -> Tensor:
     """Return `value` as one tensor, concatenating its pieces if it is scattered."""
     return torch.cat(value._pieces) if isinstance(value, Scattered) else value
+
+
+def pieces_of(value: Value) -> list[Tensor]:
+    """Return the flat tensors of which `value` consists."""
+    return value._pieces if isinstance(value, Scattered) else [value]
+
+
+def empty_on(device: torch.device, size: int, dtype: torch.dtype) -> Tensor:
+    """Return an uninitialized flat tensor on `device`; on the CPU its memory comes from the pool."""
+    return empty(size, dtype) if device.type == "cpu" else torch.empty(size, dtype=dtype, device=device)
 
 
 def within(value: Value, part: slice) -> list[Tensor]:

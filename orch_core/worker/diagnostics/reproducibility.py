@@ -30,6 +30,7 @@ from orch_core.protocol.worker.stepper import REHEARSED
 from orch_core.worker import accelerator
 from orch_core.worker.diagnostics.cross_pass_gradients import LeftoverStorage, Observer, Provenance
 from orch_core.worker.internals import torch_private
+from orch_core.worker.state.leftover_gradients import MISSED
 from orch_core.worker.state.packing import tensors_in
 from orch_core.worker.state.prepared_object_registry import Prepared
 
@@ -42,6 +43,7 @@ CARRY = (
     "see Values that are carried over in docs/training-api.md"
 )
 ADVICE = {
+    MISSED: "Later checkpoints include them; --resume-from resumes from another one",
     OTHER_SAMPLES: (
         "Its data have changed, or it draws random numbers that orch does not seed: seed them with "
         "torch.initial_seed() in its __iter__. See docs/streams.md"

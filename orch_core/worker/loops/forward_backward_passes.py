@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Generator, Tensor
 
 from orch_core.contracts.ids import GlobalStep, Shard
+from orch_core.dataplane.reduce.widening import Weight
 from orch_core.local.step_timing_ring_buffer import DATA, FORWARD, SYNC
 from orch_core.worker.data.read_and_collate import FEW, NO_SHARD, ShardSamples
 from orch_core.worker.data.slicing import UNSLICED, Slice
@@ -206,11 +207,13 @@ class Passes:
         self._steps.work.record_data_checksum(self._data_checksum)
         self._steps.gradients.begin_pass(self._watch.enter_backward, self._steps.overlap_callback(self._weight))
 
-    def _weight(self) -> float:
+    def _weight(self) -> Weight:
         """Return the current pass's weight in the mean over the shards, from ``run.weigh`` or its number of samples."""
         report = self._report
         assert report is not None
-        return self._share(report.shard) if report.weight is None else report.weight * self._shards / self._bounds[-1]
+        if report.weight is None:
+            return Weight(self._share(report.shard))
+        return Weight(report.weight * self._shards / self._bounds[-1], is_explicit=True)
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
         """Return the context manager in which the script runs the pass, so that diagnostics can observe it."""
@@ -227,7 +230,7 @@ class Passes:
         gradients = steps.gradients.end_pass()
         if self._context.sliced is not None:
             self._context.sliced.merge(report, gradients)
-        weight = None if report.weight is None else self._weight()
+        weight = None if report.weight is None else self._weight().factor
         steps.carried.end_pass(shard)
         steps.exactness.end_pass(shard, gradients)
         self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)

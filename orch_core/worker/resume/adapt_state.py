@@ -79,7 +79,11 @@ def fitted(prepared: Prepared, stored: Stored) -> Fitted:
             options = [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers]
             resting = [name for name, module in prepared.modules if not module.training] or before.resting
             frozen = Frozen.of(others, prepared.sharded_like)
-            captured = capture(prepared, Start(buffers, grads, requires_grad, resting, options, frozen))
+            omitted = [
+                at for at, name in enumerate(prepared.names) if name in before.omitted_grads and requires_grad[at]
+            ]
+            start = Start(buffers, grads, requires_grad, resting, options, frozen, omitted, before.habit)
+            captured = capture(prepared, start)
     except ConfigurationError as error:
         raise ConfigurationError(f"your script cannot resume from checkpoint {stored.name}: {error}") from error
     # Keep the tensors on the CPU: the device has no room for a second optimizer state.

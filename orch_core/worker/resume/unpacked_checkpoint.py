@@ -68,6 +68,9 @@ class SavedState:
             name: (requires_grad, None if left is None else self._tensors[left])
             for name, (requires_grad, left) in zip(self.model, flags, strict=False)  # parameters come first
         }
+        names = [*self.model]
+        self.omitted_grads = {names[position] for position in state.header.get("omitted_grads", ())}
+        self.habit: str = state.header.get("old_grads_are", "")
         arrived = self._tensors[state.header["others_from"] :]
         self.others = {
             _true_name(name): unpack(packed, arrived, there=present())

@@ -22,6 +22,7 @@ from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.accelerator import present
 from orch_core.worker.state import local_shards
 from orch_core.worker.state.digests import digests_of, raw
+from orch_core.worker.state.leftover_gradients import unwatched
 from orch_core.worker.state.packing import Frozen, Packer, copied, sharded_in, shifted, tensors_in, unpack
 from orch_core.worker.state.prepared_object_registry import Prepared, state_dicts
 
@@ -98,21 +99,26 @@ class Start:
     """The values that the inner loop may change, as they were when ``batches()`` yielded the batch."""
 
     buffers: Sequence[Tensor]  # copies: passes change them
-    grads: Sequence[Tensor | None]
+    grads: list[Tensor | None]
     requires_grad: Sequence[bool]
     resting: Sequence[str]  # modules that were in eval mode
     options: Sequence[Sequence[Mapping[str, Any]]]  # per optimizer and group
     others: Frozen  # all other prepared and kept objects, except those that are read late
+    omitted: Collection[int] = ()  # the positions of the `grads` that a state leaves out: see `leftover_gradients.py`
+    habit: str = ""  # what the script does with `grads`
 
     @classmethod
-    def of(cls, prepared: Prepared) -> "Start":
+    def of(cls, prepared: Prepared, buffers: Sequence[Tensor] | None = None) -> "Start":
+        """Record the present values. `buffers` are copies of the models' buffers, if the caller has some."""
         return cls(
-            [buffer.detach().clone() for buffer in prepared.buffer_tensors()],
+            [buffer.detach().clone() for buffer in prepared.buffer_tensors()] if buffers is None else buffers,
             [parameter.grad for parameter in prepared.parameters],
             [parameter.requires_grad for parameter in prepared.parameters],
             [name for name, module in prepared.modules if not module.training],
             [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers],
             _frozen(prepared, late=False),
+            prepared.leftovers.omitted,
+            prepared.leftovers.habit,
         )
 
 
@@ -143,12 +149,18 @@ def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Ca
         packer.add(parameter, name)
     for buffer, value in zip(prepared.buffers, start.buffers, strict=True):
         packer.add(value, buffer.name)
-    left = [None if g is None else packer.add(g, f"{n}.grad") for n, g in zip(prepared.names, start.grads, strict=True)]
+    omitted = {*start.omitted}
+    left = [
+        None if grad is None or position in omitted else packer.add(unwatched(grad), f"{name}.grad")
+        for position, (name, grad) in enumerate(zip(prepared.names, start.grads, strict=True))
+    ]
     others = start.others
     late = _frozen(prepared, late=True, known=others.values)
     header = {
         "version": VERSION,
         "grads": left,
+        "omitted_grads": sorted(omitted),
+        "old_grads_are": start.habit,
         "requires_grad": list(start.requires_grad),
         "eval": list(start.resting),
         "optimizers": [
@@ -192,6 +204,10 @@ def install(prepared: Prepared, blob: Blob) -> None:
             if parameter.requires_grad != requires:
                 parameter.requires_grad_(requires)
             parameter.grad = None if left is None else _copy_like(tensors[left], parameter, parameter.dtype)
+        omitted = [prepared.parameters[position] for position in header.get("omitted_grads", ())]
+        for parameter in omitted:
+            parameter.grad = torch.full_like(parameter, torch.nan, requires_grad=False)
+        prepared.leftovers.adopt(header.get("old_grads_are", ""), are_stand_ins=bool(omitted))
         if "eval" in header:  # older checkpoints lack it
             resting = {*header["eval"]}
             for name, module in prepared.modules:

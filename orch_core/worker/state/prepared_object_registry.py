@@ -8,6 +8,7 @@ index in the order of ``run.prepare``, as in ``1:weight``.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
+from operator import attrgetter, methodcaller
 from typing import Any
 
 import torch
@@ -19,6 +20,7 @@ from orch_core.local.unwrapped_parameter_names import COMPILED, bare, true_names
 from orch_core.worker.internals import fsdp_state
 from orch_core.worker.state import local_shards
 from orch_core.worker.state.kept_local_variables import LoopVariables
+from orch_core.worker.state.leftover_gradients import LeftoverGradients
 from orch_core.worker.state.recurrent_state import CarriedValues
 
 PLAIN_KEPT = (dict, list, Tensor, torch.Generator)
@@ -84,12 +86,15 @@ class Prepared:
         self.closed = False
         self.names: list[str] = []
         self.parameters: list[nn.Parameter] = []
+        self.leftovers = LeftoverGradients(self.parameters)
         self.buffers: list[NamedBuffer] = []
         self.name_of: dict[int, str] = {}  # id of a parameter -> its name
         self.modules: list[tuple[str, nn.Module]] = []
         self.fsdp_modules: list[Any] = []  # those to which `fully_shard` has been applied
         self._by_sharding: dict[object, str] = {}  # the name of the first parameter that is sharded in each way
-        self._shape: list[tuple[nn.Module, list[int]]] = []
+        self._shaped: list[nn.Module] = []
+        self._shape: list[list[int]] = []  # the parameters and submodules of each of those modules
+        self._all_ids: list[int] = []
 
     # ---- registration by the script
 
@@ -168,8 +173,9 @@ class Prepared:
                 if type(module).get_extra_state is not nn.Module.get_extra_state:
                     inside = bare(f"{path}.").rstrip(".") or type(module).__name__
                     self.others.append(ExtraState(f"{EXTRA_STATE}{prefix}{inside}", module))
-                self._shape.append((module, _ids(module)))
                 self.modules.append((f"{prefix}{bare(f'{path}.').rstrip('.')}", module))
+        self._shaped = [module for _, module in self.modules]
+        self._shape, self._all_ids = [_ids([module]) for module in self._shaped], _ids(self._shaped)
         for name, parameter in zip(self.names, self.parameters, strict=True):
             if local_shards.is_sharded(parameter):
                 self._by_sharding.setdefault(local_shards.sharding(parameter), name)
@@ -205,9 +211,11 @@ class Prepared:
     def check(self) -> None:
         """Raise LoopError if parameters or modules changed since :meth:`close`, or an optimizer has an unknown one."""
         self.reshard()
-        for module, ids in self._shape:
-            if ids != _ids(module):
-                raise LoopError(self._what_changed(module))
+        if _ids(self._shaped) != self._all_ids:
+            changed = next(
+                module for module, ids in zip(self._shaped, self._shape, strict=True) if ids != _ids([module])
+            )
+            raise LoopError(self._what_changed(changed))
         known = self.name_of
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
@@ -300,8 +308,10 @@ def _unwrapped(model: nn.Module) -> nn.Module:
     return model
 
 
-def _ids(module: nn.Module) -> list[int]:
-    return [*map(id, module._parameters.values()), *map(id, module._modules.values())]
+def _ids(modules: Sequence[nn.Module]) -> list[int]:
+    """Return the ids of the parameters and submodules of `modules`, without running any bytecode for each."""
+    tables = chain.from_iterable(map(attrgetter("_parameters", "_modules"), modules))
+    return [*map(id, chain.from_iterable(map(methodcaller("values"), tables)))]
 
 
 def _line(name: str, tensor: Tensor) -> str:

@@ -34,6 +34,7 @@ from orch_core.contracts.errors import ConfigurationError, ViewBroken
 from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.reduce.rounds import CursorMismatch
+from orch_core.dataplane.reduce.widening import Weight
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.tensors.buffer_pool import release_free_memory
 from orch_core.dataplane.wire.peer_links_poll_loop import WAIT_NS, WAITS_LIMIT
@@ -458,6 +459,7 @@ class StepDriver:
         """
         if self.work.members_cursor not in (None, self.cursor):
             self.give_way(f"it is at {self.cursor}, the members at {self.work.members_cursor}")
+        self._state.settle_old_gradients()
         self.gradients.begin_step()
         if self._ranks.size > 1 and (self.cursor.size < self.cursor.shards or not self.shards_wanted(self.next_step)):
             self._await_local_ranks()  # otherwise they meet in a pass
@@ -525,7 +527,7 @@ class StepDriver:
             except ViewBroken as error:
                 self._leave_view(error)
 
-    def overlap_callback(self, weight: Callable[[], float]) -> Callable[[int], None] | None:
+    def overlap_callback(self, weight: Callable[[], Weight]) -> Callable[[int], None] | None:
         """Return the per-gradient callback that overlaps the reduction with this pass; None without overlap."""
         reducer, task = self._state.reducer, self.work.task
         if not reducer.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.made):
@@ -539,7 +541,7 @@ class StepDriver:
     def end_pass(
         self,
         shard: Shard,
-        grads: Sequence[Tensor | None],
+        grads: list[Tensor | None],
         logged: dict[str, float],
         share: float = 1.0,
         weight: float | None = None,
@@ -547,13 +549,14 @@ class StepDriver:
         """Contribute a finished pass to the open step. The result of a joiner's rehearsal is dropped.
 
         `share` is the shard's weight in the mean over all shards: 1 if it has as many samples as the others. `weight`
-        replaces it if the script has called ``run.weigh``.
+        replaces it if the script has called ``run.weigh``. Each of `grads` is freed as soon as it has been added.
         """
         assert self.work.task is not None
         if self.work.task.rehearsal:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
-        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried)
+        release = partial(self.gradients.release, grads)
+        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release)
         with self._bridge as stepper:
             stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
         failpoints.reach("contributed", self._state.reducer.step)
@@ -711,7 +714,7 @@ class StepDriver:
         inexact = self.exactness.why or ("" if self._state.reducer.strategy.deterministic else NOT_DETERMINISTIC)
         if not inexact and not accelerator.is_exact(self._prepared.parameters):
             inexact = KERNELS_VARY
-        digests = self._ranks.gather("the end of training", self._state.capture().sha256())
+        digests = self._ranks.gather("the end of training", self._state.comparable().sha256())
         return Finished(
             steps=self.made,
             digest=digests[0] if len(digests) == 1 else hashlib.sha256("".join(digests).encode()).hexdigest(),

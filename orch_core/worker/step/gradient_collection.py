@@ -6,7 +6,7 @@ explains what to do: a backward pass outside a pass, an optimizer step inside on
 """
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -103,6 +103,12 @@ class Gradients:
             raise self._remember_error(LoopError(WITHHELD))
         return [local_shards.local_gradient(parameter.grad, parameter) for parameter in self._parameters]
 
+    def release(self, gradients: list[Tensor | None], positions: Iterable[int]) -> None:
+        """Drop the gradients at `positions` from `.grad` and from the `gradients` that :meth:`end_pass` returned."""
+        parameters = self._parameters
+        for position in positions:
+            gradients[position] = parameters[position].grad = None
+
     def write_mean(self, write: Callable[[Sequence[Tensor], Sequence[Tensor | None]], None]) -> None:
         """Call ``write(parameters, left)``, which sets `.grad` of plain tensors to the step's mean plus `left`.
 
@@ -125,6 +131,7 @@ class Gradients:
 
     def take(self) -> list[Tensor | None]:
         """Return every parameter's `.grad`, and set it to None."""
+        self._prepared.leftovers.keep()
         taken = [parameter.grad for parameter in self._parameters]
         self.put([None] * len(taken))
         return taken
@@ -179,6 +186,7 @@ class Gradients:
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
         self.stepped = True
+        self._prepared.leftovers.keep()
         self._prepared.reshard()
         if not self._in_pass:
             return

@@ -110,6 +110,7 @@ def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
         stop=any(part.stop for part in parts),
         digests=digests,
         taste=combined_checksum([part.taste for part in parts]),
+        leftovers=max(part.leftovers for part in parts),
         saves=min(part.saves for part in parts),
         inexact=next((part.inexact for part in parts if part.inexact), ""),
     )

@@ -21,6 +21,7 @@ from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import Fetch, Stepper
 from orch_core.worker.checkpoint.writer import Checkpoints
 from orch_core.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch, what_differs
+from orch_core.worker.state.leftover_gradients import MISSED
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.step import state_transfers
 from orch_core.worker.step.current_step_record import Work
@@ -73,7 +74,7 @@ class StepEnd:
         digests, kind, irregular = None, state.cursor.kind, state.history.irregular
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
         if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
-            captured = state.capture()
+            captured = state.comparable()
             digests = (*captured.digests(), *state.owners.digests())
             work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
         return MemberReport(
@@ -85,6 +86,7 @@ class StepEnd:
             data_checksum=work.data_checksum,
             gradient_checksum=state.exactness.learnt,
             inexact=state.exactness.found,
+            leftovers=self._prepared.leftovers.report if is_step else "",
             payload="\n".join(work.found) if is_step or is_survey else work.payload,
             saves=self._checkpoints.willing(
                 stepper.save,
@@ -172,6 +174,8 @@ class StepEnd:
         step, made, ended_in = results.step, state.made, ViewNumber(results.ended_in)
         if results.strays and plan is not None:
             raise StatesDiffer(describe_mismatch(results, plan.view.workers, made))
+        if self._prepared.leftovers.has_missed:
+            self._leave_if_others_have_gradients(results)
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
         costs, stop = results.costs, results.stop
         if beside:
@@ -196,7 +200,7 @@ class StepEnd:
             self._end_exchange(work)
         else:
             self._write_results(results, keep=keep)
-        reducer.apply(results, keep=keep)
+        state.report_restarted(reducer.apply(results, keep=keep))
         self._checkpoints.decide(results.saves, ended_in, state.made, evaluated)
         if self._stepper.shards != reducer.shards:
             state.reshard()
@@ -208,6 +212,11 @@ class StepEnd:
         failpoints.reach("applied", step)
         if results.difference is not None and plan is not None:
             raise StatesDiffer(what_differs(results, *work.compared, made, self._spec.check_every))
+
+    def _leave_if_others_have_gradients(self, results: Decision) -> None:
+        """End this worker, whose script has used omitted gradients, if a member has the real ones for its successor."""
+        if any(part.leftovers and part.inexact != MISSED for part in results.parts):
+            self._bridge.give_way("it lacks the gradients of the previous step")
 
     def _end_exchange(self, work: Work) -> None:
         """Count a protocol step without gradients, and move the cursor back to where the script was before it."""
@@ -226,6 +235,7 @@ class StepEnd:
         self._checkpoints.measures.step(state.made - 1, means)
         state.epoch.totals.add(totals, before.size / results.shards)
         self._gradients.leave_pass()
+        self._prepared.leftovers.apply(part.leftovers for part in results.parts)
         state.carried.apply(reducer.carried(results))
         self._gradients.write_mean(lambda parameters, left: reducer.write(results, parameters, left, keep=keep))
         if names := reducer.write_buffers(results, self._prepared.buffer_tensors()):

@@ -6,6 +6,7 @@ cannot disturb it.
 """
 
 import logging
+import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -20,6 +21,7 @@ from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty, release_free_memory
+from orch_core.local import local_ranks
 from orch_core.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.writer import Checkpoints
@@ -29,6 +31,7 @@ from orch_core.worker.resume.partial_epoch import PartialEpoch
 from orch_core.worker.resume.reshard_state import sharded_now
 from orch_core.worker.sharded_optimizer.owned_parameter_updates import Owners
 from orch_core.worker.state.capture import Captured, Start, capture
+from orch_core.worker.state.leftover_gradients import MISSED
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.snapshot import Sink, Snapshot
@@ -119,19 +122,23 @@ class HeldState:
         """
         self._start = None
         self.install()
+        self._prepared.leftovers.watch()
 
     def move_to(self, cursor: Cursor) -> None:
         """Move to `cursor`, the position at which the script wants to begin its next step."""
         self._start = None
         self.epoch.begin_step()
         self.owners.put_back()
+        self._prepared.leftovers.watch()
         self.history.cursor = cursor
         if cursor.is_epoch_start and self._newcomer:
             self._set_newcomer(newcomer=False)
 
     def install(self) -> None:
         """Put a state that has arrived, if any, into the script's objects."""
-        self.arrival.install(self._prepared)
+        if self.arrival.state is not None:
+            self.arrival.install(self._prepared)
+            self._prepared.leftovers.watch()
 
     def begin(self, step: Step, *, sums: bool = True) -> None:
         """Open `step` with the current contents of the script's objects, and offer that state to joiners and
@@ -141,8 +148,9 @@ class HeldState:
         """
         self._prepared.check()
         self._release_memory_after_joins()
-        self._start, self._versions = Start.of(self._prepared), self._parameter_versions()
-        self.reducer.open(step, self._start.buffers, self.made, sums=sums)
+        prepared = self._prepared
+        self.reducer.open(step, prepared.buffer_tensors(), self.made, sums=sums, parameters=prepared.parameters)
+        self._start, self._versions = Start.of(prepared, self.reducer.start_buffers), self._parameter_versions()
         self.exactness.begin_step()
         snapshot = self.snapshot if self.is_joinable else None
         for sink in self._sinks:
@@ -156,6 +164,14 @@ class HeldState:
             self._release_in -= 1
             if not self._release_in:
                 release_free_memory()
+
+    def settle_old_gradients(self) -> None:
+        """Free the previous step's gradients before a step's first backward pass, unless the script has used them."""
+        assert self._start is not None
+        if (cleared := self._prepared.leftovers.settle(self._start.grads)) or self._start.omitted:
+            self._start = replace(self._start, omitted=cleared)
+        if self._prepared.leftovers.has_missed:
+            self.exactness.found = self.exactness.found or MISSED
 
     def begin_exchange(self, step: Step) -> None:
         """Open a protocol step that has no gradients and takes no snapshot of the script's objects."""
@@ -208,6 +224,17 @@ class HeldState:
         if lost:
             self.reducer.start_again(lost)
 
+    def report_restarted(self, names: Sequence[str]) -> None:
+        """Print, on one member, which state of the sync strategy has restarted because the buckets have changed."""
+        plan = self._stepper.plan
+        if names and (plan is None or plan.me == plan.view.workers[0]) and not local_ranks.current().rank:
+            print(
+                f"orch: the gradient buckets now cover other parameters, because frozen ones are left out; the state "
+                f"{', '.join(map(repr, names))} of --sync {self.reducer.name} restarts from zeros at step {self.made}",
+                file=sys.stderr,
+                flush=True,
+            )
+
     def reshard(self) -> None:
         """Switch to the Stepper's new shard count from the next step on. Per-shard strategy state is lost."""
         shards, lost = self._stepper.shards, self.reducer.has_shard_state
@@ -227,6 +254,14 @@ class HeldState:
         if (state := self.arrival.state) is not None:  # pass on what has arrived
             return Captured(state.header, list(state.tensors), [])
         return capture(self._prepared, self._start or Start.of(self._prepared), self.owners.names)
+
+    def comparable(self) -> Captured:
+        """Return what :meth:`capture` does, without old gradients, which only those members keep that use them."""
+        if self.arrival.state is not None:
+            return self.capture()
+        start = self._start or Start.of(self._prepared)
+        start = replace(start, grads=[None] * len(start.grads), omitted=(), habit="")
+        return capture(self._prepared, start, self.owners.names)
 
     def snapshot(self, cursor: Cursor | None = None) -> Snapshot:
         """Return the whole state with which the open or next step begins, at `cursor` if given, else at the current
@@ -330,6 +365,7 @@ class HeldState:
         self._read(snapshot, whole=True)
         for state in stored.shards.values():
             self.reducer.import_shard(state)
+        self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
         self.resumed_at, history = self.made, snapshot.history
         self._curves.resume(self.made, stored.name)
         self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)

@@ -1,0 +1,178 @@
+"""Copies of a model's buffers, which are taken, compared and written back with a few operations for all of them.
+
+A model may have hundreds of tiny buffers, and each torch call costs more than one of them. So buffers of one kind are
+packed into one flat tensor on the host. Large ones are copied one by one, and stay on their device.
+"""
+
+import functools
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeAlias, overload
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
+
+PACKED_BYTES = 64 << 10  # a larger buffer is not packed
+_PACKED = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.int32, torch.bool)
+_BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+Flags: TypeAlias = "np.ndarray[Any, np.dtype[np.bool_]]"  # one for each buffer
+Positions: TypeAlias = tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Pack:
+    """Buffers of one group, dtype and device, which are copied as one flat tensor."""
+
+    positions: Positions
+    indices: "np.ndarray[Any, Any]"  # the same, for numpy
+    starts: "np.ndarray[Any, Any]"  # of each buffer in the flat tensor
+    likes: tuple[Tensor, ...]  # tensors without memory, in the buffers' shapes
+    device: torch.device
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Plan:
+    packs: tuple[_Pack, ...]
+    single: Positions  # the buffers that are in no pack
+
+
+class BufferValues(Sequence[Tensor]):
+    """The values that `buffers` have now. Only buffers within one of `groups` are packed together.
+
+    `changed` marks those that differ bitwise from `before`, whose copies of large unchanged buffers are shared.
+    """
+
+    def __init__(
+        self, buffers: Sequence[Tensor], groups: tuple[Positions, ...] = (), before: "BufferValues | None" = None
+    ) -> None:
+        self._groups, self._count = groups, len(buffers)
+        self._plan = plan = _plan(groups, tuple([(one.shape, one.dtype, one.device) for one in buffers]))
+        self._there = {pack.positions: _flattened([buffers[at] for at in pack.positions]) for pack in plan.packs}
+        self._flats = _on_host(self._there)
+        self.changed = np.zeros(len(buffers), bool) if before is None else self._compare(before, buffers)
+        self._tensors: dict[int, Tensor] = {
+            at: buffers[at].detach().clone() if before is None or self.changed[at] else before[at] for at in plan.single
+        }
+
+    def __len__(self) -> int:
+        return self._count
+
+    @overload
+    def __getitem__(self, index: int) -> Tensor: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[Tensor]: ...
+
+    def __getitem__(self, index: int | slice) -> Tensor | Sequence[Tensor]:
+        if isinstance(index, slice):
+            return [self[at] for at in range(self._count)[index]]
+        if (index := range(self._count)[index]) not in self._tensors:
+            for pack in self._plan.packs:
+                views = _unflatten_dense_tensors(self._flats[pack.positions], pack.likes)
+                self._tensors.update(zip(pack.positions, views, strict=True))
+        return self._tensors[index]
+
+    def after(self, buffers: Sequence[Tensor]) -> "BufferValues":
+        """Return the present values of `buffers`, compared with these."""
+        return BufferValues(buffers, self._groups, self)
+
+    def packed(self, positions: Positions) -> Tensor | None:
+        """Return the concatenation of the buffers at `positions`, on the host, if they form a pack; otherwise None."""
+        return self._flats.get(positions)
+
+    def restore(self, buffers: Sequence[Tensor]) -> None:
+        """Copy these values back into those of `buffers` that have changed."""
+        if not (changed := self.after(buffers).changed).any():
+            return
+        for positions, flat in self._there.items():
+            self.put(positions, flat, buffers, changed)
+        with torch.no_grad():
+            for at in self._plan.single:
+                if changed[at]:
+                    buffers[at].copy_(self._tensors[at])
+
+    def put(self, positions: Positions, flat: Tensor, buffers: Sequence[Tensor], wanted: Flags) -> None:
+        """Copy `flat`, which is laid out like the pack `positions`, into the `wanted` ones of `buffers`."""
+        pack = next(pack for pack in self._plan.packs if pack.positions == positions)
+        if not len(chosen := wanted[pack.indices].nonzero()[0]):
+            return
+        views = _unflatten_dense_tensors(flat.to(pack.device, self._flats[positions].dtype), pack.likes)
+        if len(chosen) < len(positions):
+            views, positions = [views[at] for at in chosen], tuple(positions[at] for at in chosen)
+        with torch.no_grad():
+            torch._foreach_copy_([buffers[at] for at in positions], views)
+
+    def _compare(self, before: "BufferValues", buffers: Sequence[Tensor]) -> Flags:
+        if before._plan is not self._plan:  # the script has replaced a buffer with one of another kind
+            return np.array([not same_bits(old.cpu(), now.cpu()) for old, now in zip(before, buffers, strict=True)])
+        changed = np.zeros(len(buffers), bool)
+        for pack in self._plan.packs:
+            old, now = (bits(values._flats[pack.positions]).numpy() for values in (before, self))
+            changed[pack.indices] = np.logical_or.reduceat(old != now, pack.starts)
+        changed[_differing((at, before._tensors[at], buffers[at]) for at in self._plan.single)] = True
+        return changed
+
+
+def same_bits(left: Tensor, right: Tensor) -> bool:
+    """Return whether two tensors are bitwise equal. Unlike in torch.equal, NaN equals itself and 0.0 is not -0.0."""
+    if left.shape != right.shape or left.dtype != right.dtype or left.device != right.device:
+        return False
+    return torch.equal(bits(left), bits(right))
+
+
+def bits(tensor: Tensor) -> Tensor:
+    """Return a tensor's values as integers with the same bits."""
+    plain = tensor.detach().contiguous()
+    if plain.is_complex():
+        plain = torch.view_as_real(plain.resolve_conj())
+    return plain.view(_BITS[plain.dtype.itemsize])
+
+
+def _differing(pairs: Iterable[tuple[int, Tensor, Tensor]]) -> list[int]:
+    """Return the positions of the pairs that differ bitwise, synchronizing each device only once."""
+    found: list[int] = []
+    elsewhere: dict[torch.device, dict[int, Tensor]] = {}
+    for at, old, now in pairs:
+        if not now.is_cpu:
+            elsewhere.setdefault(now.device, {})[at] = (bits(old) != bits(now)).any()
+        elif not same_bits(old, now):
+            found.append(at)
+    for flags in elsewhere.values():
+        found += [at for at, flag in zip(flags, torch.stack([*flags.values()]).cpu().tolist(), strict=True) if flag]
+    return found
+
+
+def _flattened(buffers: Sequence[Tensor]) -> Tensor:
+    flat: Tensor = _flatten_dense_tensors(buffers).detach()
+    return flat.clone() if len(buffers) == 1 else flat  # a single tensor is only viewed
+
+
+def _on_host(flats: dict[Positions, Tensor]) -> dict[Positions, Tensor]:
+    """Return `flats` in host memory, with one transfer for each device."""
+    found = dict(flats)
+    for device in {flat.device for flat in flats.values() if not flat.is_cpu}:
+        there = sorted((key for key in flats if flats[key].device == device), key=lambda key: -flats[key].itemsize)
+        raw = torch.cat([flats[key].view(torch.uint8) for key in there]).cpu()  # in this order each part is aligned
+        for key, part in zip(there, raw.split([flats[key].nbytes for key in there]), strict=True):
+            found[key] = part.view(flats[key].dtype)
+    return found
+
+
+@functools.lru_cache(maxsize=16)
+def _plan(groups: tuple[Positions, ...], kinds: tuple[tuple[torch.Size, torch.dtype, torch.device], ...]) -> _Plan:
+    together: dict[tuple[int, torch.dtype, torch.device], list[int]] = {}
+    for number, group in enumerate(groups):
+        for at in group:
+            shape, dtype, device = kinds[at]
+            if dtype in _PACKED and 0 < shape.numel() * dtype.itemsize <= PACKED_BYTES:
+                together.setdefault((number, dtype, device), []).append(at)
+    packs = []
+    for (_, _, device), positions in together.items():
+        likes = tuple(torch.empty(kinds[at][0], device="meta") for at in positions)
+        starts = np.cumsum([0, *(like.numel() for like in likes[:-1])])
+        packs.append(_Pack(tuple(positions), np.array(positions), starts, likes, device))
+    packed = {at for pack in packs for at in pack.positions}
+    return _Plan(tuple(packs), tuple(at for at in range(len(kinds)) if at not in packed))

@@ -1,0 +1,136 @@
+"""The detection of whether a script uses the gradients that the previous step has left in ``.grad``.
+
+Most loops begin with ``zero_grad()``, so the old gradients are part of the training state only on paper. Keeping them
+would cost one more copy of the gradients in every step, and a third more in every checkpoint.
+
+From the start of a batch until its first backward pass, the old gradients are instances of a subclass that notices any
+use, and then turns back into the original class. If by then they were all cleared and none was used, the step does not
+keep them. Members report that in the barrier. As long as no member has ever used old gradients, checkpoints and joiners
+do not get them either, although they are taken before the script has shown what it does in that step.
+
+A worker that starts from such a state has stand-ins for them. If its script uses those after all, a joiner is
+replaced by one that gets the real gradients, and a resumed job warns and reports ``bit_exact: false``.
+A stand-in turns into zeros then. Until then it is NaN, because a few constructors such as ``torch.tensor`` read a
+tensor unnoticed, and must not get plausible numbers.
+"""
+
+import sys
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.utils._pytree import tree_leaves
+
+CLEARED, USED = "cleared", "used"  # in this order of precedence
+MISSED = "the script has used gradients of an earlier step that were left out of the state from which it continued"
+
+
+class LeftoverGradients:
+    """The record of what the script does with old gradients of `parameters`."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self.habit = ""  # known to all members: USED if any has ever used them, else CLEARED if any has cleared them
+        self.report = ""  # the same for this worker, since the last barrier
+        self.has_missed = False  # the script has used the stand-ins for omitted gradients
+        self._parameters = parameters
+        self._watched: list[tuple[int, Tensor]] = []
+        self._is_used = False
+        self._classes: dict[tuple[type, bool], type[Tensor]] = {}
+
+    @property
+    def omitted(self) -> list[int]:
+        """The positions of the parameters whose `.grad` is left out of a state that is captured now."""
+        return [position for position, _ in self._watched] if self.habit == CLEARED else []
+
+    def watch(self, *, are_stand_ins: bool = False) -> None:
+        """Begin to watch the present gradients, or continue to. Call this when a step's post-backward code is over."""
+        self._watched = [(at, grad) for at, one in enumerate(self._parameters) if (grad := one.grad) is not None]
+        for _, grad in self._watched:
+            if not isinstance(grad, _Watched):
+                grad.__class__ = self._classes.get((type(grad), are_stand_ins)) or self._subclass(
+                    type(grad), are_stand_ins
+                )
+
+    def adopt(self, habit: str, *, are_stand_ins: bool) -> None:
+        """Continue from a state that was just installed. `are_stand_ins`: `.grad` stands in for omitted gradients."""
+        self.habit, self.report, self._watched = habit, "", []
+        self._is_used = self.has_missed = False
+        if are_stand_ins:
+            self.watch(are_stand_ins=True)
+
+    def keep(self) -> None:
+        """Count the watched gradients that are still in `.grad` as used."""
+        if left := [grad for position, grad in self._watched if self._parameters[position].grad is grad]:
+            self._use(left)
+
+    def settle(self, kept: list[Tensor | None]) -> list[int]:
+        """Stop watching before a backward pass, and return the positions of the gradients that were cleared unused.
+
+        Those are removed from `kept`, the step's own references to the old gradients, which frees them. One that
+        survives is held by the script, and counts as used.
+        """
+        self.keep()  # those are about to be added to
+        watched = [] if self._is_used else [(position, weakref.ref(grad)) for position, grad in self._watched]
+        self._watched, cleared = [], []
+        for position, reference in watched:
+            kept[position] = None
+            if (held := reference()) is None:
+                cleared.append(position)
+            else:
+                kept[position] = held
+                self._use([held])
+        self._is_used, self.report = False, max(self.report, CLEARED if cleared else "")
+        return cleared
+
+    def apply(self, reports: Iterable[str]) -> None:
+        """Adopt what the members have reported in the barrier of a step."""
+        self.habit, self.report, self.has_missed = max(self.habit, *reports), "", False
+
+    def _use(self, values: Iterable[Any]) -> None:
+        self._is_used, self.report = True, USED
+        for value in values:
+            if isinstance(value, _Watched):
+                is_stand_in, value.__class__ = type(value)._are_stand_ins, type(value).__bases__[1]
+                if is_stand_in:
+                    self._miss(value)
+
+    def _miss(self, stand_in: Any) -> None:
+        stand_in.zero_()
+        if not self.has_missed:
+            print(f"orch: {MISSED}; they count as zeros", file=sys.stderr, flush=True)
+        self.has_missed = True
+
+    def _subclass(self, original: type[Tensor], are_stand_ins: bool) -> type[Tensor]:
+        members = {"__slots__": (), "_are_stand_ins": are_stand_ins, "_on_use": staticmethod(self._use)}
+        self._classes[original, are_stand_ins] = type(original.__name__, (_Watched, original), members)
+        return self._classes[original, are_stand_ins]
+
+
+class _Watched:
+    """The mixin for a tensor that reports its first use, be it as an argument or through an attribute."""
+
+    __slots__ = ()
+    _are_stand_ins: bool
+    _on_use: Callable[[Iterable[Any]], None]
+
+    @classmethod
+    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        cls._on_use(tree_leaves((args, kwargs)))
+        return function(*args, **kwargs or {})
+
+    def __getattribute__(self, name: str) -> Any:
+        if not name.startswith("__"):
+            type(self)._on_use([self])
+        return object.__getattribute__(self, name)
+
+
+def unwatched(gradient: Tensor) -> Tensor:
+    """Return an alias of `gradient` that orch can read without counting as the script."""
+    if not isinstance(gradient, _Watched):
+        return gradient
+    watched = type(gradient)
+    gradient.__class__ = watched.__bases__[1]
+    alias = gradient.detach()
+    gradient.__class__ = watched
+    return alias

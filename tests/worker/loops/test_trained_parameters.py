@@ -1,0 +1,108 @@
+"""Frozen parameters have no place in the gradient buckets, and a script may freeze and unfreeze them at any time."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from orch_core.dataplane.step import trained_parameters
+from orch_core.dataplane.step.reducer import GradientReducer
+from orch_core.dataplane.step.trained_parameters import TrainedParameters
+from orch_core.dataplane.tensors import bucket_layout
+from orch_sync_topk.strategy import TopK
+from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, joins, same, strategy
+
+__all__ = ["door", "strategy"]  # fixtures
+
+UNFROZEN_AT = 6
+WORKERS = ["w0.1", "w1.1", "w2.1"]
+
+
+@pytest.fixture(autouse=True)
+def short_window(monkeypatch):
+    monkeypatch.setattr(trained_parameters, "WINDOW", 2)
+
+
+def thawing(run, happened, dtype=torch.float32):
+    """Freezes layer 0 in step 1, and unfreezes layer 1 for the passes over some shards, from step 6 on."""
+    model = initial(nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 2))).to(dtype)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+    run.prepare(model, optimizer)
+    covered = []
+    for _ in run.epochs(EPOCHS):
+        for batch in run.batches(data(), BATCH):
+            layout = run._session.steps._state.reducer.layout
+            covered.append({slot.name[0] for bucket in layout.buckets for slot in bucket.slots})
+            for x, y in batch:
+                happened("pass", run)
+                model[1].requires_grad_(run.step >= UNFROZEN_AT and batch.part.start in (2, 8))
+                F.mse_loss(model(x.to(dtype)).float(), y).backward()
+                run.weigh(1 + batch.part.start)
+            model[1].requires_grad_(False)
+            happened("outer", run)
+            optimizer.step()
+            optimizer.zero_grad()
+            model[0].requires_grad_(False)
+    return covered
+
+
+def thawing_bfloat16(run, happened):
+    return thawing(run, happened, torch.bfloat16)
+
+
+def with_all_in_buckets(monkeypatch, script):
+    with monkeypatch.context() as patch:
+        patch.setattr(TrainedParameters, "choose", lambda self, requires_grad: None)
+        reference = alone(script=script)
+    assert all(layers == {*"012"} for layers in reference[1])
+    return reference
+
+
+@pytest.mark.parametrize("script", [thawing, thawing_bfloat16])
+def test_the_buckets_follow_the_trained_parameters_and_change_no_bit(monkeypatch, script):
+    done, covered = alone(script=script)
+    assert ["".join(sorted(layers)) for layers in covered] == ["02"] * 3 + ["2"] * 4 + ["12"] * 5
+    same([done], with_all_in_buckets(monkeypatch, script))
+
+
+@pytest.mark.parametrize("barrier", [1, 2])
+@pytest.mark.parametrize("moment", ["before", "after"])
+def test_a_death_around_either_barrier_of_an_unfreezing_step_keeps_the_step(monkeypatch, moment, barrier):
+    monkeypatch.setattr(bucket_layout, "LARGE", 0)  # so that gradients are added in place,
+    monkeypatch.setattr(bucket_layout, "references", lambda *_: (0, 0))  # whoever refers to them
+    monkeypatch.setattr(bucket_layout, "usual_references", lambda: (0, 0))
+    reference, run_barrier, jobs, calls = (
+        with_all_in_buckets(monkeypatch, thawing),
+        GradientReducer._run_barrier,
+        [],
+        [],
+    )
+
+    def interrupted(self, part, group):
+        """Cut w1 off, and end the view for w2 before it has the barrier's result, so that w0 may be a step ahead."""
+        calls.append((self.step, part.member))
+        is_due = not jobs[0].workers["w1.1"].dead and calls.count((UNFROZEN_AT, part.member)) == barrier
+        is_due = is_due and self.step == UNFROZEN_AT and part.member == 2
+        if is_due and moment == "before":
+            jobs[0].kill("w1.1")
+        parts = run_barrier(self, part, group)
+        if is_due and moment == "after":
+            jobs[0].kill("w1.1")
+            jobs[0].workers["w2.1"].bridge.close()
+        return parts
+
+    monkeypatch.setattr(GradientReducer, "_run_barrier", interrupted)
+    jobs.append(Job(WORKERS, script=thawing))
+    same(jobs[0].finish(), reference)
+    assert jobs[0].workers["w1.1"].dead
+
+
+def test_a_joiner_follows_an_unfreezing_step(monkeypatch, door):
+    job = Job(WORKERS[:2], script=thawing_bfloat16, happened=joins("w2.1"), door=door)
+    same(job.finish(), with_all_in_buckets(monkeypatch, thawing_bfloat16))
+
+
+def test_a_strategy_with_state_gives_the_same_weights_on_any_number_of_workers(capsys):
+    reference = alone(TopK(0.3), script=thawing)
+    same(Job(WORKERS, script=thawing, strategy=TopK(0.3)).finish(), reference)
+    assert "restarts" not in capsys.readouterr().err
