@@ -11,7 +11,7 @@ import statistics
 import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import TextIO
@@ -26,6 +26,7 @@ class Turn:
     step_s: float  # the median
     mean_step_s: float
     peak_kib: int  # of the largest process
+    sent: float  # bytes per step, if they are counted
 
 
 class Gate:
@@ -35,6 +36,7 @@ class Gate:
     """
 
     def __init__(self, folder: Path, processes: int, patience_s: float) -> None:
+        self.sent: Callable[[], int] = lambda: 0  # returns the bytes that the program has sent so far
         self._processes, self._patience_s = processes, patience_s
         self._open = ExitStack()
         self._listener = self._open.enter_context(socket.create_server(str(folder / GATE), family=socket.AF_UNIX))
@@ -58,9 +60,10 @@ class Gate:
 
     def let_run(self, seconds: float) -> Turn:
         """Let the program train for about `seconds`, and return its timings. Raise EOFError if it has ended."""
+        steps, before = max(FEWEST_STEPS, round(seconds / self._step_s)), self.sent()
         for line in self._lines:
-            print(max(FEWEST_STEPS, round(seconds / self._step_s)), file=line, flush=True)
-        return self._collect()
+            print(steps, file=line, flush=True)
+        return replace(self._collect(), sent=(self.sent() - before) / steps)
 
     def close(self) -> None:
         self._open.close()
@@ -72,4 +75,4 @@ class Gate:
         times, peaks = zip(*map(json.loads, told), strict=True)
         steps = [after - before for ended in times for before, after in pairwise(ended)]
         self._step_s = statistics.median(steps)
-        return Turn(self._step_s, statistics.fmean(steps), max(peaks))
+        return Turn(self._step_s, statistics.fmean(steps), max(peaks), 0.0)

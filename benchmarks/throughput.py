@@ -1,7 +1,7 @@
 """Benchmark of orch's training speed against DDP and plain PyTorch, comparing adjacent turns of each.
 
     python benchmarks/throughput.py [--pairs 20] [--seconds 0.2] [--starts 1] [--workers CORES] [--shards S]
-                                    [--only NAME ...] [--batch 96 960] [--json] [--output FILE]
+                                    [--only NAME ...] [--batch 96 960] [--mbit N] [--json] [--output FILE]
 
     orch          orch run --workers N
     orch-loader   the same with an ordinary loop, like that of `plain`, over run.loader()
@@ -20,6 +20,15 @@ column `of limit` has the first contestant's speed as a fraction of the limit's.
 usage. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and coordinators slow all equally.
 
 The workloads are perceptrons of four sizes, a convolutional network (digits) and a small transformer (bytegpt).
+These run only if `--only` names them, and have a global batch of their own, for two or four workers:
+
+    resnet18       ResNet-18 with BatchNorm, on images of 64 x 64 pixels
+    llama-lora     LoRA on a Llama under the Hugging Face Trainer, which has only the contestants orch-loader and ddp
+    llama-bf16     a small Llama in bfloat16
+    batchnorm-N    N tiny layers with BatchNorm, whose steps are all overhead
+
+With `--mbit`, two workers run on two simulated hosts with a link of that speed (`slow_link.py`), without the limit. The
+column `bytes` is then the ratio of what a host sends per step.
 
 `--only` takes names of workloads and contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES). If you set
 that variable, it applies to all contestants.
@@ -40,13 +49,17 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from slow_link import SlowLink
 from take_turns import Gate, Turn
 
+from orch_core.testing import netns
 from orch_core.testing.die_with_parent import end_with_parent
 from orch_core.testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "plain_ddp_orch_loops.py"
 WORKLOADS = ("mlp-4k", "mlp-100k", "mlp-1m", "mlp-25m", "digits", "bytegpt")
+OWN_BATCH = {"resnet18": 16, "llama-lora": 4, "llama-bf16": 4, "batchnorm-3": 4, "batchnorm-53": 4}
+TRAINER, TRAINER_SCRIPT = "llama-lora", SCRIPT.with_name("lora_under_trainer.py")
 ORDER = (
     "ddp-passes",
     "orch-shards",
@@ -58,9 +71,10 @@ ORDER = (
     "alone",
     "whole",
 )  # those that are compared stand side by side
+LOADER_AND_DDP = ("orch-loader", "ddp")
 PAIRS = (
     ("orch", "ddp"),
-    ("orch-loader", "ddp"),
+    LOADER_AND_DDP,
     ("orch-loader", "orch"),
     ("orch-shards", "ddp"),
     ("orch-shards", "ddp-passes"),
@@ -73,6 +87,7 @@ TORCHRUN = (  # workers are forked from a process that has imported torch, as or
     *("--run-path", "--start-method", "fork"),
 )
 HANG_S = 600.0
+NOT_HERE = 77  # the exit status by which `make bench` knows that something is not installed
 
 
 @contextmanager
@@ -81,11 +96,16 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
     folder.mkdir()
     loop = "orch" if name in ("orch-shards", "alone") else name
     command = [str(SCRIPT), loop, workload, str(batch), str(options.seconds), str(folder)]
+    if workload == TRAINER:
+        command = [str(TRAINER_SCRIPT), str(batch), str(folder)]
     processes, output = options.workers, folder / "output"
     with ExitStack() as stack:
         gate = Gate(folder, 1 if name in SINGLE else processes, HANG_S)
         stack.callback(gate.close)
-        if name.startswith("orch"):
+        if options.mbit:
+            link = SlowLink(stack, folder, options.mbit)
+            process, gate.sent = (link.orch if name.startswith("orch") else link.torchrun)(command), link.sent
+        elif name.startswith("orch"):
             shards = options.shards if name == "orch-shards" else None
             job = stack.enter_context(LiveJob(folder, *command, workers=processes, shards=shards))
             process, output = job.process, job.output_path
@@ -139,8 +159,10 @@ def started(command: Sequence[str], folder: Path, **more: str) -> Iterator[subpr
 
 def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     """Run the contestants in turns on one workload, and return a result row for each compared pair."""
-    wanted = {name for pair in options.compared for name in pair}
-    names = [name for name in ORDER if name in wanted or (name == "limit" and wanted.difference(SINGLE))]
+    compared = [LOADER_AND_DDP] if workload == TRAINER or options.mbit else options.compared
+    wanted = {name for pair in compared for name in pair}
+    has_limit = wanted.difference(SINGLE) and workload not in OWN_BATCH and not options.mbit
+    names = [name for name in ORDER if name in wanted or (name == "limit" and has_limit)]
     runs: dict[str, list[Turn]] = {name: [] for name in names}
     for start in range(options.starts):
         with tempfile.TemporaryDirectory(dir=folder) as here, ExitStack() as stack:
@@ -150,7 +172,7 @@ def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace
                     runs[name].append(gates[name].let_run(options.seconds))
                 steps = ", ".join(f"{name} {_ms(runs[name][-1].step_s)}" for name in names)
                 print(f"{workload}, batch {batch}, ms a step: {steps}", file=sys.stderr)
-    return [row(workload, batch, ours, other, runs) for ours, other in options.compared]
+    return [row(workload, batch, ours, other, runs) for ours, other in compared]
 
 
 def row(workload: str, batch: int, name: str, against: str, turns: dict[str, list[Turn]]) -> dict[str, Any]:
@@ -158,11 +180,13 @@ def row(workload: str, batch: int, name: str, against: str, turns: dict[str, lis
         return [other.step_s / mine.step_s for mine, other in zip(turns[first], turns[second], strict=True)]
 
     def of_limit(contestant: str) -> float | None:
-        return None if contestant in SINGLE else round(statistics.median(relative(contestant, "limit")), 3)
+        is_known = "limit" in turns and contestant not in SINGLE
+        return round(statistics.median(relative(contestant, "limit")), 3) if is_known else None
 
     runs, others, speeds = turns[name], turns[against], relative(name, against)
     quartiles = statistics.quantiles(speeds, method="inclusive") if len(speeds) > 1 else speeds
     memory = statistics.median(other.peak_kib for other in others)
+    sent, sent_against = (statistics.median(turn.sent for turn in own) for own in (runs, others))
     return {
         "workload": workload,
         "batch": batch,
@@ -175,6 +199,8 @@ def row(workload: str, batch: int, name: str, against: str, turns: dict[str, lis
         "of_limit": of_limit(name),
         "of_limit_against": of_limit(against),
         "memory": round(statistics.median(mine.peak_kib for mine in runs) / memory, 3),
+        "bytes": round(sent / sent_against, 3) if sent_against else None,
+        "step_bytes": round(sent) or None,
         "step_ms": _ms(statistics.median(mine.step_s for mine in runs)),
         "step_ms_against": _ms(statistics.median(other.step_s for other in others)),
         "mean_step_ms": _ms(statistics.median(mine.mean_step_s for mine in runs)),
@@ -187,13 +213,14 @@ def _ms(seconds: float) -> float:
 
 
 def table(rows: Iterable[dict[str, Any]]) -> str:
-    lines = [f"{'workload':10}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':14}{'of limit':>8}{'memory':>8}"]
+    lines = [f"{'workload':13}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':14}of limit  memory  bytes"]
     for one in rows:
         compared = f"{one['contestant']} / {one['against']}"
         spread = "{:.2f} to {:.2f}".format(*one["speed_middle"])
         fraction = "" if one["of_limit"] is None else f"{one['of_limit']:.2f}"
         figures = f"{one['speed']:7.2f}  {spread:14}{fraction:>8}{one['memory']:8.2f}"
-        lines.append(f"{one['workload']:10}{one['batch']:5}  {compared:20}{figures}")
+        figures += "" if one["bytes"] is None else f"{one['bytes']:7.2f}"
+        lines.append(f"{one['workload']:13}{one['batch']:5}  {compared:20}{figures}")
     return "\n".join(lines)
 
 
@@ -203,7 +230,7 @@ def main() -> int:
     rows: list[dict[str, Any]] = []
     with tempfile.TemporaryDirectory() as name:
         for workload in options.workloads:
-            for batch in options.batch:
+            for batch in [OWN_BATCH[workload]] if workload in OWN_BATCH else options.batch:
                 rows += compare(workload, batch, Path(name), options)
     result = {
         "version": 1,
@@ -212,6 +239,7 @@ def main() -> int:
         "torch": torch.__version__,
         "workers": options.workers,
         "shards": options.shards,
+        "mbit": options.mbit,
         "pairs": options.pairs,
         "seconds": options.seconds,
         "starts": options.starts,
@@ -235,19 +263,23 @@ def arguments() -> argparse.Namespace:
     parser.add_argument(
         "--only",
         nargs="+",
-        choices=[*WORKLOADS, *(name for name in ORDER if name != "limit")],
+        choices=[*WORKLOADS, *OWN_BATCH, *(name for name in ORDER if name != "limit")],
         default=[],
         metavar="NAME",
     )
     parser.add_argument("--batch", type=int, nargs="+", default=[96, 960], help="global batch sizes")
+    parser.add_argument("--mbit", type=int, help="run on two hosts with a link of so many Mbit/s")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the JSON there as well")
     parser.add_argument("--json", action="store_true", help="print it instead of the table")
     options = parser.parse_args()
-    cores = os.cpu_count() or 1
+    if options.mbit and (why := netns.why_not()):
+        print(f"--mbit needs simulated hosts: {why}", file=sys.stderr)
+        sys.exit(NOT_HERE)
+    cores = 2 if options.mbit else os.cpu_count() or 1
     options.workers = options.workers or next(
         count for count in range(cores, 0, -1) if all(batch % count == 0 for batch in options.batch)
     )
-    options.workloads = [name for name in WORKLOADS if name in options.only] or WORKLOADS
+    options.workloads = [name for name in (*WORKLOADS, *OWN_BATCH) if name in options.only] or WORKLOADS
     pairs = [pair for pair in PAIRS if options.shards or "orch-shards" not in pair]
     options.compared = [pair for pair in pairs if not {*pair}.isdisjoint(options.only)] or pairs
     return options

@@ -3,7 +3,7 @@
     plain_ddp_orch_loops.py {plain,whole,ddp,ddp-passes,limit,orch,orch-loader} WORKLOAD BATCH SECONDS FOLDER
 
 All variants use the same model, data, optimizer, seed and global batch. Each process writes its steps' end times and
-its peak memory to FOLDER. If FOLDER contains a gate socket, the process runs in turns instead: see `../gate.py`.
+its peak memory to FOLDER. If FOLDER contains a gate socket, the process runs in turns instead: see `../take_turns.py`.
 """
 
 import json
@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,7 @@ from torch.utils.data import BatchSampler, DataLoader, Dataset, RandomSampler, S
 
 SEED = 7
 SAMPLES = 19_200  # twenty of the largest batches
+VOCABULARY = 256
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
@@ -289,6 +291,58 @@ def predict(model: nn.Module, window: Tensor) -> Tensor:
     return F.cross_entropy(model(window[:, :-1]).flatten(0, 1), window[:, 1:].flatten())
 
 
+class Residual(nn.Module):
+    """The basic block of a ResNet (He et al., "Deep Residual Learning for Image Recognition", 2015)."""
+
+    def __init__(self, inputs: int, outputs: int) -> None:
+        super().__init__()
+        stride = outputs // inputs
+        self.main = nn.Sequential(normed(inputs, outputs, 3, stride), nn.ReLU(), normed(outputs, outputs, 3))
+        self.shortcut = nn.Identity() if stride == 1 else normed(inputs, outputs, 1, stride)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return F.relu(self.main(x) + self.shortcut(x))
+
+
+def normed(inputs: int, outputs: int, kernel: int, stride: int = 1) -> nn.Module:
+    return nn.Sequential(nn.Conv2d(inputs, outputs, kernel, stride, kernel // 2, bias=False), nn.BatchNorm2d(outputs))
+
+
+def resnet18() -> nn.Module:
+    blocks = (Residual(*pair) for pair in pairwise((64, 64, 64, 128, 128, 256, 256, 512, 512)))
+    stem = (normed(3, 64, 7, 2), nn.ReLU(), nn.MaxPool2d(3, 2, 1))
+    return nn.Sequential(*stem, *blocks, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(512, 1000))
+
+
+def narrow(layers: int) -> nn.Module:
+    """Return a network whose steps are all overhead, like short steps on a GPU: BatchNorm layers of 4 channels."""
+    return nn.Sequential(
+        *(one for _ in range(layers) for one in (*normed(4, 4, 1).children(), nn.ReLU())), nn.Flatten()
+    )
+
+
+def images(samples: int, channels: int, side: int) -> TensorDataset:
+    generator = torch.Generator().manual_seed(SEED)
+    pixels = torch.randn(samples, channels, side, side, generator=generator)
+    return TensorDataset(pixels, torch.randint(0, 10, (samples,), generator=generator))
+
+
+def llama(layers: int, width: int) -> nn.Module:
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    sizes = {"hidden_size": width, "intermediate_size": 3 * width, "num_attention_heads": 4, "vocab_size": VOCABULARY}
+    return LlamaForCausalLM(LlamaConfig(num_hidden_layers=layers, use_cache=False, **sizes))
+
+
+def tokens(length: int) -> TensorDataset:
+    return TensorDataset(torch.randint(VOCABULARY, (SAMPLES, length), generator=torch.Generator().manual_seed(SEED)))
+
+
+def next_token(model: nn.Module, batch: Any) -> Tensor:
+    loss: Tensor = model(input_ids=batch[0], labels=batch[0]).loss
+    return loss
+
+
 def example(name: str) -> dict[str, Any]:
     return runpy.run_path(str(EXAMPLES / name / "train.py"))
 
@@ -300,6 +354,10 @@ WORKLOADS = {
     "mlp-25m": Workload(lambda: mlp(2490), noise, classify, warm_steps=4),
     "digits": Workload(lambda: example("digits")["Net"](), digits, classify, warm_steps=10),
     "bytegpt": Workload(gpt, text, predict, warm_steps=5),
+    "resnet18": Workload(resnet18, lambda: images(960, 3, 64), classify, warm_steps=13),
+    "llama-bf16": Workload(lambda: llama(4, 256).bfloat16(), lambda: tokens(8), next_token, warm_steps=13),
+    "batchnorm-3": Workload(lambda: narrow(3), lambda: images(SAMPLES, 4, 2), classify, warm_steps=110),
+    "batchnorm-53": Workload(lambda: narrow(53), lambda: images(SAMPLES, 4, 2), classify, warm_steps=20),
 }
 
 

@@ -5,6 +5,7 @@
     fake_device.install()                       # once per process, like `import torch_npu`
     model.to("fake")                            # run.device is fake:0 from now on
     fake_device.counts()                        # transfers, and waits for the device
+    torch.fake.max_memory_allocated()           # as with torch.cuda
 
 * An operation cannot mix tensors of two devices, and the host cannot access the device's memory.
 * The device has its own random generator, which yields different numbers than the CPU's.
@@ -121,6 +122,7 @@ class Module:
         self.lock = threading.RLock()  # autograd has a thread for each device
         self.host = Queue()
         self.free = 1 << 34  # bytes
+        self.allocated = self.peak = 0
         self._stream = Queue()  # the script's current stream, which autograd uses, too
         self._own = threading.local()  # the streams of threads that called set_stream
         folder = os.environ.get(fake_host.VARIABLE)
@@ -212,6 +214,12 @@ class Module:
     def mem_get_info(self, device: object = None) -> tuple[int, int]:
         return self.free, self.free
 
+    def max_memory_allocated(self, device: object = None) -> int:
+        return self.peak
+
+    def reset_peak_memory_stats(self, device: object = None) -> None:
+        self.peak = self.allocated
+
     @contextlib.contextmanager
     def stream(self, stream: Queue) -> Iterator[None]:
         before, self._stream = self._stream, stream
@@ -223,6 +231,18 @@ class Module:
 
 _module = Module()
 _libraries: list[torch.library.Library] = []  # kept alive, or their registrations would be dropped
+
+
+class _Allocation:
+    """The record of `size` bytes of the device's memory, which lives as long as their storage."""
+
+    def __init__(self, size: int) -> None:
+        self._size, self._module = size, _module
+        _module.allocated += size
+        _module.peak = max(_module.peak, _module.allocated)
+
+    def __del__(self) -> None:
+        self._module.allocated -= self._size
 
 
 class FakeTensor(Tensor):
@@ -246,7 +266,10 @@ class FakeTensor(Tensor):
         first = int(memory.storage_offset())
         reach = 1 + sum((size - 1) * stride for size, stride in zip(memory.shape, memory.stride(), strict=True))
         made.span = first * memory.itemsize, (first + (reach if memory.numel() else 0)) * memory.itemsize
-        made.writes = vars(memory.untyped_storage()).setdefault("fake_writes", {})
+        storage = memory.untyped_storage()
+        made.writes = vars(storage).setdefault("fake_writes", {})
+        if "fake_allocation" not in vars(storage):
+            vars(storage)["fake_allocation"] = _Allocation(storage.nbytes())
         if not made.writes:  # a view writes nothing
             _module.current_stream().write(made)
         return made
