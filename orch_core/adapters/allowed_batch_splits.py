@@ -37,6 +37,11 @@ class Span(NamedTuple):
     micro_batch: int
     micro_size: int
 
+    def within(self, sizes: Sequence[int]) -> tuple[int, range]:
+        """Return the micro-batch's index, and the positions in it. `sizes` are those of the step's micro-batches."""
+        first = sum(sizes[: self.micro_batch])
+        return self.micro_batch, range(self.positions.start - first, self.positions.stop - first)
+
 
 @dataclass
 class Evidence:

@@ -31,7 +31,7 @@ from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.adapters.script_state import ScriptState, listed
 from orch_core.adapters.script_variables import Path, ScriptObjects, is_own, scopes_of
 from orch_core.adapters.shared_trial import SharedTrial
-from orch_core.adapters.trial_passes import RunPieces, TrialPasses, sandbox
+from orch_core.adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses, sandbox
 from orch_core.adapters.whole_vs_split_batch_trial import Trial
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_core.contracts.status import TRIAL
@@ -94,6 +94,7 @@ class Training:
         self._evidence: dict[str, Evidence] = defaultdict(Evidence)
         self._warned: set[str] = set()
         self._graphs: set[int] = set()
+        self._step_passes: dict[Selection, StepPass] = {}  # of a step that has a trial
         self._opened = 0  # steps, in this process
         self._loader: MicroBatchLoader | None = None
         self._carried: Carried | None = None
@@ -237,12 +238,19 @@ class Training:
         assert self._loader is not None
         return self._loader.spans(self.session.loops.position.start, self.run.shards)
 
+    def _spans_of_pass(self) -> list[Span]:
+        part = self.session.loops.batch_loop.part
+        return [span for own in self._spans() for span in own if span.positions.start in part]
+
     def compute(self, batch: Batch, compute: Compute) -> list[Outcome]:
         """Run this worker's passes and exchange the results. Return the outcome of each micro-batch."""
         samples, is_chained = self.trial_samples(), self.division is Division.NONE
         for inputs in batch:
             pieces, weight = self.weigh(inputs)
-            self.send(pieces, self._run_pieces(pieces, compute, is_chained=is_chained), weight)
+            found = self._run_pieces(pieces, compute, is_chained=is_chained)
+            if samples and not self.ranks and len(pieces) <= (len(samples) if is_chained else 1):
+                self._keep_for_trial(pieces, found)
+            self.send(pieces, found, weight)
         return self.receive(samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True))
 
     def weigh(self, inputs: Sequence[Any]) -> tuple[list[Piece], float]:
@@ -252,7 +260,7 @@ class Training:
             The pieces and the weight.
         """
         part, division = self.session.loops.batch_loop.part, self.division
-        spans = [span for own in self._spans() for span in own if span.positions.start in part]
+        spans = self._spans_of_pass()
         pieces = [
             self._piece(one, len(span.positions), span.micro_batch) for one, span in zip(inputs, spans, strict=True)
         ]
@@ -416,6 +424,11 @@ class Training:
         samples = loader.samples(self.session.loops.position.start, sum(sizes))
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
 
+    def _keep_for_trial(self, pieces: Sequence[Piece], found: list[Outcome]) -> None:
+        """Record the pass that has just run, in case the step's trial needs the results of the same samples."""
+        if (step_pass := StepPass.of(self.session.prepared, pieces, found)) is not None:
+            self._step_passes[tuple(span.within(self.sizes) for span in self._spans_of_pass())] = step_pass
+
     def _announce_trials(self) -> None:
         purpose = "how the values of parts of a batch combine" if self.ranks else "whether workers may share a batch"
         self.warn(
@@ -438,7 +451,8 @@ class Training:
             self.session, samples, lambda own, number: self._piece(loader.collated(own), len(own), number), run_pieces
         )
         shared = SharedTrial(self.session, trial, passes, lambda text: self.warn(text, on_any_worker=True))
-        after = self._evidence[self.site] = shared.run(before)
+        after = self._evidence[self.site] = shared.run(before, self._step_passes)
+        self._step_passes = {}
         if (took_s := time.monotonic() - began) >= REPORTED_TRIAL_S:
             say(self.run, f"trial {after.attempts} took {took_s:.1f} s")
         if self.ranks:

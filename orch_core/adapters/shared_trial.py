@@ -1,6 +1,7 @@
 """The division of a trial's passes among the workers, and the reports of its progress.
 
-The workers compute the trial's runs side by side, and one of them then compares the results. Only a trial that finds no
+Unless the script draws random numbers, the step's own passes serve as those runs that have the same samples.
+The workers compute the other runs side by side, and one worker then compares the results. Only a trial that finds no
 obstacle is accepted that way, because a difference between two runs could also come from their workers: one of them may
 be the main process, or may never have run the script's pass. Any other trial is repeated on a single worker, and so are
 all later ones.
@@ -13,7 +14,7 @@ from typing import Any
 import torch
 
 from orch_core.adapters.allowed_batch_splits import Evidence
-from orch_core.adapters.trial_passes import Selection, TrialPasses, TrialRun
+from orch_core.adapters.trial_passes import Selection, StepPass, TrialPasses, TrialRun
 from orch_core.adapters.whole_vs_split_batch_trial import Trial
 from orch_core.contracts.status import TRIAL
 from orch_core.worker.session import Session
@@ -30,38 +31,58 @@ class SharedTrial:
         self._session, self._trial, self._passes, self._warn = session, trial, passes, warn
         self._begun = 0  # runs on this worker
 
-    def run(self, evidence: Evidence) -> Evidence:
-        """Run the trial together with all other workers, and return an updated copy of `evidence`."""
+    def run(self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]) -> Evidence:
+        """Run the trial together with all other workers, and return an updated copy of `evidence`.
+
+        `step_passes` are the passes that this worker has computed in the step.
+        """
         try:
-            runs = self._compute_in_advance(evidence) if evidence.is_shared and not evidence.obstacle else {}
+            is_shared = evidence.is_shared and not evidence.obstacle
+            runs = self._compute_in_advance(evidence, step_passes) if is_shared else {}
             (found,) = self._session.gathering.map(lambda _: dataclasses.asdict(self._judge(evidence, runs)), [None])
             return Evidence(**found)
         finally:
             self._session.tell_doing("")
 
-    def _compute_in_advance(self, evidence: Evidence) -> dict[Selection, TrialRun]:
+    def _compute_in_advance(
+        self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]
+    ) -> dict[Selection, TrialRun]:
         """Divide the trial's runs among the workers. Return all of them, or none if one is unusable.
 
-        Intercepting random numbers is slow. So unless the script is known to draw some, only the run over all samples
-        does it, which shows whether the others should have.
+        Intercepting random numbers is slow. So unless the script is known to draw some, only one run does it, which
+        shows whether the others should have.
         """
-        selections, whole = self._trial.selections, self._trial.whole
         is_random = evidence.is_random or any(map(_has_dropout, self._session.prepared.models))
+        runs = {} if is_random else self._gather_reusable(step_passes)
+        missing = [selection for selection in self._trial.selections if selection not in runs]
+        missing = missing or [self._trial.whole]  # only a computed run shows whether a pass changes parameters
+        watched = [self._trial.whole] if self._trial.whole in missing else missing[:1]
 
         def compute(selection: Selection) -> list[Any] | None:
             try:
-                return self._compute(selection, intercepts=is_random or selection == whole).packed()
+                return self._compute(selection, intercepts=is_random or selection in watched).packed()
             except Exception:  # noqa: BLE001 - the trial on a single worker meets the error again, and knows its meaning
                 return None
 
-        packed = zip(selections, self._session.gathering.map(compute, selections), strict=True)
-        runs = {selection: TrialRun.unpacked(run) for selection, run in packed if run is not None}
-        if len(runs) < len(selections):
-            return {}
-        if runs[whole].is_random and not is_random:
+        for selection, packed in zip(missing, self._session.gathering.map(compute, missing), strict=True):
+            if packed is None:
+                return {}
+            runs[selection] = TrialRun.unpacked(packed)
+        if not is_random and any(run.is_random for run in runs.values()):
             evidence.is_random = True
-            return self._compute_in_advance(evidence)
+            return self._compute_in_advance(evidence, {})
         return runs
+
+    def _gather_reusable(self, step_passes: Mapping[Selection, StepPass]) -> dict[Selection, TrialRun]:
+        """Return the runs of the trial that any worker has already computed in the step."""
+        selections = self._trial.selections
+        own = [
+            (selections.index(selection), step_pass.run.packed())
+            for selection, step_pass in step_passes.items()
+            if selection in selections and self._passes.has_samples(selection, step_pass)
+        ]
+        rows = [row for theirs in self._session.gathering.gather(own) for row in theirs]
+        return {selections[index]: TrialRun.unpacked(packed) for index, packed in rows if packed is not None}
 
     def _judge(self, evidence: Evidence, runs: Mapping[Selection, TrialRun]) -> Evidence:
         unused = dict(runs)

@@ -7,19 +7,22 @@ each tensor are read.
 
 import contextlib
 import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor
 
-from orch_core.adapters.disable_randomness import ConstantRandomness
-from orch_core.adapters.object_changes import SENT_BYTES, can_send, set_aside
+from orch_core.adapters.disable_randomness import EXACT, ConstantRandomness
+from orch_core.adapters.object_changes import SENT_BYTES, UNSENDABLE, can_send, is_equal, set_aside
 from orch_core.adapters.partial_batch_results import Outcome, Piece
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.worker.seeds import seed_all
+from orch_core.worker import accelerator
+from orch_core.worker.internals.torch_private import has_used_compile
+from orch_core.worker.seeds import Generators, seed_all
 from orch_core.worker.session import Session
+from orch_core.worker.state.prepared_object_registry import Prepared
 
 SKETCHED = 256  # roughly how many elements of each tensor are compared
 
@@ -63,6 +66,22 @@ class TrialRun:
         return cls([Outcome(*row) for row in rows], *others)
 
 
+class StepPass(NamedTuple):
+    """One of the step's own passes, which saves the trial a run if that would compute exactly the same."""
+
+    inputs: list[Any]
+    run: TrialRun
+
+    @classmethod
+    def of(cls, prepared: Prepared, pieces: Sequence[Piece], outcomes: list[Outcome]) -> "StepPass | None":
+        """Record the pass that has just run. Return None if its results may not be those of a trial's run."""
+        is_complete = all(one.grad is not None for one in prepared.parameters if one.requires_grad)
+        is_undone = all(operation != UNSENDABLE for one in outcomes for operation, _ in one.changes.values())
+        if not (is_complete and is_undone) or has_used_compile() or any(piece.scale != 1 for piece in pieces):
+            return None
+        return cls([piece.inputs for piece in pieces], TrialRun(outcomes, *_results(prepared), EXACT, is_random=False))
+
+
 class TrialPasses:
     """Computes selections of a step's samples for a trial.
 
@@ -81,6 +100,20 @@ class TrialPasses:
         self._session, self._prepared = session, session.prepared
         self._batches, self._make_piece, self._run_pieces = batches, make_piece, run_pieces
 
+    def has_samples(self, selection: Selection, step_pass: StepPass) -> bool:
+        """Return whether a pass of the step has had the inputs of `selection`, which random augmentation prevents."""
+        generators, on_device = Generators.now(), accelerator.generator_state()
+        try:
+            with sandbox(self._session):
+                pairs = zip(step_pass.inputs, self._pieces(selection), strict=True)
+                return all(is_equal(_plain(inputs), _plain(piece.inputs)) for inputs, piece in pairs)
+        finally:
+            generators.put_back()
+            accelerator.set_generator_state(on_device)
+
+    def _pieces(self, selection: Selection) -> list[Piece]:
+        return [self._make_piece([self._batches[number][at] for at in own], number) for number, own in selection]
+
     def run(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
         """Run forward and backward over `selection`. See :func:`sandbox` for `intercepts`.
 
@@ -97,11 +130,8 @@ class TrialPasses:
         parameters = self._prepared.parameters
         weights = _sketch(parameters)
         with sandbox(self._session, intercepts=intercepts, offloads=offloads) as mode:
-            pieces = [self._make_piece([self._batches[number][at] for at in own], number) for number, own in selection]
-            outcomes = self._run_pieces(pieces)
-            trained = (parameter for parameter in parameters if parameter.requires_grad)
-            gradient = _sketch([one.new_zeros(()).expand_as(one) if one.grad is None else one.grad for one in trained])
-            buffers = [_sketch([buffer]) for buffer in self._prepared.buffer_tensors()]
+            outcomes = self._run_pieces(self._pieces(selection))
+            gradient, buffers = _results(self._prepared)
         if not torch.equal(weights.nan_to_num(), _sketch(parameters).nan_to_num()):
             raise ConfigurationError(
                 "the script changes parameters while it computes the loss, and orch may have to compute a loss twice: "
@@ -137,6 +167,17 @@ def sandbox(session: Session, *, intercepts: bool = True, offloads: bool = False
         gradients.put([None if one is None else one.to(parameter.device) for one, parameter in pairs])
         for buffer, value in zip(prepared.buffers, buffers, strict=True):
             buffer.put(value)
+
+
+def _results(prepared: Prepared) -> tuple[Tensor, list[Tensor]]:
+    """Return samples of the present gradient and of each buffer."""
+    trained = (parameter for parameter in prepared.parameters if parameter.requires_grad)
+    gradient = _sketch([one.new_zeros(()).expand_as(one) if one.grad is None else one.grad for one in trained])
+    return gradient, [_sketch([buffer]) for buffer in prepared.buffer_tensors()]
+
+
+def _plain(inputs: Any) -> Any:
+    return dict(inputs) if isinstance(inputs, Mapping) else inputs
 
 
 def _sketch(tensors: Sequence[Tensor]) -> Tensor:

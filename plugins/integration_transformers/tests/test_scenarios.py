@@ -51,11 +51,12 @@ LOOPS = {
 
 def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, env=ENVIRONMENT)
-    random, moves = (found.pop("dropout"), found.pop("noise")), found.pop("moves weights")
+    random = found.pop("dropout"), found.pop("noise")
+    moves = found.pop("moves weights"), found.pop("moves weights, one sample")
     scenarios.check(found, TRAINER, BATCH)
     assert [(one.error, one.messages, one.is_split(BATCH)) for one in random] == [("", [], True)] * 2
-    assert found["mean"].sizes[:4] == [BATCH, 3, BATCH, BATCH - 3]  # a step, and one pass for each run of its trial
-    assert "the script changes parameters while it computes the loss" in moves.error
+    assert found["mean"].sizes[:6] == [BATCH, 3, BATCH - 3] * 2  # the trial reuses the pass of its step
+    assert all("the script changes parameters while it computes the loss" in one.error for one in moves)
 
 
 def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):

@@ -219,6 +219,7 @@ SCENARIOS = {
     "noise": lambda: train(lambda: Net(middle=Noise)),
     "no room for trials": lambda: train(NoRoomForTrials),
     "moves weights": lambda: train(MovesWeights),
+    "moves weights, one sample": lambda: train(MovesWeights, per_device_train_batch_size=1, max_steps=2),
 }
 
 
