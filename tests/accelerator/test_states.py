@@ -5,6 +5,7 @@ import torch
 
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.state.capture import install
+from orch_core.worker.state.prepared_object_registry import Prepared
 from tests.worker.state.test_adapt_state import Job
 from tests.worker.state.test_capture import captured, net, prepared, sent
 
@@ -58,3 +59,22 @@ def test_kept_tensors_are_on_their_devices_after_a_resume(device):
     stored.snapshot.state.tensors[:] = [tensor.cpu() for tensor in stored.snapshot.state.tensors]
     job(kept := {}).resume(stored)
     assert {name: value.device.type for name, value in kept.items()} == {"there": device.type, "here": "cpu"}
+
+
+def test_a_kept_teacher_is_restored_without_a_copy_on_the_device(device):
+    def make():
+        teacher = torch.nn.Sequential(torch.nn.Linear(256, 256), torch.nn.BatchNorm1d(256)).to(device)
+        objects = Prepared()
+        objects.add(net().to(device))
+        objects.keep("teacher", teacher)
+        objects.close()
+        return objects, teacher
+
+    (ours, teacher), (theirs, _) = make(), make()
+    arrived, memory = sent(ours), getattr(torch, device.type)
+    arrived = Blob(arrived.header, [tensor.cpu() for tensor in arrived.tensors])
+    memory.reset_peak_memory_stats()
+    before = memory.max_memory_allocated()
+    install(theirs, arrived)
+    assert memory.max_memory_allocated() - before < teacher[0].weight.nbytes / 10
+    assert captured(theirs).digests() == captured(ours).digests()

@@ -222,7 +222,11 @@ def install(prepared: Prepared, blob: Blob) -> None:
                 f"call run.prepare() and run.keep() in the same way on every worker, before run.epochs()"
             )
         arrived = tensors[header["others_from"] :]
-        others = {name: unpack(raw, arrived, there=present()) for name, raw in header["others"].items()}
+        in_place = {name for name, obj in kept.items() if _copies_in_place(obj)}
+        others = {
+            name: unpack(raw, arrived, there=None if name in in_place else present())
+            for name, raw in header["others"].items()
+        }
     except (KeyError, IndexError, TypeError) as error:
         raise MalformedMessage(f"a state cannot be read: {error!r}") from error
     except ValueError as error:
@@ -234,6 +238,8 @@ def install(prepared: Prepared, blob: Blob) -> None:
         try:
             if name in own:
                 _load(own[name], value)
+            elif name in in_place and isinstance(kept[name], nn.Module):
+                kept[name].load_state_dict(value)
             else:
                 _put_back(kept[name], value)
         except Exception as error:  # whatever the script's own load_state_dict raises
@@ -392,6 +398,21 @@ def value_of(obj: Any) -> Any:
     if callable(getattr(obj, "state_dict", None)):
         return obj.state_dict()
     return vars(obj)
+
+
+def _copies_in_place(obj: Any) -> bool:
+    """Return whether restoring `obj` only copies values into its tensors, which can then come straight from the host.
+
+    Other objects may keep what they are given, so they get copies on the device. For a teacher those may not fit.
+    """
+    if not isinstance(obj, nn.Module):
+        return isinstance(obj, Tensor)
+    methods = ("load_state_dict", "_load_from_state_dict", "set_extra_state")
+    return not any(
+        module._load_state_dict_pre_hooks
+        or any(not getattr(type(module), name).__module__.startswith("torch.nn.modules.") for name in methods)
+        for module in obj.modules()
+    )
 
 
 def _put_back(obj: Any, value: Any) -> None:

@@ -1,14 +1,22 @@
 """Joiners of a job whose model is mostly frozen, which receive only the tensors that their scripts have not built."""
 
+import asyncio
 import logging
 import re
+import socket
+from contextlib import closing
+from dataclasses import replace
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
 
+from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_core.network import tls
+from orch_core.worker.state.state_difference import OwnTensors
 from orch_core.worker.view import state_sender
+from orch_core.worker.view.state_receiver import read_header, read_state
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,
@@ -22,6 +30,7 @@ from tests.worker.loops.threaded_job import (
     strategy,
     wait_until,
 )
+from tests.worker.view.test_state_sender import snapshot
 
 __all__ = ["door", "strategy"]  # fixtures
 
@@ -98,3 +107,22 @@ def test_the_members_train_on_while_one_of_them_compares(reference, door, monkey
 
     same(Job(["w0.1", "w1.1"], happened=happened, script=fine_tuning, door=door).finish(but="w2.1"), reference)
     wait_until(lambda: asked)
+
+
+def test_a_comparison_that_fills_several_tls_records_works():
+    async def seal(*ends):
+        return await asyncio.gather(*(tls.seal(end, "0123456789abcdef" * 2, accepted=end is ends[0]) for end in ends))
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        ends = socket.create_connection(server.getsockname()), server.accept()[0]
+    for end in ends:
+        end.setblocking(False)
+    member, joiner = asyncio.run(seal(*reversed(ends)))
+    joiner.setblocking(True)
+    tensors, own = [torch.full((128,), float(value)) for value in range(600)], OwnTensors()
+    with joiner, closing(state_sender.Feeds()) as feeds, own.lent(tensors[1:]):
+        feeds.accept("w2.1", member, None)
+        feeds.begin(5, lambda: replace(snapshot(5), state=Blob({}, tensors)), None)
+        state, size = read_state(joiner, read_header(joiner), own)
+    assert size == tensors[0].nbytes
+    assert torch.equal(torch.stack(state.state.tensors), torch.stack(tensors))
