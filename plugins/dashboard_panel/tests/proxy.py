@@ -27,12 +27,20 @@ class Proxy:
 
     def __init__(self, port: int, prefix: str, *, strips: bool, host: str = "") -> None:
         self.port, self._prefix, self._strips, self._host = port, prefix, strips, host
+        self._transports: list[asyncio.WriteTransport] = []
+
+    def disconnect(self) -> None:
+        """End all connections at once, also those that a browser has opened in advance and never used."""
+        for transport in self._transports:
+            transport.abort()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Forward one request, then relay bytes in both directions until the connection closes."""
+        self._transports.append(writer.transport)
         with suppress(OSError, asyncio.IncompleteReadError):
             head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
             site_reader, site_writer = await asyncio.open_connection("127.0.0.1", self.port, limit=LIMIT)
+            self._transports.append(site_writer.transport)
             site_writer.write(self._passed_on(head).encode("latin-1"))
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(_copy(reader, site_writer))
@@ -83,6 +91,7 @@ def proxied(proxy: Proxy, folder: Path) -> Iterator[int]:
             started.append((server.sockets[0].getsockname()[1], asyncio.get_running_loop(), ended))
             ready.set()
             await ended.wait()
+            proxy.disconnect()
 
     running = threading.Thread(target=lambda: asyncio.run(run()), name="proxy")
     running.start()
