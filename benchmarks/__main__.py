@@ -95,6 +95,7 @@ BENCHMARKS = (
         "--pairs 1 --seconds 0.5 --workloads mlp-1m --kills 1 --joins 0",
     ),
     Benchmark("checkpoint", "checkpoint.py", "--short --seconds 20", None),
+    Benchmark("checkpoint-frozen", "checkpoint_frozen.py", "--layers 48", None),
     Benchmark("scale-jobs", "scale.py", "--only jobs --workers 4 32", None),
     Benchmark("scale-64", "scale.py", "--only jobs --workers 64", None),
     Benchmark("scale-1024", "scale.py", "--only decide stand-ins displays", None),

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from orch_core.checkpoints.concurrent_requests import for_each
+from orch_core.checkpoints.tensor_pool import POOL
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
@@ -19,6 +20,7 @@ from orch_core.contracts.keep_best_metric import Metric
 
 FORMAT = 1
 SHARDED_FORMAT = 2  # written by workers with several processes: a tensor may be spread over several files
+POOLED_FORMAT = 3  # either of the two, with references to tensors in the store's pool
 MANIFEST = "manifest.json"
 LAST = "last"  # a manifest's first entry: whether its writers have saved the state because they end
 FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
@@ -54,7 +56,8 @@ def halves(keys: Iterable[str]) -> dict[str, list[str]]:
     """Return the keys of each checkpoint that has no manifest, because it is being written or its writers died."""
     found: dict[str, list[str]] = {}
     for key in keys:
-        found.setdefault(key.partition("/")[0], []).append(key)
+        if not key.startswith(POOL):
+            found.setdefault(key.partition("/")[0], []).append(key)
     return {name: inside for name, inside in found.items() if f"{name}/{MANIFEST}" not in inside}
 
 
@@ -143,11 +146,34 @@ def read(store: CheckpointStore, name: str) -> Mapping[str, Any]:
         if isinstance(error, KeyError) and error.args == (f"{name}/{MANIFEST}",):
             raise
         raise MalformedMessage(f"the manifest of checkpoint {name} cannot be read: {error!r}") from error
-    if known not in (FORMAT, SHARDED_FORMAT):
-        raise MalformedMessage(
-            f"checkpoint {name} has format {known}; this program reads {FORMAT} and {SHARDED_FORMAT}"
-        )
+    if known not in (FORMAT, SHARDED_FORMAT, POOLED_FORMAT):
+        raise MalformedMessage(f"checkpoint {name} has format {known}; this program reads {FORMAT} to {POOLED_FORMAT}")
     return dict(manifest)
+
+
+def is_sharded(manifest: Mapping[str, Any]) -> bool:
+    """Return whether workers with several processes have written the checkpoint."""
+    return "procs_per_worker" in manifest
+
+
+def own_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the size of the checkpoint's parts, without the pooled tensors that they refer to."""
+    return sum(int(row["bytes"]) for row in manifest["parts"])
+
+
+def pooled_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the size of the pooled tensors that the checkpoint refers to."""
+    return sum(int(row["references"]["pooled_bytes"]) for row in manifest["parts"] if "references" in row)
+
+
+def added_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the size of the tensors that were added to the pool for the checkpoint."""
+    return sum(int(row["references"]["added_bytes"]) for row in manifest["parts"] if "references" in row)
+
+
+def total_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the number of bytes that reading the whole checkpoint takes."""
+    return own_bytes(manifest) + pooled_bytes(manifest)
 
 
 def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
@@ -155,7 +181,7 @@ def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
     return Checkpoint(
         name,
         made(manifest),
-        sum(int(row["bytes"]) for row in manifest["parts"]),
+        own_bytes(manifest),
         not spoilt(manifest),
         is_beginning(manifest),
         manifest.get("measured", {}),
@@ -189,7 +215,10 @@ def spoilt(manifest: Mapping[str, Any]) -> str:
 
 
 def delete(store: CheckpointStore, name: str) -> None:
-    """Delete a checkpoint, starting with its manifest so that no reader uses the remaining files."""
+    """Delete a checkpoint, starting with its manifest so that no reader uses the remaining files.
+
+    Its pooled tensors stay until the next sweep (:class:`orch_core.checkpoints.tensor_pool.Sweeper`).
+    """
     delete_keys(store, [f"{name}/{MANIFEST}", *store.list(f"{name}/")])
 
 

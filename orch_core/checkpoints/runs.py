@@ -8,7 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from orch_core.checkpoints import manifests
+from orch_core.checkpoints import manifests, tensor_pool
+from orch_core.checkpoints.concurrent_requests import for_each
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 
@@ -34,7 +35,7 @@ class Run:
     def size(self) -> int:
         """The estimated bytes of the run's own resumable checkpoints, assuming that all are as large as the newest."""
         own = [name for name in self.names if manifests.run_of(name) == self.id]
-        return len(own) * sum(int(part["bytes"]) for part in self.manifest["parts"])
+        return len(own) * manifests.own_bytes(self.manifest) + manifests.pooled_bytes(self.manifest)
 
     def contains(self, name: str) -> bool:
         """Return whether this run wrote the checkpoint `name`, or was resumed from it or from a successor of it."""
@@ -191,7 +192,9 @@ class _Contents:
     def _read(self, name: str) -> Mapping[str, Any]:
         manifest = manifests.read(self._store, name)
         manifests.is_end(manifest)
-        for part in manifest["parts"]:
-            if part["key"] not in self._keys:
-                raise MalformedMessage(f"{part['key']} is missing")
+        rows = manifest["parts"]
+        pooled = for_each(lambda row: tensor_pool.references(self._store, row), rows)
+        for key in (*(row["key"] for row in rows), *(one.key for named in pooled for one in named.values())):
+            if key not in self._keys:
+                raise MalformedMessage(tensor_pool.why_missing(key))
         return manifest

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from math import prod
 from typing import IO, Any
 
-from orch_core.checkpoints import manifests, verified_reads
+from orch_core.checkpoints import manifests, tensor_pool, verified_reads
 from orch_core.checkpoints.concurrent_requests import for_each
 from orch_core.checkpoints.regions import Box, is_partition, runs
 from orch_core.checkpoints.verified_reads import OnProgress, Span
@@ -68,13 +68,24 @@ class Stored:
         return int(found[0]) if found else 8  # BOOL
 
 
-Part = tuple[Mapping[str, Any], Sequence[Stored]]  # a part's row in the manifest, and its tensors
+Part = tuple[Mapping[str, Any], Sequence[Stored]]  # a file's row in the manifest, and its tensors
 
 
 def parts(store: CheckpointStore, manifest: Mapping[str, Any]) -> list[Part]:
-    """List the tensors in each part of a checkpoint, reading only the file headers. Raises MalformedMessage."""
-    found = for_each(lambda row: (row, _stored(store, row)), manifest["parts"])
-    return _with_regions(found, manifest) if manifest["format"] == manifests.SHARDED_FORMAT else [*found]
+    """List the tensors in each file of a checkpoint, reading only headers and references. Raises MalformedMessage."""
+    each = for_each(lambda row: [(row, _stored(store, row)), *pooled(store, row)], manifest["parts"])
+    found = [part for files in each for part in files]
+    return _with_regions(found, manifest) if manifests.is_sharded(manifest) else found
+
+
+def pooled(store: CheckpointStore, row: Mapping[str, Any]) -> list[Part]:
+    """List the pooled tensors of the part `row`, each as a file with one tensor. Raises MalformedMessage."""
+    found: list[Part] = []
+    for name, (key, crc32, stored, dims, missing) in tensor_pool.references(store, row).items():
+        size = tensor_pool.size_of(key)
+        file = {"key": key, "bytes": size, "crc32": crc32, "offsets": row.get("offsets", {})}
+        found.append((file, [Stored(name, stored, dims, 0, size, missing)]))
+    return found
 
 
 def contents(all_parts: Iterable[Part]) -> dict[str, Stored]:
@@ -184,10 +195,11 @@ def _pieces_with(
 
 
 def check(store: CheckpointStore, manifest: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> None:
-    """Read a whole checkpoint, and raise MalformedMessage if a part is missing or has the wrong size or checksum."""
+    """Read a whole checkpoint, and raise MalformedMessage if a file is missing or has the wrong size or checksum."""
     for row in manifest["parts"]:
-        for _ in pieces(store, row, on_progress):
-            pass
+        for file in (row, *(file for file, _ in pooled(store, row))):
+            for _ in pieces(store, file, on_progress):
+                pass
 
 
 def pieces(store: CheckpointStore, row: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> Iterator[bytes]:

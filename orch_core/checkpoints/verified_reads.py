@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 from typing import Any
 
+from orch_core.checkpoints.tensor_pool import why_missing
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 
@@ -19,7 +20,8 @@ Span = tuple[int, int]  # the first byte, and the one after the last
 def whole_file(store: CheckpointStore, row: Mapping[str, Any], piece_size: int) -> Iterator[bytes]:
     """Yield a file's bytes. Raises MalformedMessage if it is missing, or at the end if it is damaged."""
     key, size = row["key"], int(row["bytes"])
-    spans = [*((at, min(at + piece_size, size)) for at in range(0, size, piece_size)), (size, size + 1)]
+    starts = range(0, size or 1, piece_size)
+    spans = zip(starts, [*starts[1:], size + 1], strict=True)  # one more byte shows a file that is too long
     seen = crc = 0
     for piece in _fetched(store, key, spans):
         seen, crc = seen + len(piece), zlib.crc32(piece, crc)
@@ -56,4 +58,4 @@ def _fetched(store: CheckpointStore, key: str, spans: Iterable[Span]) -> Iterato
                 coming.extend(pool.submit(store.get, key, *span) for span in islice(spans, 1))
                 yield piece
         except KeyError as error:
-            raise MalformedMessage(f"{key} is missing") from error
+            raise MalformedMessage(why_missing(key)) from error

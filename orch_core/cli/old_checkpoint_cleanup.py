@@ -13,7 +13,7 @@ from pathlib import Path
 
 from orch_core import plugins
 from orch_core.agent import folder
-from orch_core.checkpoints import manifests, runs
+from orch_core.checkpoints import manifests, runs, tensor_pool
 from orch_core.checkpoints.runs import Run
 from orch_core.cli.options.run_options import RunOptions
 from orch_core.cli.output.checkpoint_read_progress import sized
@@ -60,10 +60,11 @@ def _tidy(store: CheckpointStore, resumed: Resumed | None) -> None:
     found = runs.read(store)
     replaced = [run for run in found.all if run.has_finished][:-1]
     kept = [run for run in found.all if run not in replaced]
-    for name in manifests.found(store):
+    for name in (*manifests.found(store), *manifests.halves(store.list(""))):
         is_wanted = any(run.contains(name) for run in kept) or (resumed is not None and name in resumed.names)
         if not is_wanted and any(run.contains(name) for run in replaced):
             manifests.delete(store, name)
+    tensor_pool.Sweeper(store).sweep()
 
 
 def _stored_runs(options: RunOptions) -> Iterator[StoredRuns]:

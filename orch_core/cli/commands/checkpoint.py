@@ -1,4 +1,4 @@
-"""The `orch checkpoint` subcommands, which list, show, verify, export, delete and request checkpoints."""
+"""The `orch checkpoint` subcommands, which list, show, verify, export, copy, delete and request checkpoints."""
 
 import json
 from collections.abc import Callable, Iterator, Mapping
@@ -34,7 +34,7 @@ def store_options(subcommand: Callback) -> Callback:
 
 @click.group("checkpoint")
 def command() -> None:
-    """List, verify, export, delete or request checkpoints.
+    """List, verify, export, copy, delete or request checkpoints.
 
     NAME is a checkpoint's name as `orch checkpoint ls` shows it, a step number, or `best`. Default: the newest
     checkpoint whose weights are finite.
@@ -49,7 +49,6 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 
     Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
-    from orch_core.cli.output.checkpoint_read_progress import sized
     from orch_core.cli.resume.checkpoint_choice import NONE_YET, listed
 
     store = _store(job, location)
@@ -59,7 +58,8 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
         return
     for row in rows:
         at = datetime.fromtimestamp(row["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
-        text = f"{row['name']}  step {row['step']}  {sized(row['bytes'])} in {row['parts']} parts  {at}"
+        size = _size(row["bytes"], row["parts"], row["pooled_bytes"])
+        text = f"{row['name']}  step {row['step']}  {size}  {at}"
         worth = "not finite" if row["finite"] is False else "best" if row["best"] else ""
         click.echo("  ".join(filter(None, (text, _shown(row["metrics"]), worth))))
     if not rows:
@@ -100,7 +100,7 @@ def verify(name: str | None, job: str | None, location: str | None) -> int:
     chosen = choose(store, name)
     try:
         manifest = manifests.read(store, chosen)
-        with Progress(chosen, sum(row["bytes"] for row in manifest["parts"])) as progress:
+        with Progress(chosen, manifests.total_bytes(manifest)) as progress:
             tensors.check(store, manifest, progress)
     except MalformedMessage as error:
         click.echo(f"{chosen}: {error}")
@@ -131,7 +131,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     store = _store(job, location)
     chosen = choose(store, name)
     manifest = manifests.read(store, chosen)
-    with Progress(f"{chosen} to {path}", sum(row["bytes"] for row in manifest["parts"])) as progress:
+    with Progress(f"{chosen} to {path}", manifests.total_bytes(manifest)) as progress:
         try:
             missing = write(store, manifest, path, progress)
         except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
@@ -165,21 +165,52 @@ def _why(error: BaseException) -> str:
     return (error.strerror if isinstance(error, OSError) else None) or str(error)
 
 
+@command.command("copy")
+@click.argument("destination", metavar="FOLDER|URL")
+@name_argument
+@store_options
+def copy(destination: str, name: str | None, job: str | None, location: str | None) -> None:
+    """Write a self-contained copy of a checkpoint, with its frozen tensors, to another folder or bucket.
+
+    `orch run --resume --checkpoint FOLDER|URL` continues from the copy.
+    """
+    from orch_core.checkpoints import manifests, self_contained_copy
+    from orch_core.cli.output.checkpoint_read_progress import Progress
+    from orch_core.cli.resume.checkpoint_choice import choose
+    from orch_core.cli.resume.find_checkpoints import store_of
+    from orch_core.contracts.job import JobSpec
+
+    store = _store(job, location)
+    chosen = choose(store, name)
+    manifest = manifests.read(store, chosen)
+    target = store_of(Path(), JobSpec(manifest["job"], checkpoint=location_of(destination)))
+    with Progress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
+        try:
+            self_contained_copy.copy(store, chosen, target, progress)
+        except OSError as error:
+            raise ConfigurationError(f"{chosen} cannot be copied to {destination}: {_why(error)}") from error
+    click.echo(f"{chosen} is copied to {destination.rstrip('/')}/{manifest['job']}/{chosen}")
+
+
 @command.command("rm")
 @click.argument("name", metavar="NAME|RUN")
 @store_options
 def rm(name: str, job: str | None, location: str | None) -> None:
-    """Delete one checkpoint, or all checkpoints of a run."""
-    from orch_core.checkpoints import manifests
+    """Delete one checkpoint, or all checkpoints of a run, and the pooled tensors that no other one refers to."""
+    from orch_core.checkpoints import manifests, tensor_pool
     from orch_core.cli.resume.checkpoint_choice import choose, is_unique
 
     if not is_unique(name):
         raise ConfigurationError(f"{name} is not the name of a checkpoint or a run: orch checkpoint ls shows them")
     store = _store(job, location)
-    of_run = [each for each in manifests.found(store) if manifests.run_of(each) == name]
-    for chosen in of_run or [choose(store, name)]:
-        manifests.delete(store, chosen)
-        click.echo(f"{chosen} is deleted")
+    incomplete = manifests.halves(store.list(""))  # their references keep tensors in the pool, too
+    matching = [each for each in (*manifests.found(store), *incomplete) if name in (each, manifests.run_of(each))]
+    try:
+        for chosen in matching or [choose(store, name)]:
+            manifests.delete(store, chosen)
+            click.echo(f"{chosen} is deleted")
+    finally:  # also if an earlier command was interrupted after it had deleted the checkpoint
+        tensor_pool.Sweeper(store).sweep()
 
 
 @command.command("now")
@@ -209,6 +240,12 @@ def _store(job: str | None, location: str | None) -> "CheckpointStore":
     return next((store for store in stores if manifests.found(store)), stores[0])
 
 
+def _size(own: int, parts: int, pooled: int) -> str:
+    from orch_core.cli.output.checkpoint_read_progress import sized
+
+    return f"{sized(own)} in {parts} parts" + (f" + {sized(pooled)} pooled" if pooled else "")
+
+
 def _shown(metrics: Mapping[str, float | None]) -> str:
     texts = [f"{name} {'not finite' if value is None else f'{value:.4g}'}" for name, value in metrics.items()]
     return ", ".join(texts[:METRICS_SHOWN])
@@ -231,8 +268,7 @@ def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "
     yield "step", f"{step}: {cursor}, of {epochs} epochs of {data} in batches of {batch_size}"
     yield "logged", ", ".join(f"{name} {value:.4g}" for name, value in manifests.values(manifest).items()) or "nothing"
     yield "written", f"{written} with torch {manifest['torch']}"
-    sizes = [row["bytes"] for row in manifest["parts"]]
-    yield "size", f"{sized(sum(sizes))} in {len(sizes)} parts"
+    yield "size", _size(manifests.own_bytes(manifest), len(manifest["parts"]), manifests.pooled_bytes(manifest))
     if "procs_per_worker" in manifest:
         yield "sharded", f"between {manifest['procs_per_worker']} processes per worker"
     for index, model in enumerate(tensors.weights(manifest)):

@@ -82,9 +82,14 @@ def _best(found: Manifests) -> str | None:
 
 def _row(name: str, manifest: Mapping[str, Any]) -> dict[str, Any]:
     """Summarize a checkpoint for `orch checkpoint ls`. `finite` is None if an older release wrote the checkpoint."""
-    sizes = [part["bytes"] for part in manifest["parts"]]
+    sizes = {
+        "parts": len(manifest["parts"]),
+        "bytes": manifests.own_bytes(manifest),
+        "pooled_bytes": manifests.pooled_bytes(manifest),
+        "added_bytes": manifests.added_bytes(manifest),
+    }
     known = {"step": manifests.known(name, manifest).step}
     known |= {key: manifest[key] for key in ("job", "seed", "written_at")}
     finite = not manifests.spoilt(manifest) if "spoilt" in manifest["parts"][0] else None
     values = {key: value if isfinite(value) else None for key, value in manifests.values(manifest).items()}
-    return {"name": name, **known, "parts": len(sizes), "bytes": sum(sizes), "finite": finite, "metrics": values}
+    return {"name": name, **known, **sizes, "finite": finite, "metrics": values}

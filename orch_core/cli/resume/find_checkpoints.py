@@ -252,6 +252,8 @@ def _stuck(found: Sequence[StoredRuns], which: str | None) -> str:
     """Explain why a job cannot resume although it has checkpoints, or return "" if that is not the case."""
     if which is not None or any(stored.runs.next for stored in found):
         return ""
+    if unusable := [stored for stored in found if stored.runs.damaged and not stored.runs.all]:
+        return f"job {unusable[0].job} has no complete checkpoint that can be used: {unusable[0].runs.damaged}"
     return next(
         (
             f"job {stored.job} can only resume from the beginning of an epoch, and has no checkpoint of one: start it"

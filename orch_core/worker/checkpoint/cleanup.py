@@ -7,10 +7,12 @@ job name are kept: those runs may have trained something else, or may still be w
 import errno
 import json
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
-from orch_core.checkpoints import manifests
+from orch_core.checkpoints import manifests, tensor_pool
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.protocol.checkpoint.retention import Kept, Rule, keep
@@ -39,6 +41,13 @@ def summary_of(store: CheckpointStore, name: str) -> Checkpoint:
         return Checkpoint(name, manifests.step_of(name) or 0, is_beginning=False)
 
 
+def _with_pooled(found: Sequence[Checkpoint], users: Mapping[str, set[str]]) -> list[Checkpoint]:
+    """Add to each size the pooled tensors that only this checkpoint uses, so that it is what a deletion frees."""
+    uses = Counter(key for keys in users.values() for key in keys)
+    alone = {name: sum(tensor_pool.size_of(key) for key in keys if uses[key] == 1) for name, keys in users.items()}
+    return [replace(one, size=one.size + alone.get(one.name, 0)) for one in found]
+
+
 class CheckpointCleanup:
     """The list of a job's checkpoints in one store, from which it deletes those that the retention rule drops.
 
@@ -50,6 +59,8 @@ class CheckpointCleanup:
         self._store, self._rule, self._run, self._origins = store, rule, run, origins
         self._known: dict[str, Checkpoint] = {}  # in the order in which they were written
         self._kept = Kept((), ())
+        self._sweeper = tensor_pool.Sweeper(store)
+        self.reusable = 0  # bytes in the pool that the last two checkpoints share, and so probably the next one, too
         self._incomplete: Mapping[str, Sequence[str]] | None = (
             None  # other runs' incomplete checkpoints at the first write
         )
@@ -59,10 +70,9 @@ class CheckpointCleanup:
         """This job's checkpoints at the last listing, and those added since, oldest first."""
         return [*self._known.values()]
 
-    def add(self, name: str, manifest: Mapping[str, Any]) -> Checkpoint:
-        """Record a checkpoint that was just completed, and return its summary."""
+    def add(self, name: str, manifest: Mapping[str, Any]) -> None:
+        """Record a checkpoint that was just completed."""
         self._known[name] = manifests.known(name, manifest)
-        return self._known[name]
 
     def amend(self, name: str, facts: Mapping[str, Any]) -> None:
         """Add `facts` to the manifest of the checkpoint `name`, and apply the retention rule again.
@@ -78,12 +88,17 @@ class CheckpointCleanup:
         """Delete the checkpoints that the retention rule drops, and incomplete ones older than `newest`.
 
         `newest` is being written or was just completed. `begins` means that its writing has not started yet; then
-        abandoned files of other runs are deleted, too.
+        abandoned files of other runs are deleted, too, and the pool is left alone, because it may have tensors that a
+        failed checkpoint has uploaded and `newest` can use.
         """
-        mine, others = self._listed()
+        keys = [key for key in self._store.list("") if "/" in key]
+        mine, others = self._divided([key for key in keys if not key.startswith(tensor_pool.POOL)])
         whole = sorted(manifests.whole(mine), key=manifests.age_of)
         self._known = {name: self._summary_of(name) for name in whole}
-        self._kept = keep([*self._known.values()], self._rule, self._store.free())
+        users = self._sweeper.users(keys)
+        last_two = [users.get(name, set()) for name in whole[-2:]]
+        self.reusable = sum(map(tensor_pool.size_of, set.intersection(*last_two))) if last_two else 0
+        self._kept = keep(_with_pooled(self.there, users), self._rule, self._store.free())
         stay = self._kept.names
         dropped = {
             name
@@ -93,6 +108,8 @@ class CheckpointCleanup:
         manifests.delete_keys(self._store, [key for key in mine if key.partition("/")[0] in dropped])
         if begins:
             self._delete_abandoned(others)
+        elif any(key.startswith(tensor_pool.POOL) for key in keys):
+            self._sweeper.sweep()
 
     def lacks(self, size: int) -> int:
         """Return how many more free bytes the store needs for `size` bytes plus the reserve, or 0 if there is room."""
@@ -114,6 +131,9 @@ class CheckpointCleanup:
         `full` means that a write has failed for lack of space, so at least one checkpoint is deleted whatever free
         space the store reports. Raises NoRoom, without deleting anything, if the spare checkpoints are not enough.
         """
+        if not (full or self.lacks(size)):
+            return
+        self._sweeper.sweep()
         lacks, spare = max(self.lacks(size), int(full)), [*self._kept.spare]
         if lacks > sum(one.size for one in spare):
             raise NoRoom(self.why_not(size))
@@ -122,10 +142,10 @@ class CheckpointCleanup:
             manifests.delete(self._store, one.name)
             lacks -= one.size
         self._kept = Kept(self._kept.needed, (*spare,))
+        self._sweeper.sweep()
 
-    def _listed(self) -> tuple[list[str], list[str]]:
-        """Return the store keys that this run may delete, and the keys that belong to other runs."""
-        keys = [key for key in self._store.list("") if "/" in key]
+    def _divided(self, keys: Sequence[str]) -> tuple[list[str], list[str]]:
+        """Return those of the checkpoints' `keys` that this run may delete, and those that belong to other runs."""
         names = dict.fromkeys(key.partition("/")[0] for key in keys)
         whole = [*manifests.whole(keys)]
         ours = {name for name in names if self._is_ours(name, whole) or self._is_worthless(name, whole)}

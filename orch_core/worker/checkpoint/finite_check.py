@@ -10,7 +10,9 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from orch_core.dataplane.tensors.dtypes import OPAQUE
 from orch_core.dataplane.tensors.model_buffers import AVERAGED
+from orch_core.worker.state import tensor_pieces
 
 
 def weights(names: Sequence[str], requires_grad: Sequence[bool]) -> dict[str, bool]:
@@ -25,10 +27,17 @@ def weights(names: Sequence[str], requires_grad: Sequence[bool]) -> dict[str, bo
 def is_non_finite(tensor: Tensor, *, may_be_infinite: bool = False) -> bool:
     """Return whether `tensor` contains NaN or, unless `may_be_infinite`, an infinity.
 
-    This scans the memory once. `torch.isfinite` takes ten times as long and allocates a mask.
+    This scans the memory once, on the host. `torch.isfinite` takes ten times as long and allocates a mask.
     """
-    if not tensor.numel() or not (tensor.is_floating_point() or tensor.is_complex()):
+    if not tensor.numel() or tensor.dtype in OPAQUE or not (tensor.is_floating_point() or tensor.is_complex()):
         return False
+    is_plain = tensor.is_cpu and tensor.is_contiguous() and tensor.itemsize > 1  # so the scan allocates nothing
+    return any(
+        _is_non_finite(one, may_be_infinite) for one in ([tensor] if is_plain else tensor_pieces.on_host(tensor))
+    )
+
+
+def _is_non_finite(tensor: Tensor, may_be_infinite: bool) -> bool:
     plain = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     low, high = torch.aminmax(plain.float() if plain.dtype.itemsize == 1 else plain)  # both are NaN if any value is
     return bool(low.isnan() if may_be_infinite else not (low.isfinite() and high.isfinite()))

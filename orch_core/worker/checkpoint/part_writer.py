@@ -9,16 +9,17 @@ import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
-from orch_core.checkpoints import manifests
+from orch_core.checkpoints import manifests, tensor_pool
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import WorkerId
 from orch_core.protocol.checkpoint.part_writers import News, are_gone, left_to, why_given_up
 from orch_core.worker.checkpoint import cost_metrics
 from orch_core.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
+from orch_core.worker.checkpoint.pool_writer import PoolWriter, TensorChanged
 from orch_core.worker.checkpoint.reporter import CheckpointReporter
 from orch_core.worker.checkpoint.retention_settings import Policy
 from orch_core.worker.checkpoint.schedule import SaveSchedule
-from orch_core.worker.checkpoint.storage_format import Part, complete, missing, write
+from orch_core.worker.checkpoint.storage_format import Part, complete, decline, missing, write
 from orch_core.worker.checkpoint.store_connection import StoreConnection
 from orch_core.worker.checkpoint.user_warnings import warnings
 from orch_core.worker.checkpoint.write_queue import JOINED_PER_S, Amendment, QueuedPart, WriteQueue
@@ -50,9 +51,10 @@ class PartWriter:
         policy: Policy,
         news: Callable[[], News],
         origins: Callable[[], Sequence[str]],
+        pool: PoolWriter,
     ) -> None:
         self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
-        self._policy, self._news, self._origins = policy, news, origins
+        self._policy, self._news, self._origins, self._pool = policy, news, origins, pool
         self._cleanup: CheckpointCleanup | None = None
         self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
         self._is_written = False  # this process's file of the current part
@@ -99,9 +101,7 @@ class PartWriter:
         replaced = self._replaced_by(part)
         if part.writers.has_part:
             self._find_room(cleanup, part, state_size)
-            self._retry_if_full(
-                lambda: write(store, part, lambda: self._check(part, self._news())), cleanup, part, state_size
-            )
+            self._retry_if_full(lambda: self._write_own(store, cleanup, part), cleanup, part, state_size)
             costs.written()
             self._is_written = True
         took = time.monotonic() - began
@@ -114,13 +114,25 @@ class PartWriter:
             if not part.last and manifests.exists(store, part.name, last=True):
                 raise Abandoned("other members have saved the final state of this step")
             manifest = self._retry_if_full(lambda: complete(store, part), cleanup, part, state_size)
-            written = cleanup.add(part.name, manifest)
-            costs.whole(written.size)
+            cleanup.add(part.name, manifest)
+            costs.whole(manifests.own_bytes(manifest) + manifests.added_bytes(manifest))
             self._completed(part.name, part)
             for text in warnings(cleanup.there, manifest, self._policy.keep.best):
                 self._reporter.warn(text)
-            _delete(store, replaced)
+            _delete(store, part.name, replaced)
             cleanup.tidy(part.name)
+
+    def _write_own(self, store: CheckpointStore, cleanup: CheckpointCleanup, part: Part) -> None:
+        def check() -> None:
+            self._check(part, self._news())
+
+        try:
+            pooled = self._pool.write(store, part, check, lambda size: self._await_room(cleanup, part, size))
+        except TensorChanged as error:
+            if not part.last:  # for the final checkpoint, another member may yet write this part
+                decline(store, part, str(error))
+            raise
+        write(store, part, check, pooled)
 
     def _replaced_by(self, part: Part) -> list[str]:
         """Record a new save, and return the keys of earlier ones under its name, to be deleted once it is complete.
@@ -172,12 +184,19 @@ class PartWriter:
         thread, because even a query for free space blocks on a hung disk.
         """
         if part.is_first:
-            cleanup.make_room(state_size, full=full)
+            cleanup.make_room(state_size - min(part.pooled_size, cleanup.reusable), full=full)
+        else:
+            self._await_room(cleanup, part, 0)
+
+    def _await_room(self, cleanup: CheckpointCleanup, part: Part, uploads: int) -> None:
+        """Ensure that the store has room for this process's file and `uploads` more bytes, or raise NoRoom."""
+        size, until = uploads + sum(tensor.nbytes for tensor in part.inline.values()), time.monotonic() + ROOM_S
+        if part.is_first:
+            cleanup.make_room(size)
             return
-        until = time.monotonic() + ROOM_S
-        while cleanup.lacks(part.size):
+        while cleanup.lacks(size):
             if time.monotonic() > until:
-                raise NoRoom(cleanup.why_not(part.size))
+                raise NoRoom(cleanup.why_not(size))
             self._check(part, self._news())
             time.sleep(POLL_S)
 
@@ -260,13 +279,18 @@ class PartWriter:
 
         if make is not None:
             logger.info("event=part-taken-over name=%s of=%s", part.name, part.writers.workers[index])
-            write(store, make(index), check)
+            other = make(index)
+            write(store, other, check, self._pool.write(store, other, check, lambda _: None))
         check()
 
 
-def _delete(store: CheckpointStore, keys: Sequence[str]) -> None:
-    """Delete files that no manifest names any more. An error is only logged, because the checkpoint is complete."""
+def _delete(store: CheckpointStore, name: str, keys: Sequence[str]) -> None:
+    """Delete files of the checkpoint `name` that its manifest does not name any more, with their reference files.
+
+    An error is only logged, because the checkpoint is complete.
+    """
     try:
-        manifests.delete_keys(store, keys)
+        files = [key for key in store.list(f"{name}/") if key.endswith(tensor_pool.REFERENCES)] if keys else []
+        manifests.delete_keys(store, [*keys, *(key for key in files if f"{key.rsplit('.', 2)[0]}.json" in keys)])
     except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
         logger.warning("event=replaced-files-kept why=%r", str(error) or type(error).__name__)

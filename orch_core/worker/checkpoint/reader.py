@@ -57,7 +57,7 @@ class CheckpointReader:
         if store is None or not all(is_open for is_open, *_ in everybody):
             return None
         for name in everybody[0][1]:
-            stored = self._load(store, name, sharder)
+            stored = self._load(store, name, model, sharder)
             if stored is None or not manifests.is_beginning(stored.facts):
                 continue
             if not self.is_foreign(stored):
@@ -69,7 +69,9 @@ class CheckpointReader:
             return stored
         return None
 
-    def _load(self, store: CheckpointStore, name: str, sharder: ScriptSharder | None) -> Stored | None:
+    def _load(
+        self, store: CheckpointStore, name: str, model: Mapping[str, Tensor], sharder: ScriptSharder | None
+    ) -> Stored | None:
         """Load the checkpoint `name`, or return None if any process of this worker cannot read its share of it."""
 
         def sharded(manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Mapping[str, Tensor]:
@@ -78,7 +80,7 @@ class CheckpointReader:
 
         stored, why = None, ""
         try:
-            stored = load(store, name, None if sharder is None else sharded)
+            stored = load(store, name, None if sharder is None else sharded, model)
         except OtherModel as error:
             raise ConfigurationError(f"your script cannot resume from checkpoint {name}: {error}") from error
         except Exception as error:  # noqa: BLE001 - a store error or a damaged file: an older one may be good

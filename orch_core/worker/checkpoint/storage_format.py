@@ -8,6 +8,9 @@
 
 A checkpoint counts only once it has a manifest. The first member writes the manifest when all parts are present.
 
+Tensors that no optimizer changes are not in the safetensors file. They are in the store's pool, and a third file of the
+part refers to them: see :mod:`orch_core.checkpoints.tensor_pool`.
+
 In a worker with several processes, each writes its own pair of files, with its local shards of the member's tensors::
 
     NAME/part-0-of-3.save-7.rank-1.safetensors, NAME/part-0-of-3.save-7.rank-1.json
@@ -19,10 +22,12 @@ The two states must not share a file, so at most one save has the plain file nam
 them, as all saves with several processes do. The new manifest then replaces the old one atomically.
 """
 
+import hashlib
 import json
+import logging
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, product
 from math import prod
@@ -31,20 +36,20 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from orch_core.checkpoints import manifests
+from orch_core.checkpoints import manifests, tensor_pool
 from orch_core.checkpoints.concurrent_requests import for_each
 from orch_core.checkpoints.tensors import contents, parts, read
 from orch_core.checkpoints.tensors import pieces as pieces_of
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step
-from orch_core.dataplane.tensors.buffer_pool import empty_once
-from orch_core.dataplane.tensors.side_stream import HostCopy, SideStream, moment
+from orch_core.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
+from orch_core.dataplane.tensors.side_stream import SideStream, moment
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.protocol.checkpoint.part_writers import Writers
-from orch_core.worker.checkpoint import finite_check
+from orch_core.worker.checkpoint import finite_check, pooled_tensors
 from orch_core.worker.checkpoint.local_layout import LocalLayout, box_of, sharded_like
-from orch_core.worker.state import local_shards
+from orch_core.worker.state import local_shards, tensor_pieces
 from orch_core.worker.state.owned_optimizer_state import put_together
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.tensorfile import meant, parse, pieces
@@ -55,6 +60,8 @@ ORIGINS_KEPT = 100  # the limit for a job that is resumed many times; older runs
 
 #: Given a manifest and the whole shape of each key, returns the sharded parameter like which a key's tensor is wanted.
 Sharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]]], Mapping[str, Tensor]]
+
+logger = logging.getLogger(__name__)
 
 
 class OtherModel(ConfigurationError):
@@ -68,20 +75,24 @@ class Part:
     name: str  # of the checkpoint
     save_order: int
     writers: Writers
-    tensors: Mapping[str, Tensor]  # they must not change before they are written
+    tensors: Mapping[str, Tensor]  # except for those in `live`, they must not change before they are written
     shards: Sequence[tuple[Any, Sequence[str]]]  # per shard with strategy state: its header and tensor keys
     manifest: Mapping[str, Any]  # without the list of parts
     apart: Sequence[tuple[Any, Sequence[str]]] = ()  # like `shards`, for sharded optimizer state
     names: Sequence[str] = ()  # of the models' tensors: parameters, then buffers
     requires_grad: Sequence[bool] = ()  # of the parameters
     last: bool = False  # this is the final checkpoint
-    copy: HostCopy | None = None  # the copy that owns `tensors`; transfers from the device may be pending
-    ready: Any = None  # the device's event after which `tensors` may be read, if they are not copies
+    ready: Any = None  # the device's event after which `tensors` may be read
     rank: int = 0  # the local rank of the process that writes `tensors`
     ranks: int = 1  # the processes of each member
     offsets: Mapping[str, Sequence[int]] = field(default_factory=dict)  # of each local shard in its whole tensor
     alone: int = 0  # counts a worker's attempts to save the state by itself before it exits; 0: this is not one
     is_tagged: bool = False  # the plain file names are reserved for another save of the same step
+    pooled: Sequence[str] = ()  # the keys of the tensors that belong into the store's pool
+    pooled_size: int = 0  # the bytes of those tensors in all parts together
+    fingerprints: Mapping[str, bytes] = field(default_factory=dict)  # of pooled tensors, if the script continues
+    live: Collection[str] = ()  # the pooled tensors that are not copied, although the script continues
+    ends_training: bool = False  # the script's loops are over, and nothing urges the process to exit
 
     @property
     def is_first(self) -> bool:
@@ -104,10 +115,31 @@ class Part:
         files = product(range(self.writers.count), ("json", "safetensors"), range(self.ranks))
         return [self.key(*file) for file in files]
 
-    def copied(self, room: Tensor) -> "Part":
-        """Return a part whose tensors are copies in the host buffer `room`."""
-        copy = HostCopy(list(self.tensors.values()), room)
-        return replace(self, tensors=dict(zip(self.tensors, copy.tensors, strict=True)), copy=copy, ready=None)
+    def copied(self) -> "Part":
+        """Return a part with copies of all tensors that are not `live`, in host memory that is freed with the part."""
+        sources = {key: tensor for key, tensor in self.tensors.items() if key not in self.live}
+        each = [*sources.values()]
+        copies = dict(zip(sources, laid_out(each, empty_once(room_for(each), torch.uint8)), strict=True))
+        for key, copy in copies.items():
+            tensor_pieces.copy(sources[key], copy)
+        return replace(self, tensors={**self.tensors, **copies})
+
+    @property
+    def inline(self) -> dict[str, Tensor]:
+        """The tensors of the part's safetensors file."""
+        pooled = {*self.pooled}
+        return {key: tensor for key, tensor in self.tensors.items() if key not in pooled}
+
+    @property
+    def checked_weights(self) -> dict[str, tuple[str, bool]]:
+        """By key, the name of each weight that should be finite, and whether only NaN counts for it."""
+        weights = finite_check.weights(self.names, self.requires_grad)
+        return {f"{manifests.WEIGHTS}{name}": (name, may_be_infinite) for name, may_be_infinite in weights.items()}
+
+    @property
+    def stem(self) -> str:
+        """The store key of this process's files, without their extensions."""
+        return self.key(self.writers.index, "").removesuffix(".")
 
     @property
     def size(self) -> int:
@@ -119,6 +151,14 @@ class Part:
         save = f".{self.tag}" if self.is_tagged or self.ranks > 1 else ""
         process = f".rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
         return f"{self.name}/part-{index}-of-{self.writers.count}{save}{process}.{kind}"
+
+
+@dataclass(frozen=True, slots=True)
+class Pooled:
+    """The result of writing a part's pooled tensors."""
+
+    references: Mapping[str, Any] | None = None  # the manifest's entry for the reference file, if there is one
+    spoilt: str = ""  # the name of a pooled weight that is not finite
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,7 +226,10 @@ def part_of(
     }
     part = Part(name, order, writers, tensors, shards, about, apart, names, snapshot.state.header["requires_grad"])
     ready = moment(_device_of((*blob.tensors, *tensors.values())))
-    return replace(part if layout is None else _of_process(part, layout, like_of), ready=ready), sum(sizes)
+    part = part if layout is None else _of_process(part, layout, like_of)
+    chosen = sorted(pooled_tensors.choose(snapshot.state.header, names, sizes, len(snapshot.state.tensors)))
+    pooled = [keys[index] for index in chosen if keys[index] in part.tensors and blob.tensors[index].numel()]
+    return replace(part, ready=ready, pooled=pooled, pooled_size=sum(sizes[index] for index in chosen)), sum(sizes)
 
 
 def _of_process(part: Part, layout: LocalLayout, like: Mapping[str, str]) -> Part:
@@ -224,18 +267,17 @@ def share(sizes: Sequence[int], index: int, count: int) -> range:
     return range(mine[0], mine[-1] + 1) if mine else range(0)
 
 
-def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None:
-    """Write a part's tensors to `store`, followed by the JSON file that marks the part as durable.
+def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled: Pooled | None = None) -> None:
+    """Write a part's safetensors file to `store`, followed by the JSON file that marks the part as durable.
 
-    `check` is called before each piece and after the last one. It may raise to abort the write.
+    `check` is called before each piece and after the last one. It may raise to abort the write. If the part has
+    tensors for the pool, they must have been written, with the result `pooled`.
     """
-    crc, size, running = 0, 0, list[int]()
-    if part.copy is not None:
-        part.copy.complete()
-    if part.ready is not None:
-        SideStream(_device_of(part.tensors.values())).after(part.ready)
+    crc, size, running, inline, pooled = 0, 0, list[int](), part.inline, pooled or Pooled()
+    if (device := _device_of(inline.values())).type != "cpu":
+        SideStream(device).after(part.ready)
 
-    content = pieces(part.tensors)
+    content = pieces(inline)
     header = next(content)
 
     def measured() -> Iterator[bytes]:
@@ -258,8 +300,10 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
         "bytes": size,
         "shards": part.shards,
         "apart": part.apart,
-        "spoilt": _non_finite_weight(part),
+        "spoilt": _non_finite_weight(part) or pooled.spoilt,
     }
+    if pooled.references is not None:
+        row["references"] = pooled.references
     if part.ranks > 1:
         running += [crc] if size % PIECE else []
         row |= {"offsets": part.offsets, "header_bytes": len(header), "block_bytes": PIECE, "running_crc32": running}
@@ -267,12 +311,17 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None]) -> None
 
 
 def _non_finite_weight(part: Part) -> str:
-    """Return the name of a weight in `part` that is not finite, or "" if there is none."""
-    for name, may_be_infinite in finite_check.weights(part.names, part.requires_grad).items():
-        tensor = part.tensors.get(f"{manifests.WEIGHTS}{name}")
-        if tensor is not None and finite_check.is_non_finite(tensor, may_be_infinite=may_be_infinite):
+    """Return the name of a weight in the safetensors file of `part` that is not finite, or "" if there is none."""
+    inline = part.inline
+    for key, (name, may_be_infinite) in part.checked_weights.items():
+        if key in inline and finite_check.is_non_finite(inline[key], may_be_infinite=may_be_infinite):
             return name
     return ""
+
+
+def decline(store: CheckpointStore, part: Part, why: str) -> None:
+    """Record that `part` will never be written, so that the first member does not wait for it."""
+    store.put(part.key(part.writers.index, "json"), json.dumps({"declined": why}).encode())
 
 
 def missing(store: CheckpointStore, part: Part, *, own_rank: bool = False) -> list[int]:
@@ -284,10 +333,12 @@ def missing(store: CheckpointStore, part: Part, *, own_rank: bool = False) -> li
 def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
     """Write and return the manifest of a checkpoint whose parts are all in the store.
 
-    Raises MalformedMessage if the parts lack some of the sharded optimizer state.
+    Raises MalformedMessage if a part was declined, or if the parts lack some of the sharded optimizer state.
     """
     keys = [part.key(index, "json", rank) for index in range(part.writers.count) for rank in range(part.ranks)]
     rows = for_each(lambda key: json.loads(store.get(key)), keys)
+    if declined := [row["declined"] for row in rows if "declined" in row]:
+        raise MalformedMessage(declined[0])
     written = {header[1] for row in rows for header, _ in row["apart"]}
     if lost := [name for name in part.manifest["owned"] if name not in written]:
         raise MalformedMessage(
@@ -295,12 +346,19 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
             f"place, with --checkpoint s3://... or a folder that they share"
         )
     manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
+    if any("references" in row for row in rows):
+        manifest["format"] = manifests.POOLED_FORMAT
     store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
     return manifest
 
 
-def load(store: CheckpointStore, name: str, sharder: Sharder | None = None) -> Stored:
+def load(
+    store: CheckpointStore, name: str, sharder: Sharder | None = None, model: Mapping[str, Tensor] | None = None
+) -> Stored:
     """Read and verify the checkpoint `name`. Of the tensors that `sharder` selects, only the local shard is read.
+
+    Older checkpoints cannot make up for a damaged pooled tensor, because they refer to it, too. The script's tensor in
+    `model` does, if it has the same SHA-256.
 
     Raises MalformedMessage if it is damaged, KeyError if it has no manifest, OtherModel, and the store's errors.
     """
@@ -310,7 +368,7 @@ def load(store: CheckpointStore, name: str, sharder: Sharder | None = None) -> S
         found = for_each(lambda row: _read(store, row), rows, READ_AT_ONCE)
         tensors = {key: tensor for inside in found for key, tensor in inside.items()}
     else:
-        tensors, like = _read_regions(store, manifest, sharder or (lambda *_: {}))
+        tensors, like = _read_regions(store, manifest, sharder or (lambda *_: {}), model or {})
     shards = {
         Shard(int(header["shard"])): Blob(header, [tensors[key] for key in keys])
         for row in rows
@@ -329,7 +387,7 @@ def load(store: CheckpointStore, name: str, sharder: Sharder | None = None) -> S
 
 
 def _read_regions(
-    store: CheckpointStore, manifest: Mapping[str, Any], sharder: Sharder
+    store: CheckpointStore, manifest: Mapping[str, Any], sharder: Sharder, model: Mapping[str, Tensor]
 ) -> tuple[dict[str, Tensor], dict[int, Tensor]]:
     """Assemble each tensor or its local shard. Return them by key, and by its id each local shard's parameter."""
     all_parts = parts(store, manifest)
@@ -343,11 +401,28 @@ def _read_regions(
     memory = {key: tensor.view(-1).view(torch.uint8).numpy().data for key, tensor in tensors.items() if tensor.numel()}
 
     def fill(index: int) -> None:
-        for about, at, piece in read(store, [all_parts[index]], inside.__contains__, regions=regions):
-            memory[about.key][at : at + len(piece)] = piece
+        try:
+            for about, at, piece in read(store, [all_parts[index]], inside.__contains__, regions=regions):
+                memory[about.key][at : at + len(piece)] = piece
+        except MalformedMessage as error:
+            row, files_tensors = all_parts[index]
+            if not any(_is_restored(row["key"], tensors[one.key], model.values()) for one in files_tensors[:1]):
+                raise
+            logger.warning("event=pooled-tensor-taken-from-script why=%r", str(error))
 
     for_each(fill, range(len(all_parts)), READ_AT_ONCE)
     return tensors, {id(tensors[key]): parameter for key, parameter in like.items()}
+
+
+def _is_restored(key: str, target: Tensor, candidates: Iterable[Tensor]) -> bool:
+    """Fill `target` from a candidate that has the content of the pooled tensor `key`. Return whether there is one."""
+    sha256 = tensor_pool.sha256_of(key)
+    for candidate in candidates if sha256 else ():
+        if (candidate.dtype, candidate.shape) == (target.dtype, target.shape):
+            tensor_pieces.copy(candidate, target)
+            if hashlib.sha256(tensor_pieces.as_bytes(target).numpy().data).hexdigest() == sha256:
+                return True
+    return False
 
 
 def _read(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Tensor]:

@@ -5,8 +5,9 @@
     script's thread   open() ... start(names) ... willing(), decide(), begin(step) in every step ... end(), close()
     writer thread     opens the store; writes one part after the other
 
-The script waits only while its part is copied. Store errors are reported to the leader, and training continues without
-the checkpoint. An `order` is the sequence number of a save request.
+The script waits only while its part is copied. Frozen tensors that have not changed need no copy (`PoolWriter`). Store
+errors are reported to the leader, and training continues without the checkpoint. An `order` is the sequence number of a
+save request.
 
 The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `WriterThread` and
 `PartWriter` (writing), `CheckpointReader` (reading), `StoreConnection` and `CheckpointReporter`.
@@ -22,22 +23,21 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from orch_core.checkpoints import manifests
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.ids import GlobalStep, Step, ViewNumber
+from orch_core.contracts.ids import GlobalStep, Step, ViewNumber, WorkerId
 from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.tensors.buffer_pool import empty_once, room_for
 from orch_core.local import local_ranks
-from orch_core.protocol.checkpoint.part_writers import News, SaveAgreement, Writers
+from orch_core.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone
 from orch_core.protocol.checkpoint.retention import Rule
 from orch_core.protocol.worker.view_plan import Plan
 from orch_core.worker.checkpoint.best_metric import LoggedMetrics
 from orch_core.worker.checkpoint.cost_metrics import Costs
 from orch_core.worker.checkpoint.local_layout import LocalLayout
 from orch_core.worker.checkpoint.part_writer import POLL_S, PartWriter
+from orch_core.worker.checkpoint.pool_writer import PoolWriter
 from orch_core.worker.checkpoint.reader import CheckpointReader, ScriptSharder
 from orch_core.worker.checkpoint.reporter import CheckpointReporter, ReadUnwritten, UpdateStatus
 from orch_core.worker.checkpoint.retention_settings import Policy
@@ -95,13 +95,21 @@ class Checkpoints:
         self._schedule = SaveSchedule(policy)
         self._reporter = CheckpointReporter(tell, read_unwritten)
         self._reader = CheckpointReader(self._connection, policy, news, self._ranks)
+        self._pool = PoolWriter(self._reporter.warn)
         self._writer = PartWriter(
-            self._connection, self._queue, self._schedule, self._reporter, policy, news, lambda: self.origins
+            self._connection,
+            self._queue,
+            self._schedule,
+            self._reporter,
+            policy,
+            news,
+            lambda: self.origins,
+            self._pool,
         )
         self._thread: WriterThread | None = None
         self._names: Sequence[str] = ()
         self._script: Mapping[str, Any] = {}
-        self._copy_buffer: Tensor | None = None
+        self._has_observed = False
         self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
         self._plain: tuple[ViewNumber, int] | None = None  # the view and step of the newest save with plain file names
         self._stopped = False
@@ -210,6 +218,11 @@ class Checkpoints:
         if (writers := self._agreement.take()) is not None:
             self._copy_and_queue(writers, snapshot())
             self.begun += 1
+        if not self._has_observed and self._connection.store_id:
+            self._has_observed = True
+            everything = alone(WorkerId(""), self._schedule.view)  # this member's part changes with the views
+            whole, _ = part_of(snapshot(), everything, 0, self._policy.facts, self._names, self._layout)
+            self._pool.observe([whole.tensors[key] for key in whole.pooled])
 
     def push(self, results: Results) -> None:
         pass
@@ -235,16 +248,13 @@ class Checkpoints:
         part = replace(part, is_tagged=not self._take_plain_names(writers.view, snapshot))
         if not part.writers.has_part:
             return
-        if earlier := self._queue.current_name():  # its tensors still occupy the copy buffer
+        if earlier := self._queue.current_name():  # its copy still occupies memory
             self._reporter.failed(part, f"its disk has hung since it began to write {earlier}")
             return
-        tensors = list(part.tensors.values())
-        if self._copy_buffer is None or len(self._copy_buffer) < room_for(tensors):
-            self._copy_buffer = empty_once(room_for(tensors), torch.uint8)
-        part = part.copied(self._copy_buffer)
+        part = self._pool.fingerprinted(part, may_fail=self._policy.keep.best is None).copied()
         took = time.monotonic() - began
         self._schedule.copied(began, took)
-        logger.info("event=checkpoint-copied name=%s ms=%.1f tensors=%d", part.name, 1000 * took, len(tensors))
+        logger.info("event=checkpoint-copied name=%s ms=%.1f tensors=%d", part.name, 1000 * took, len(part.tensors))
         self._queue.add(self._queued(part, size, took))
 
     def _part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
@@ -335,8 +345,7 @@ class Checkpoints:
         if due is not None:  # a member that has learned of the end later may have begun that save
             self._take_plain_names(due.view, state)
         part, size = self._final_part_of(writers, state)
-        if copies:  # the usual buffer may be in use
-            part = part.copied(empty_once(room_for(list(part.tensors.values())), torch.uint8))
+        part = self._pool.fingerprinted(part, may_fail=False).copied() if copies else replace(part, ends_training=True)
         self._queue.add(self._queued(part, size))
 
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:

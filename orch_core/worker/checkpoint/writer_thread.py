@@ -35,6 +35,7 @@ class WriterThread(threading.Thread):
             else:
                 self._before_part()
                 self._writer.write(task)
+                del task  # it holds the memory of the copy
                 self._queue.part_done()
 
     def close(self, at_most_s: float) -> None:

@@ -21,6 +21,7 @@ from orch_core.checkpoints.tensors import METADATA, MISSING
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.dataplane.tensors.dtypes import DTYPES, name_of
 from orch_core.dataplane.wire.tcp_framing import bytes_of
+from orch_core.worker.state import tensor_pieces
 
 _NAMES = {
     torch.float64: "F64", torch.float32: "F32", torch.float16: "F16", torch.bfloat16: "BF16", torch.complex64: "C64",
@@ -42,17 +43,26 @@ def pieces(tensors: Mapping[str, Tensor]) -> Iterator[memoryview]:
     end = 0
     for name, tensor in tensors.items():
         begin, end = end, end + tensor.nbytes
-        stored, shape = tensor.dtype, list(tensor.shape)
-        if stored not in _NAMES:
-            missing[f"{MISSING}{name}"] = name_of(stored)
-            stored = _NUMBERS.get(stored, torch.uint8)
-            shape.append(tensor.dtype.itemsize // stored.itemsize)
-        header[name] = {"dtype": _NAMES[stored], "shape": shape, "data_offsets": [begin, end]}
+        stored, shape, real = stored_as(tensor)
+        if real:
+            missing[f"{MISSING}{name}"] = real
+        header[name] = {"dtype": stored, "shape": shape, "data_offsets": [begin, end]}
     text = json.dumps({METADATA: missing, **header} if missing else header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % _ALIGNED)
     yield memoryview(struct.pack("<Q", len(text)) + text)
     for tensor in tensors.values():
-        yield bytes_of(tensor.detach().cpu().contiguous())
+        if tensor.is_cpu and tensor.is_contiguous():
+            yield bytes_of(tensor.detach())
+        else:
+            yield from (tensor_pieces.as_bytes(piece).numpy().data for piece in tensor_pieces.on_host(tensor))
+
+
+def stored_as(tensor: Tensor) -> tuple[str, tuple[int, ...], str]:
+    """Return the dtype and shape that `tensor` has in a file, and its real dtype if the format lacks that, or ""."""
+    if tensor.dtype in _NAMES:
+        return _NAMES[tensor.dtype], (*tensor.shape,), ""
+    stored = _NUMBERS.get(tensor.dtype, torch.uint8)
+    return _NAMES[stored], (*tensor.shape, tensor.dtype.itemsize // stored.itemsize), name_of(tensor.dtype)
 
 
 def parse(data: bytes | memoryview) -> dict[str, Tensor]:

@@ -3,7 +3,8 @@
 A power failure at any moment leaves an object complete or absent: the file is flushed before the rename, and the folder
 after it. A killed writer's temporary file has a hidden name and is never listed. It is deleted when the next folder is
 created: a writer holds a lock on its file, which the kernel releases when the writer dies. On file systems without
-locks, a temporary file counts as abandoned if it has not changed for a day.
+locks, a temporary file counts as abandoned if it has not changed for a day. Some network file systems have locks that
+other hosts do not see, so another host's file must also have been unchanged for ten minutes.
 """
 
 import contextlib
@@ -11,7 +12,9 @@ import fcntl
 import os
 import re
 import secrets
+import socket
 import time
+import zlib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -23,6 +26,8 @@ from orch_core.filesystem import flush_folder, free_bytes
 
 TRIES = 100  # attempts to create a file while other processes remove its empty folder
 UNTOUCHED_S = 24 * 3600.0
+FOREIGN_UNTOUCHED_S = 600.0
+_WRITER = re.compile(r"\.host-([0-9a-f]{8})\.tmp$")
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._=@+-]*(/[A-Za-z0-9_][A-Za-z0-9._=@+-]*)*")
 
 
@@ -103,7 +108,7 @@ class LocalStore(CheckpointStore):
     def _create_temporary(self, target: Path) -> tuple[Path, BinaryIO]:
         """Create and lock a temporary file next to `target`, so that no other writer deletes it as abandoned."""
         for tries_left in reversed(range(TRIES)):
-            temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
+            temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.host-{_host()}.tmp")
             try:
                 self._make(target.parent)
                 file = temporary.open("xb")
@@ -156,8 +161,15 @@ def _unless_gone(error: OSError) -> None:
         raise error
 
 
+def _host() -> str:
+    return f"{zlib.crc32(socket.gethostname().encode()):08x}"
+
+
 def _delete_if_abandoned(path: Path) -> None:
+    is_foreign = (writer := _WRITER.search(path.name)) is not None and writer[1] != _host()
     with contextlib.suppress(OSError), path.open("r+b") as file:
+        if is_foreign and time.time() - os.fstat(file.fileno()).st_mtime < FOREIGN_UNTOUCHED_S:
+            return
         if _is_abandoned(file.fileno()):
             path.unlink()
 

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from orch_checkpoint_local import exclusive_rename
-from orch_checkpoint_local.store import UNTOUCHED_S, LocalStore
+from orch_checkpoint_local.store import FOREIGN_UNTOUCHED_S, UNTOUCHED_S, LocalStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.plugins import Plugins
 from orch_core.testing.checkpoint import CheckpointSuite
@@ -69,6 +69,15 @@ def test_without_locks_what_has_not_changed_for_a_day_is_a_dead_writers(tmp_path
         os.utime(tmp_path / "a" / name, 2 * (time.time() - age_s,))
     store.put("c/d", b"")
     assert sorted(path.name for path in tmp_path.rglob("*")) == [".new.tmp", "a", "b", "c", "d"]
+
+
+def test_another_hosts_file_stays_for_a_while_although_it_shows_no_lock(tmp_path):
+    (tmp_path / "a").mkdir()
+    for name, age_s in ((".old.host-00000000.tmp", 2 * FOREIGN_UNTOUCHED_S), (".new.host-00000000.tmp", 0.0)):
+        (tmp_path / "a" / name).write_bytes(b"half")
+        os.utime(tmp_path / "a" / name, 2 * (time.time() - age_s,))
+    LocalStore(tmp_path).put("b/c", b"")
+    assert os.listdir(tmp_path / "a") == [".new.host-00000000.tmp"]
 
 
 def test_a_disk_that_fails_is_no_file_system_that_cannot(tmp_path, monkeypatch):

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from orch_checkpoint_obstore.store import BucketStore
-from orch_core.checkpoints import manifests
+from orch_core.checkpoints import manifests, tensor_pool
 from orch_core.cli.commands.checkpoint import command
-from orch_core.testing.live import HANG_S, LiveJob, plain_weights
+from orch_core.testing.live import HANG_S, LiveJob, plain_weights, run_job
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 SHARDS = 6
@@ -65,6 +65,24 @@ def test_a_new_cluster_goes_on_from_the_bucket(tmp_path, serve, bucket, use, mon
     assert f"{names[0]} is deleted" in said("rm", names[0], "--checkpoint", PLACE)
     assert manifests.found(store) == names[1:]
     assert not list(store.list(f"{names[0]}/"))
+
+
+@pytest.mark.thorough
+def test_a_frozen_base_is_uploaded_once_and_deleted_with_the_last_run(tmp_path, serve, bucket, use):
+    use(serve(bucket))
+    script, store = SMALL.with_name("frozen_base.py"), BucketStore(f"{PLACE}/live")
+    options = ["--coordinators", "1", "--checkpoint", PLACE, "--checkpoint-every", "3", "--auto-resume"]
+    for epochs, workers in (("2", 2), ("4", 1)):
+        ended = run_job(tmp_path / epochs, script, workers=workers, shards=2, options=options, env={"EPOCHS": epochs})
+        assert ended.code == 0, ended.output[-3000:]
+    assert ended.summary["resumed_at"] == 8
+    assert ended.summary["weights_sha256"] == plain_weights(script, shards=2, EPOCHS="4")
+    assert sum(tensor_pool.size_of(key) > 1 << 20 for key in store.list(tensor_pool.POOL)) == 1
+    said("copy", str(tmp_path / "copy"), "--checkpoint", PLACE)
+    for run in {*map(manifests.run_of, manifests.found(store))}:
+        said("rm", run, "--checkpoint", PLACE)
+    assert not list(store.list(""))
+    assert "is good" in said("verify", "--checkpoint", str(tmp_path / "copy"))
 
 
 @pytest.mark.thorough

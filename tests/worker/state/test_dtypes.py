@@ -1,24 +1,28 @@
 """Tests that every torch dtype can be sent, compared, stored and exported, or is refused before training."""
 
 import json
+from dataclasses import replace
 
 import pytest
 import safetensors.torch
 import torch
 from torch import nn
 
+from orch_core.checkpoints.tensor_pool import references
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.dataplane.tensors import model_buffers
-from orch_core.dataplane.tensors.buffer_pool import room_for
 from orch_core.dataplane.tensors.dtypes import DTYPES
 from orch_core.dataplane.tensors.model_buffers import BufferLayout
-from orch_core.dataplane.tensors.side_stream import HostCopy
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob, pack_blob, read_specs
 from orch_core.dataplane.wire.tcp_framing import bytes_of
+from orch_core.protocol.checkpoint.part_writers import alone
+from orch_core.testing.checkpoint import MemoryStore
+from orch_core.worker.checkpoint.pool_writer import PoolWriter
+from orch_core.worker.checkpoint.storage_format import Part
 from orch_core.worker.state.capture import Start, capture, install
 from orch_core.worker.state.digests import raw
 from orch_core.worker.state.prepared_object_registry import Prepared
-from orch_core.worker.state.tensorfile import parse, pieces
+from orch_core.worker.state.tensorfile import meant, parse, pieces
 
 pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf support is experimental")
 
@@ -52,10 +56,15 @@ def test_a_buffer_of_any_dtype_is_sent_compared_and_stored(name: str) -> None:
         bytes_of(tensor)[:] = view
     install(other, Blob(header, tensors))
     assert capture(other, Start.of(other)).digests() == first.digests()
-    room = torch.empty(room_for(first.tensors), dtype=torch.uint8)
-    found = parse(b"".join(pieces(dict(zip(first.names, HostCopy(first.tensors, room).tensors, strict=True)))))["odd"]
+    part = Part("name", 0, alone("w0.1", 1), dict(zip(first.names, first.tensors, strict=True)), (), {}).copied()
+    found = parse(b"".join(pieces(part.tensors)))["odd"]
     assert (found.dtype, found.shape) == (DTYPES[name], (2, 4))
     assert raw(found) == raw(values(name))
+    store = MemoryStore()
+    pooled = PoolWriter(print).write(store, replace(part, pooled=["odd"]), lambda: None, lambda _: None)
+    [reference] = references(store, {"references": pooled.references}).values()
+    assert meant(reference.stored, reference.dims, reference.missing) == (DTYPES[name], (2, 4))
+    assert store.get(reference.key) == raw(values(name))
 
 
 @pytest.mark.parametrize("name", sorted(DTYPES))

@@ -14,7 +14,7 @@ import pytest
 import safetensors.torch
 import torch
 
-from orch_core.checkpoints import exports, manifests, tensors
+from orch_core.checkpoints import exports, manifests, self_contained_copy, tensors
 from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
@@ -84,6 +84,8 @@ class Store(MemoryStore):
 class Process:
     """One process of a worker, with a record of what it reports."""
 
+    is_frozen = False
+
     def __init__(self, me, workers, ranks, store):
         self.me, self.workers, self.news, self.saved, self.unsaved = me, workers, News(0, workers), [], []
         self.first, self.unwritten = self, None  # `first` is the worker's local rank 0
@@ -110,7 +112,8 @@ class Process:
         return {**local, "buffer": WHOLE["buffer"] + plus}
 
     def snapshot(self, step, plus=0):
-        header = {"requires_grad": [True] * 4, "grads": [None] * 4, "optimizers": [], "others": {}, "others_from": 5}
+        header = {"requires_grad": [not self.is_frozen] * 4, "grads": [None] * 4, "others": {}, "others_from": 5}
+        header["optimizers"] = [{"groups": [[[*DIMENSION], {"dict": []}]], "state": []}]
         history = History(Cursor(2, epoch=1, samples=40), ((0, 2),), Training(3, 20, 10))
         state = Blob(header, [*self.model(plus).values()])
         return Snapshot(step, history, 0, 0, None, "", "", {}, (), state, Blob({"kinds": []}))
@@ -188,6 +191,22 @@ def test_each_process_reads_its_local_shards_however_they_were_written(job, stor
     name = save(job(size=writers), 5, 1)
     assert manifests.read(store, name)["format"] == (1 if writers == 1 else 2)
     assert_same(load(store, name).model, WHOLE)
+    processes = job(1, readers)
+    for process, stored in zip(processes, together(Process.read, processes), strict=True):
+        assert_same(stored.model, process.model())
+
+
+@pytest.mark.parametrize(("writers", "readers"), [(2, 2), (3, 2), (1, 3)])
+def test_frozen_local_shards_are_stored_once_and_load_with_any_sharding(job, store, monkeypatch, writers, readers):
+    monkeypatch.setattr(Process, "is_frozen", True)
+    processes = job(size=writers)
+    first, second = (manifests.read(store, save(processes, step, step)) for step in (1, 2))
+    assert manifests.added_bytes(first) == manifests.pooled_bytes(second) == WHOLE["rows"].nbytes
+    assert manifests.added_bytes(second) == 0
+    name, elsewhere = manifests.found(store)[-1], MemoryStore()
+    self_contained_copy.copy(store, name, elsewhere, lambda _: None)
+    assert manifests.read(elsewhere, name)["format"] == (1 if writers == 1 else 2)
+    assert_same(load(elsewhere, name).model, WHOLE)
     processes = job(1, readers)
     for process, stored in zip(processes, together(Process.read, processes), strict=True):
         assert_same(stored.model, process.model())
