@@ -102,6 +102,7 @@ def taking_part(name: str, workload: str, batch: int, folder: Path, options: arg
     with ExitStack() as stack:
         gate = Gate(folder, 1 if name in SINGLE else processes, HANG_S)
         stack.callback(gate.close)
+        process: subprocess.Popen[bytes] | None
         if options.mbit:
             link = SlowLink(stack, folder, options.mbit)
             process, gate.sent = (link.orch if name.startswith("orch") else link.torchrun)(command), link.sent

@@ -27,7 +27,7 @@ def main() -> None:
     rows = [{"input_ids": row, "labels": row} for row in LOOPS["tokens"](32).tensors[0]]
     turns = LOOPS["Turns"](folder, WARM_STEPS)
 
-    class TakeTurns(TrainerCallback):
+    class TakeTurns(TrainerCallback):  # type: ignore[misc]  # transformers is not type-checked here
         def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
             control.should_training_stop = turns.ended()
 

@@ -331,7 +331,8 @@ def llama(layers: int, width: int) -> nn.Module:
     from transformers import LlamaConfig, LlamaForCausalLM
 
     sizes = {"hidden_size": width, "intermediate_size": 3 * width, "num_attention_heads": 4, "vocab_size": VOCABULARY}
-    return LlamaForCausalLM(LlamaConfig(num_hidden_layers=layers, use_cache=False, **sizes))
+    model: nn.Module = LlamaForCausalLM(LlamaConfig(num_hidden_layers=layers, use_cache=False, **sizes))
+    return model
 
 
 def tokens(length: int) -> TensorDataset:

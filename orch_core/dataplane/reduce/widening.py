@@ -54,7 +54,7 @@ def widened(pieces: Sequence[Tensor], factor: float) -> Tensor:
     if len(pieces) == 1:
         wide.copy_(pieces[0])
     else:
-        torch._foreach_copy_(wide.split_with_sizes(sizes), pieces)
+        torch._foreach_copy_(wide.split_with_sizes(sizes), [*pieces])
     return wide if factor == 1.0 else wide.mul_(factor)
 
 

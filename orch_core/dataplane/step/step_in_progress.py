@@ -178,8 +178,8 @@ class OpenStep:
         `keep` means that the gradients are still needed, so the script must not get their memory.
         """
         assert self.layout is not None
-        for mean in self.means:
-            mean.drop_partials()
+        for finished in self.means:
+            finished.drop_partials()
         correction, presence = decision.correction, decision.presence
         for bucket, rounds, mean in zip(self.layout.buckets, self.buckets, gradients, strict=False):
             is_free = not keep and rounds.is_sum(mean)

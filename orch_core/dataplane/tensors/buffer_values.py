@@ -37,6 +37,7 @@ class _Pack:
 class _Plan:
     packs: tuple[_Pack, ...]
     single: Positions  # the buffers that are in no pack
+    is_on_host: bool
 
 
 class BufferValues(Sequence[Tensor]):
@@ -51,7 +52,8 @@ class BufferValues(Sequence[Tensor]):
         self._groups, self._count = groups, len(buffers)
         self._plan = plan = _plan(groups, tuple([(one.shape, one.dtype, one.device) for one in buffers]))
         self._there = {pack.positions: _flattened([buffers[at] for at in pack.positions]) for pack in plan.packs}
-        self._flats = _on_host(self._there)
+        self._flats = self._there if plan.is_on_host else _on_host(self._there)
+        self._bits = [_as_integers(flat) for flat in self._flats.values()]  # numpy's calls cost less than torch's
         self.changed = np.zeros(len(buffers), bool) if before is None else self._compare(before, buffers)
         self._tensors: dict[int, Tensor] = {
             at: buffers[at].detach().clone() if before is None or self.changed[at] else before[at] for at in plan.single
@@ -109,10 +111,11 @@ class BufferValues(Sequence[Tensor]):
         if before._plan is not self._plan:  # the script has replaced a buffer with one of another kind
             return np.array([not same_bits(old.cpu(), now.cpu()) for old, now in zip(before, buffers, strict=True)])
         changed = np.zeros(len(buffers), bool)
-        for pack in self._plan.packs:
-            old, now = (bits(values._flats[pack.positions]).numpy() for values in (before, self))
-            changed[pack.indices] = np.logical_or.reduceat(old != now, pack.starts)
-        changed[_differing((at, before._tensors[at], buffers[at]) for at in self._plan.single)] = True
+        for pack, old, now in zip(self._plan.packs, before._bits, self._bits, strict=True):
+            if old.tobytes() != now.tobytes():
+                changed[pack.indices] = np.logical_or.reduceat(old != now, pack.starts)
+        if self._plan.single:
+            changed[_differing((at, before._tensors[at], buffers[at]) for at in self._plan.single)] = True
         return changed
 
 
@@ -146,8 +149,13 @@ def _differing(pairs: Iterable[tuple[int, Tensor, Tensor]]) -> list[int]:
 
 
 def _flattened(buffers: Sequence[Tensor]) -> Tensor:
-    flat: Tensor = _flatten_dense_tensors(buffers).detach()
+    flat: Tensor = _flatten_dense_tensors(buffers)
+    flat = flat.detach() if flat.requires_grad else flat
     return flat.clone() if len(buffers) == 1 else flat  # a single tensor is only viewed
+
+
+def _as_integers(flat: Tensor) -> "np.ndarray[Any, Any]":
+    return (flat if flat.dtype == torch.int64 else flat.view(_BITS[flat.itemsize])).numpy()
 
 
 def _on_host(flats: dict[Positions, Tensor]) -> dict[Positions, Tensor]:
@@ -175,4 +183,5 @@ def _plan(groups: tuple[Positions, ...], kinds: tuple[tuple[torch.Size, torch.dt
         starts = np.cumsum([0, *(like.numel() for like in likes[:-1])])
         packs.append(_Pack(tuple(positions), np.array(positions), starts, likes, device))
     packed = {at for pack in packs for at in pack.positions}
-    return _Plan(tuple(packs), tuple(at for at in range(len(kinds)) if at not in packed))
+    single = tuple(at for at in range(len(kinds)) if at not in packed)
+    return _Plan(tuple(packs), single, all(pack.device.type == "cpu" for pack in packs))

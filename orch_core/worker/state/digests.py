@@ -11,7 +11,7 @@ from torch import Tensor
 
 from orch_core.dataplane.wire.tcp_framing import bytes_of
 
-PIECE = 1 << 20  # words at a time
+SMALLEST_PIECE, LARGEST_PIECE = 1 << 16, 1 << 20  # words at a time, each with 16 bytes of temporary memory
 SPREAD = -0x61C8864680B583EB  # 2**64 divided by the golden ratio: its multiples are far apart
 
 
@@ -25,8 +25,8 @@ def digests_of(tensors: Sequence[Tensor]) -> list[int]:
     found: dict[int, int] = {}
     for device in {tensor.device for tensor in tensors}:
         there = {index: tensor for index, tensor in enumerate(tensors) if tensor.device == device}
-        places = torch.arange(1, min(PIECE, max(one.nbytes for one in there.values())) + 1, device=device) * SPREAD
-        weights = (places ^ (places >> 29)) | 1
+        weights = torch.arange(1, max(map(_piece, there.values())) + 1, device=device).mul_(SPREAD)
+        weights.bitwise_xor_(weights >> 29).bitwise_or_(1)
         sums = torch.stack([_weighted_sum(tensor, weights) for tensor in there.values()]).cpu().tolist()
         found.update(zip(there, sums, strict=True))
     return [zlib.crc32(found[index].to_bytes(8, signed=True)) for index in range(len(tensors))]
@@ -44,9 +44,14 @@ def _weighted_sum(tensor: Tensor, weights: Tensor) -> Tensor:
     """
     flat, total = _real(tensor).reshape(-1), weights.new_zeros(())
     words = flat.contiguous().view({1: torch.uint8, 2: torch.int16}.get(flat.itemsize, torch.int32))
-    for piece in words.split(PIECE):
+    for piece in words.split(_piece(tensor)):
         total = total * SPREAD + (piece * weights[: len(piece)]).sum()
     return total
+
+
+def _piece(tensor: Tensor) -> int:
+    """Return how many of a tensor's words are summed at a time, so that a small model needs little temporary memory."""
+    return min(max(tensor.nbytes // 16, SMALLEST_PIECE), LARGEST_PIECE)
 
 
 def _real(tensor: Tensor) -> Tensor:
