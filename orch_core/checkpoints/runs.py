@@ -5,7 +5,7 @@ progress of another unfinished run. So after a power cut, repeating the command 
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from orch_core.checkpoints import manifests, tensor_pool
@@ -60,6 +60,7 @@ class Runs:
 
     all: tuple[Run, ...] = ()
     damaged: str = ""
+    newest_manifest: Mapping[str, Any] = field(default_factory=dict)  # also if its checkpoint is damaged
 
     def __contains__(self, run: Run | None) -> bool:
         return run is not None and any(one.id == run.id for one in self.all)
@@ -138,7 +139,7 @@ def read(store: CheckpointStore) -> Runs:
     """Return the runs that have checkpoints in `store`. Errors of the store propagate."""
     contents = _Contents(store)
     runs = [contents.run(run) for run in sorted({manifests.run_of(name) for name in contents.names})]
-    return Runs(tuple(run for run in runs if run is not None), contents.damaged)
+    return Runs(tuple(run for run in runs if run is not None), contents.damaged, contents.newest_manifest)
 
 
 class _Contents:
@@ -150,6 +151,8 @@ class _Contents:
         self._manifests: dict[str, Mapping[str, Any]] = {}
         self.names = sorted(manifests.whole(self._keys), key=manifests.age_of)
         self.damaged = ""
+        self._newest = ""
+        self.newest_manifest: Mapping[str, Any] = {}
 
     def run(self, run: str) -> Run | None:
         own = [name for name in self.names if manifests.run_of(name) == run]
@@ -192,6 +195,8 @@ class _Contents:
     def _read(self, name: str) -> Mapping[str, Any]:
         manifest = manifests.read(self._store, name)
         manifests.is_end(manifest)
+        if manifests.age_of(name) > manifests.age_of(self._newest):
+            self._newest, self.newest_manifest = name, manifest
         rows = manifest["parts"]
         pooled = for_each(lambda row: tensor_pool.references(self._store, row), rows)
         for key in (*(row["key"] for row in rows), *(one.key for named in pooled for one in named.values())):

@@ -1,12 +1,8 @@
 """What is copied between a device and its host, and who waits for that."""
 
-from concurrent.futures import ThreadPoolExecutor
-
 import pytest
 import torch
 
-from orch_core.dataplane.tensors.buffer_pool import room_for
-from orch_core.dataplane.tensors.side_stream import HostCopy
 from orch_core.testing import fake_device
 from orch_core.worker.state.digests import digests_of
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
@@ -54,20 +50,6 @@ def test_a_bucket_is_copied_once_each_way_and_only_if_it_takes_the_links(counted
         job.apply(outcomes)
     given = 6 * len(SIZES)  # by this test
     assert (spent["to_host"], spent["to_device"] - given) == (4 * BUCKETS * each,) * 2
-
-
-@pytest.mark.parametrize(("free", "waits"), [(1 << 30, 0), (100, 1)])
-def test_the_script_waits_for_a_copy_of_its_state_only_if_the_device_is_full(counted, monkeypatch, free, waits):
-    monkeypatch.setattr(torch.fake, "free", free)
-    tensors = [torch.ones(5, 7, device=counted).T, torch.ones(3)]
-    before = fake_device.counts()
-    copy = HostCopy(tensors, torch.zeros(room_for(tensors), dtype=torch.uint8))
-    assert (fake_device.counts() - before)["waits"] == waits
-    for tensor in tensors:
-        tensor.add_(1)
-    with ThreadPoolExecutor() as threads:
-        threads.submit(copy.complete).result()
-    assert [one.unique().tolist() for one in copy.tensors] == [[1.0], [1.0]]
 
 
 def test_digests_tell_tensors_apart_wherever_they_are(device):

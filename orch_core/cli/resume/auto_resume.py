@@ -76,7 +76,7 @@ def _everything(
 
 
 def _is_of(stored: StoredRuns, script: str, args: tuple[str, ...]) -> bool:
-    manifest = stored.runs.meant.manifest if stored.runs.meant else {}
+    manifest = stored.runs.meant.manifest if stored.runs.meant else stored.runs.newest_manifest
     return (manifest.get("script"), manifest.get("args")) == (script, manifests.digest(args))
 
 

@@ -1,17 +1,16 @@
-"""Device streams for orch's background threads, and copies from a device to the host that run in those streams.
+"""Device streams for orch's background threads, pinned host memory, and the test for free device memory.
 
 The CPU has no streams, so there the same calls do their work synchronously.
 """
 
 import functools
 import threading
-from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from orch_core.dataplane.tensors.buffer_pool import empty, laid_out
+from orch_core.dataplane.tensors.buffer_pool import empty
 
 _THREAD = threading.local()  # one stream per thread, because PyTorch reuses a small pool of streams
 
@@ -53,36 +52,6 @@ def pinned(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
     return (
         torch.empty(size, dtype=dtype, device="cpu", pin_memory=True) if device.type == "cuda" else empty(size, dtype)
     )
-
-
-class HostCopy:
-    """A snapshot of `tensors` in the host memory `room`, taken with as little delay to the script as possible.
-
-    CPU tensors are copied immediately. Device tensors are cloned on the device if it has enough free memory, and
-    another thread transfers the clones with :meth:`complete`. Otherwise they are copied immediately too.
-    """
-
-    def __init__(self, tensors: Sequence[Tensor], room: Tensor) -> None:
-        self.tensors = laid_out(tensors, room)
-        self._lock = threading.Lock()
-        self._later: list[tuple[Tensor, Tensor]] = []
-        self._device = device = next((one.device for one in tensors if not one.is_cpu), torch.device("cpu"))
-        stays = has_room(device, sum(one.nbytes for one in tensors if one.device == device))
-        for copy, tensor in zip(self.tensors, tensors, strict=True):
-            if stays and tensor.device == device:
-                self._later.append((copy, tensor.detach().clone(memory_format=torch.contiguous_format)))
-            else:
-                copy.copy_(tensor.detach())
-        self._made = moment(device)
-
-    def complete(self) -> None:
-        """Transfer the remaining device clones to the host. Call from one of orch's background threads."""
-        with self._lock:
-            if self._later:
-                SideStream(self._device).after(self._made)
-            while self._later:
-                Tensor.copy_(*self._later[-1])  # blocks until the copy is done
-                self._later.pop()
 
 
 def has_room(device: torch.device, size: int) -> bool:

@@ -333,7 +333,7 @@ def missing(store: CheckpointStore, part: Part, *, own_rank: bool = False) -> li
 def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
     """Write and return the manifest of a checkpoint whose parts are all in the store.
 
-    Raises MalformedMessage if a part was declined, or if the parts lack some of the sharded optimizer state.
+    Raises MalformedMessage if a part was declined or deleted, or if the parts lack some of the sharded optimizer state.
     """
     keys = [part.key(index, "json", rank) for index in range(part.writers.count) for rank in range(part.ranks)]
     rows = for_each(lambda key: json.loads(store.get(key)), keys)
@@ -348,8 +348,21 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
     manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
     if any("references" in row for row in rows):
         manifest["format"] = manifests.POOLED_FORMAT
+    _check_references(store, part.name, rows)
     store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
+    try:
+        _check_references(store, part.name, rows)  # older checkpoints are deleted in favour of this one
+    except MalformedMessage:
+        store.delete(f"{part.name}/{manifests.MANIFEST}")
+        raise
     return manifest
+
+
+def _check_references(store: CheckpointStore, name: str, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Raise MalformedMessage if a part's reference file is gone, as when a slow writer was taken for a dead one."""
+    files = {row["references"]["key"] for row in rows if "references" in row}
+    if files and (gone := files - {*store.list(f"{name}/")}):
+        raise MalformedMessage(f"{min(gone)} was deleted while the checkpoint was being written")
 
 
 def load(

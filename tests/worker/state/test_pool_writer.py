@@ -15,6 +15,7 @@ from orch_checkpoint_local.store import LocalStore
 from orch_core.checkpoints import manifests, runs, tensor_pool, tensors
 from orch_core.checkpoints.tensor_pool import POOL, REFERENCES
 from orch_core.cli.main import main
+from orch_core.cli.resume import auto_resume
 from orch_core.cli.resume.find_checkpoints import find_in
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.keep_best_metric import Metric
@@ -431,6 +432,33 @@ def test_a_resume_without_the_pool_says_what_is_missing(folder, tmp_path):
     shutil.rmtree(tmp_path / "place" / "test" / POOL)
     with pytest.raises(ConfigurationError, match="needs the folder `tensors` beside it"):
         find_in(str(tmp_path / "place"), "test", "train.py")
+
+
+def test_auto_resume_does_not_start_anew_if_the_pool_is_missing(folder, tmp_path):
+    for name in manifests.found(folder.store):
+        manifest = {**manifests.read(folder.store, name), "script": "train.py", "args": manifests.digest(())}
+        folder.store.put(f"{name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
+    shutil.rmtree(tmp_path / "place" / "test" / POOL)
+    with pytest.raises(ConfigurationError, match="no checkpoint can be used"):
+        auto_resume.find(tmp_path / "home", str(tmp_path / "place"), None, "train.py", ())
+
+
+@pytest.mark.parametrize("during", ["safetensors", manifests.MANIFEST])
+def test_a_checkpoint_that_loses_its_reference_file_while_it_is_written_does_not_count(job, monkeypatch, during):
+    running = job(1)
+    running.save()
+    store, put, good = running.store, running.store.put, manifests.found(running.store)
+
+    def slow_put(key, data):
+        if key.endswith(during):
+            manifests.delete_keys(store, [one for one in store.list(key.partition("/")[0]) if one.endswith(REFERENCES)])
+        put(key, data)
+
+    monkeypatch.setattr(store, "put", slow_put)
+    running.begin()
+    running.wait()
+    assert manifests.found(store) == good
+    load(store, good[0])
 
 
 def test_a_copy_is_one_folder_in_the_format_of_earlier_releases(folder, orch, tmp_path):
