@@ -329,6 +329,17 @@ class Replica:
     peer_address: str  # host:port for the other coordinators
 
 
+@dataclass(frozen=True, slots=True)
+class Recutting:
+    """The leader's record for ``--recut-after``. See :mod:`orch_core.protocol.leader.recutting`."""
+
+    workers: int  # as the job was started or last scaled; a drained worker counts as missing
+    shards: int  # the full shard count, for that many workers
+    missing_since: float | None = None  # Unix time, seconds: since when fewer shards would be faster
+    too_few: int = 0  # counts up to this one are not requested, because a pass has run out of memory
+    holders: int = 1  # members that keep the state during a fallback
+
+
 @dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
 class ClusterState:
     """The replicated state of a job: its spec, slots, views, checkpoints, events and outcome."""
@@ -388,6 +399,7 @@ class ClusterState:
     device_hangs: tuple[Stuck, ...] = ()  # the newest workers that were killed because their device hung
     mode_state: str = ""  # the replicated state of the plugin that `JobSpec.mode` names, as JSON
     past_views: tuple[PastView, ...] = ()  # the views before `views`, oldest first
+    recutting: Recutting | None = None  # None without `--recut-after`
 
     @property
     def is_large(self) -> bool:

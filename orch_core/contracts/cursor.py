@@ -120,6 +120,18 @@ class Resharding:
     shards: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class Fallback:
+    """A worker's report that its script cannot finish the open step, which needs another shard count.
+
+    See :mod:`orch_core.protocol.leader.recutting`.
+    """
+
+    shards: int  # the count with which other workers should compute the step
+    too_few: int = 0  # the count with which this worker has run out of memory; 0 if it has not
+    is_adopted: bool = False  # a view's plan has that count, and so has this worker's state
+
+
 NO_RESHARDING = Resharding()
 Reshardings = tuple[tuple[int, int], ...]  # (step, shards): from that step on, each batch has that many shards
 
@@ -137,6 +149,12 @@ def parse_reshardings(text: str) -> Reshardings:
     if sorted({step for step, _ in found}) != [step for step, _ in found]:
         raise ValueError("steps must grow")
     return tuple(found)
+
+
+def with_resharding(cuts: Reshardings, step: int, shards: int) -> Reshardings:
+    """Return a history of shard counts that has `shards` from `step` on, in place of any count planned for `step`."""
+    earlier = tuple(cut for cut in cuts if cut[0] < step)
+    return earlier if earlier and earlier[-1][1] == shards else (*earlier, (step, shards))
 
 
 def shown(cuts: Reshardings) -> str:

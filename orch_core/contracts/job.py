@@ -119,6 +119,7 @@ class JobSpec:
     mode: str = ""  # the command plugin that runs the workers, such as "torchrun"; "": orch's own protocol
     mode_settings: str = ""  # that plugin's settings, as JSON
     procs_per_worker: int = 1  # the processes between which PyTorch shards one worker's copy of the model
+    recut_after_s: float | None = None  # use fewer shards once workers have been missing this long; None: never
 
     @property
     def coordinators_move(self) -> bool:

@@ -11,7 +11,7 @@ from enum import StrEnum
 from typing import Literal, TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
-from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.cursor import Cursor, Fallback
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
@@ -89,6 +89,7 @@ class WorkerStatus:
     device_wait_s: float = 0.0  # how long its device has had work and completed none; see `device_stall_clock`
     in_collective: bool = False  # that time is spent in a collective, for which its own work is complete
     fingerprint: str = ""  # the versions and hardware that determine its results; empty until it is ready
+    fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
 
     @property
     def made(self) -> GlobalStep:

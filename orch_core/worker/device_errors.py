@@ -41,6 +41,12 @@ def is_out_of_memory(error: BaseException) -> bool:
     )
 
 
+def is_lack_of_memory(error: BaseException) -> bool:
+    """Return whether `error` was caused by a failed allocation, on the device or on the host."""
+    on_host = (isinstance(one, MemoryError) or "DefaultCPUAllocator: " in first_line(one) for one in _chain(error))
+    return is_out_of_memory(error) or any(on_host)
+
+
 def _chain(error: BaseException | None) -> Iterator[BaseException]:
     """Yield `error` and the errors that led to it."""
     seen = set()

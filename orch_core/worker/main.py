@@ -13,6 +13,7 @@ import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
@@ -28,7 +29,7 @@ from orch_core.local import (
 )
 from orch_core.local.shared_memory import attach
 from orch_core.protocol.worker.member import is_failure
-from orch_core.worker import missing_init, script_errors
+from orch_core.worker import device_errors, missing_init, script_errors
 from orch_core.worker.device_lifecycle import DeviceGuard
 from orch_core.worker.internals import import_hooks
 from orch_core.worker.run import attach as attach_run
@@ -42,6 +43,10 @@ from orch_core.worker.view.shared_thread_state import ControlBridge
 
 LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
 FLUSH_S = 0.2
+NO_FALLBACK = (
+    "orch: --recut-after has cut the batch into {shards} larger shards instead of {full}, and no other worker could "
+    "continue from this point: resume the job without that option, and with --shards {full}"
+)
 
 Control = ControlThread | LocalRankThread
 
@@ -78,7 +83,7 @@ def main(argv: Sequence[str]) -> int:
         attach_run(session)
         if setting.spec.integrations:
             import_hooks.watch(session.seed_all)
-        code = _execute(setting, control, session, argv)
+        code = _execute(setting, control, session, bridge, argv)
         if isinstance(control, ControlThread):
             control.update_exit_report()
         if not code:
@@ -183,7 +188,9 @@ def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], N
     os._exit(code)
 
 
-def _execute(setting: WorkerSettings, control: Control, session: Session, argv: Sequence[str]) -> int:
+def _execute(
+    setting: WorkerSettings, control: Control, session: Session, bridge: ControlBridge, argv: Sequence[str]
+) -> int:
     try:
         run = program(argv)
         with missing_init.refused(session):
@@ -199,8 +206,26 @@ def _execute(setting: WorkerSettings, control: Control, session: Session, argv: 
         return 130
     except BaseException as error:  # noqa: BLE001 - whatever the script raises ends here
         session.failed = True
+        _hand_over_state(session, bridge, error)
         return _fail(setting, control, session, error)
     return 0
+
+
+def _hand_over_state(session: Session, bridge: ControlBridge, error: BaseException) -> None:
+    """Serve the state until this worker is replaced, if more shards could avoid the script's `error`; else return."""
+    with bridge as stepper:
+        can_fall_back, plan = stepper.can_fall_back, stepper.plan
+    if not (can_fall_back and device_errors.is_lack_of_memory(error)):
+        return
+    traceback.clear_frames(error.__traceback__)  # they hold the activations
+    session.loops.batch_loop.note_failure(error)
+    steps = session.steps
+    if not steps.is_in_pass or (plan is not None and steps.lone_writer() is None):
+        error.add_note(NO_FALLBACK.format(shards=stepper.shards, full=stepper.full_shards))
+        return
+    print(f"orch: {type(error).__name__} in step {steps.made}: {error}", file=sys.stderr, flush=True)
+    session.note(None)
+    steps.fall_back()
 
 
 def _fail(setting: WorkerSettings, control: Control, session: Session, error: BaseException) -> int:

@@ -27,6 +27,7 @@ def test_the_cost_of_a_missing_worker_is_printed_once_with_a_command():
     (text,) = shown(*[snapshot(7)] * 5)
     assert "7 workers share 8 shards unevenly, which costs about 43 % of their speed" in text
     assert "`orch scale 7 --job job`" in text
+    assert "--recut-after" in text
 
 
 def test_a_drained_worker_counts_as_missing():
@@ -48,3 +49,4 @@ def test_a_job_with_fixed_shards_gets_advice_that_works_for_it(per_worker_batche
     (text,) = shown(*[snapshot(7, spec=spec)] * 2)
     assert advice in text
     assert "orch scale 7" not in text
+    assert ("--recut-after" in text) == (not per_worker_batches)

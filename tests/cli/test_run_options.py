@@ -440,3 +440,14 @@ def test_a_resumed_job_keeps_its_processes_per_worker_unless_others_are_given(mo
     asked = parse_run(["--resume", "train.py"]).asked
     assert (asked.procs_per_worker, asked.workers) == (4, 2)
     assert parse_run(["--resume", "--procs-per-worker", "1", "train.py"]).asked.procs_per_worker == 1
+
+
+@pytest.mark.parametrize("other", [["--per-worker-batches"], ["--shards", "8,7@5"], ["--procs-per-worker", "2"]])
+def test_recutting_is_refused_where_the_shard_count_cannot_follow(other: list[str]) -> None:
+    assert f"--recut-after does not work with {other[0]}" in refused("--recut-after", "60", *other, "train.py")
+
+
+def test_recutting_is_off_by_default_and_takes_a_positive_time() -> None:
+    assert parse_run(["train.py"]).asked.recut_after_s is None
+    assert parse_run(["--recut-after", "1.5", "--shards", "16", "train.py"]).asked.recut_after_s == 1.5
+    assert "more than 0 seconds" in refused("--recut-after", "0", "train.py")

@@ -273,7 +273,7 @@ class TestAJoiner:
     def test_applies_what_arrives_and_rehearses_one_pass(self, joiner):
         self.follow(joiner, 4, first=True)
         self.follow(joiner, 5)
-        assert joiner.position == Position(Step(5), shards=8)
+        assert joiner.position == Position(Step(5), shards=8, applied_shards=8)
 
     def test_says_what_it_has_received_and_takes_no_plan_before_that_is_applied(self, joiner):
         for step in (4, 5):

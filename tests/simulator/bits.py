@@ -44,6 +44,7 @@ class Results:
     saves: int = 0  # the newest order to write a checkpoint that all members follow
     logged: tuple[Contribution, ...] = ()  # of an exchange without rounds: everything comes with the barrier
     values: tuple[Digest, ...] = ()  # of parameters with owners, after an update; only with the sums
+    shards: int = 0  # the shard count, which real members send in their cursors
 
     @property
     def decided(self) -> "Results":

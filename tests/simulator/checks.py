@@ -11,6 +11,7 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, Inc
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
+from orch_core.protocol.leader.recutting import STRANDED
 from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
 from orch_core.protocol.worker.hello_exchange import Hello
 from orch_core.protocol.worker.view_plan import Plan
@@ -53,6 +54,7 @@ class Checks:
         self.deals: dict[tuple[ViewNumber, Step], ShardAssignment] = {}
         self.furthest = BEFORE_FIRST_STEP  # applied by anybody since the last counted restart
         self.lost_steps = 0
+        self.applied_shards: dict[Step, int] = {}  # the shard count with which each step was last applied
 
     # the document
 
@@ -64,7 +66,7 @@ class Checks:
             self.finished = new.finished
         dead = [w for w in new.dead if w in self.simulation.workers and self.simulation.workers[w].alive]
         hold(not dead, f"only the dead are called dead, and {dead} live")
-        hold(new.failure is None or self._a_store_is_silent, f"the job fails without a reason: {new.failure}")
+        hold(new.failure is None or self._may_fail(new), f"the job fails without a reason: {new.failure}")
         if old is None:
             return
         for partition in set(new.partitions) - set(old.partitions):
@@ -254,6 +256,7 @@ class Checks:
     # steps
 
     def pass_started(self, worker: "Worker", step: Step, shard: Shard, shard_state: set[Shard]) -> None:
+        hold(worker.script.steps.fallback is None, f"{worker.name} begins a pass after it has fallen back")
         if self.simulation.swarm.stateful and step > 0 and not self.simulation.restarted:
             lost = worker.script.steps.plan.lost if worker.script.steps.plan is not None else ()
             hold(shard in shard_state or shard in lost, f"{worker.name} lacks the state of shard {shard}")
@@ -275,7 +278,8 @@ class Checks:
             self._remembers(plan)
         self.right(worker, results, shards)
         hold(step <= self.furthest + 1, f"{worker.name} applies step {step}, a step ahead of everybody's next")
-        self.furthest = max(self.furthest, step)
+        self.furthest, self.applied_shards[step] = max(self.furthest, step), shards
+        hold(worker.script.steps.fallback is None, f"{worker.name} applies step {step} after it has fallen back")
         mine = {loss for loss in worker.script.losses if loss[0] < step}
         for other in plan.view.workers:
             script = self.simulation.workers[other].script
@@ -390,8 +394,11 @@ class Checks:
         hold(same, f"{worker.name} goes on with another state than the end's")
         self.rested += 1
 
-    @property
-    def _a_store_is_silent(self) -> bool:
+    def _may_fail(self, cluster_state: ClusterState) -> bool:
+        """Return whether a store is silent, or the worker in the only slot has fallen back and can save nothing."""
+        is_stranded = cluster_state.failure is not None and cluster_state.failure.message == STRANDED
+        if is_stranded and len(cluster_state.seats) == 1 and not self.simulation.swarm.save_every_s:
+            return True
         return not all(store.answers for store in self.simulation.stores.values())
 
     def ended(self) -> None:
@@ -410,7 +417,7 @@ class Checks:
             kept = max(saved, default=0) > self.furthest
             hold(kept, f"an interrupted job has saved what it did: step {self.furthest}, not only {saved}")
             return
-        if self.simulation.has_begun_anew or (cluster_state.failure is not None and self._a_store_is_silent):
+        if self.simulation.has_begun_anew or (cluster_state.failure is not None and self._may_fail(cluster_state)):
             return
         hold(
             cluster_state.status in (JobStatus.FINISHED, JobStatus.STOPPED),

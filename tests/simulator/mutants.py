@@ -402,6 +402,30 @@ barrier-without-agreement: local rank 0 enters a barrier only when all of its wo
 state-without-agreement: a worker adopts a state only when all of its processes have their parts
     tests.simulator.script.Script._on_other_ranks: yield from self._agree() => yield 0.0
 
+# fewer shards while workers are missing
+cuts-at-once: a worker that is replaced in time does not change the shard count
+    leader.recutting.recut: since + job.recut_after_s => since
+never-cuts-back: the full shard count returns with the missing worker
+    leader.recutting.recut: if wanted == _requested( => if wanted >= _requested(
+tries-too-few-again: a shard count that has run out of memory is not requested again
+    leader.recutting._rule_out: too_few=too_few, =>
+plan-ignores-fallback: a view's plan has the shard count to which a member falls back
+    worker.view_plan._shards_of: if position.fallback is None else position.fallback.shards =>
+computes-with-own-shards: a member whose shard count is not the plan's falls back too
+    worker.stepper.Stepper._has_other_shards: is_there and => is_there and self.fallback is not None and
+computes-after-fallback: a member that has fallen back computes nothing more
+    worker.stepper.Stepper._next_in_view: or self.fallback is not None =>
+fallback-leaves-untold: a member that has run out of memory stays until the others have its hello
+    leader.recutting.stays_until: not heard.status.fallback.is_adopted or =>
+fallback-leaves-too-soon: a member that has fallen back stays until the others have adopted that plan
+    leader.recutting.stays_until: status.opened != view.number => False
+one-holder-in-fallback: two members keep the state until a replacement has it
+    leader.recutting.stays_until: >= holders => >= 1
+replacement-goes-ahead: a replacement waits until the members that have fallen back have left
+    worker.stepper.Stepper._next_in_view: or plan.falls_back =>
+fallback-looks-like-training: a replacement need not catch up with members that have fallen back
+    leader.admission.ready: or s.fallback =>
+
 # passes
 another-shard-first: shards are computed in the order assigned, because a loop over run.loader has the first one ready
     worker.stepper.Stepper._begin_pass: self._computing, => missing = missing[::-1]; self._computing,

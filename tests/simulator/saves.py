@@ -125,7 +125,8 @@ class Saves:
 
     def save_alone(self, step: Step, snapshot: Snapshot, shards: frozenset[Shard], view: ViewNumber) -> str:
         """Of a process that has to end: all of the state in one part. "" if it has not all of it."""
-        if there := next((name for name, saved in self.store.whole.items() if saved[0] >= step), ""):
+        there = next((name for name, saved in self.store.whole.items() if saved[0] >= step), "")
+        if there and self.worker.script.steps.fallback is None:  # otherwise its state has another shard count
             return there  # of a member that had to go, too
         if len(snapshot.kept) < len(snapshot.values):
             return ""

@@ -32,6 +32,10 @@ class ViewBroken(Exception):
     """The group was closed."""
 
 
+class OutOfMemory(Exception):
+    """A pass has raised an exception, which ends the script."""
+
+
 @dataclass(slots=True, eq=False)
 class Group:
     """The plan of one view, after the hellos, and whether its links are closed."""
@@ -88,9 +92,12 @@ class Script:
         self.worker.point("ready")
         self.phase = Phase.READY
         self.worker.hop(self.worker.ready)
-        while (yield from self._begin()):
-            yield from self._inner_loop()
-            yield from self._outer_body()
+        try:
+            while (yield from self._begin()):
+                yield from self._inner_loop()
+                yield from self._outer_body()
+        except OutOfMemory:
+            yield from self._fall_back()
         yield from self._serve()
         self.checks.rest(self.worker)
         yield self.swarm.time(self.swarm.rest_s)
@@ -98,6 +105,22 @@ class Script:
         while self.worker.saves.busy:
             yield None
         self.worker.exit(0)
+
+    def _fall_back(self) -> Incarnation:
+        self.worker.world.say(f"{self.worker.name} runs out of memory in step {self.steps.next_step}")
+        yield self.worker.core_s()
+        self.steps.run_out_of_memory()
+        self.worker.hop(self.worker.report)
+        self.worker.point("out of memory")
+        while True:
+            yield from self._attempt((yield from self._next()))
+
+    def _use_memory(self) -> None:
+        """Raise OutOfMemory by chance, in those passes after which a real worker falls back and does not fail."""
+        steps = self.steps
+        can_fall_back = steps.can_fall_back and steps.next_step > 0 and not self._trip
+        if can_fall_back and self.swarm.lacks_memory(self.worker.place, steps.next_step):
+            raise OutOfMemory
 
     def _next(self) -> Generator[float | None, None, Task]:
         while True:
@@ -132,6 +155,8 @@ class Script:
                 case stepper.Open(step, results):
                     if results is None and not (yield from self._carry_out(self._move_owned(step))):
                         continue
+                    if results is not None and results.shards != self.steps.shards:
+                        self.worker.give_way("its cursor is not that of the members, which have fallen back")
                     self._tell_whether_paused(paused=False)
                     self._contributions, self._sum = {}, None
                     if self.worker.feeds.feeds_somebody:
@@ -173,6 +198,8 @@ class Script:
         is in the step is known only when the script comes to its backward pass."""
         wanted, plan, took = self.steps.missing(self.steps.next_step), self.steps.plan, self._pass_s()
         yield took if wanted else 0.1 * took
+        if wanted:
+            self._use_memory()
         self._ready = (plan, wanted[0], took) if wanted else None
 
     def _pass_s(self) -> float:
@@ -251,6 +278,11 @@ class Script:
                 if self.worker.saves.has_newer(step, self.steps.ended_in):
                     self.worker.give_way("there is a newer checkpoint than its state")
                 self.steps.looked_back()
+            case stepper.FallBack(step):
+                self.worker.world.say(f"{self.worker.name} falls back to {self.steps.shards} shards in step {step}")
+                self.shard_state = set(self.steps.position.shard_state)
+                self.worker.hop(self.worker.begin_shutdown)
+                self.worker.point("fallen back")
             case stepper.MoveState():
                 yield from self._exchange(task)
             case stepper.Pass(shard, rehearsal):
@@ -399,6 +431,7 @@ class Script:
         ready, self._ready = self._ready, None
         if rehearsal:
             yield took
+            self._use_memory()
             return
         step = self.steps.next_step
         self.checks.pass_started(self.worker, step, shard, self.shard_state)
@@ -408,6 +441,7 @@ class Script:
             took = ready[2]
         elif took:
             yield took
+        self._use_memory()
         anew = self.swarm.stateful and step > 0 and shard not in self.shard_state
         self._contributions[shard] = Contribution(step, shard, self.state, anew)
         self.checks.held(self.worker, step, shard)
@@ -463,7 +497,8 @@ class Script:
         order = min(part.saves for part in parts.values())
         logged = tuple(contribution for part in parts.values() for contribution in part.logged)
         total = total or self.bits.sum(logged)
-        return Results(*(step, total.digest, stop, costs, total.anew, cut, view, order), *(logged, self._new_values))
+        rest = (logged, self._new_values, self.steps.shards)
+        return Results(step, total.digest, stop, costs, total.anew, cut, view, order, *rest)
 
     # parameters with owners
 

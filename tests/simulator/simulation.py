@@ -58,6 +58,7 @@ class Simulation:
             checkpoint="simulated" if self.swarm.save_every_s else "",
             checkpoint_every_s=self.swarm.save_every_s,
             grace_s=self.swarm.grace_s,
+            recut_after_s=self.swarm.recut_after_s,
         )
         self.stores: dict[int, Store] = {}
         self.workers: dict[WorkerId, Worker] = {}
@@ -208,7 +209,7 @@ class Simulation:
 
     @property
     def is_resharded(self) -> bool:
-        return self.swarm.cuts and self.checks.reshard
+        return (self.swarm.cuts or self.swarm.recut_after_s is not None) and self.checks.reshard
 
     @property
     def restarted(self) -> bool:

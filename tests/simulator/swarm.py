@@ -71,6 +71,7 @@ FAULTS = (
 TREE_POINTS = ("hello", "hello sent", "dialled on demand", "fed", "barrier part sent")
 TREE_FAULTS = ("kill", "kill machine", "cut", "cut one way", "cut machine", "freeze", "reset")
 RANK_POINTS = ("local rank sent", "local rank complete")  # drawn where workers have several processes
+FALLBACK_POINTS = ("out of memory", "fallen back", "state sent", "installed")  # drawn with `--recut-after`
 ORDERS = ("scale", "orch drain")  # a person's commands, in addition to faults
 
 
@@ -119,6 +120,10 @@ class Swarm:
     machines: tuple[int, ...] = (0,)  # of the places, repeated as often as needed
     small_model: bool = False  # its round follows the member tree, and needs no links on demand
     processes: int = 1  # of each worker
+    recut_after_s: float | None = None
+    out_of_memory: float = 0.0  # the probability in each pass while the job has fewer shards for a missing worker
+    memory_slot: SlotId | None = None  # only there; None: anywhere
+    memory_step: int = 0  # only from this step on
     until_s: float = 4.0  # when faults stop
 
     def time(self, mean: float) -> float:
@@ -144,12 +149,17 @@ class Swarm:
     def described(self) -> str:
         return ", ".join(f"{f.name}={getattr(self, f.name)}" for f in fields(self) if f.name != "rng")
 
+    def lacks_memory(self, place: SlotId, step: int) -> bool:
+        """Return whether a pass over a larger shard runs out of memory."""
+        is_there = self.memory_slot in (None, place) and step >= self.memory_step
+        return is_there and self.rng.random() < self.out_of_memory
+
     def stops(self, place: SlotId, step: GlobalStep, *, outside: bool = False) -> bool:
         return step == self.stop_at and self.stop_slot in (None, place) and outside == self.stop_outside
 
 
-def draw(rng: random.Random) -> Swarm:
-    """One seed's job."""
+def draw(rng: random.Random, *, recuts: bool = False) -> Swarm:
+    """Draw one seed's job. With `recuts` it always has ``--recut-after``."""
     workers = rng.choice((1, 2, 2, 3, 3, 3, 4))
     swarm = Swarm(rng, workers=workers)
     swarm.shards = rng.randint(1, 6)
@@ -217,7 +227,23 @@ def draw(rng: random.Random) -> Swarm:
         swarm.processes = rng.choice((2, 2, 3))
         if rng.random() < 0.5:
             swarm.points[rng.choice(RANK_POINTS)] = rng.choice((0.02, 0.1))
+    if recuts or rng.random() < 0.05:
+        _draw_recuts(swarm)
     return swarm
+
+
+def _draw_recuts(swarm: Swarm) -> None:
+    """Turn ``--recut-after`` on, and make the job one in which workers are missed and passes run out of memory."""
+    rng = swarm.rng
+    swarm.owners, swarm.servers, swarm.processes = 0, 0, 1  # the option is refused with these
+    if swarm.workers < 3 and not swarm.agents:
+        _enlarge(swarm, rng.choice((3, 4)))
+    swarm.shards, swarm.steps = swarm.workers * rng.choice((1, 1, 2)), rng.randint(15, 40)
+    swarm.recut_after_s, swarm.out_of_memory = rng.choice((0.01, 0.1)), rng.choice((0.0, 0.05, 0.3, 1.0))
+    swarm.faults.setdefault("kill", 1.0)
+    if rng.random() < 0.4:
+        swarm.points[rng.choice(FALLBACK_POINTS)] = rng.choice((0.1, 0.5))
+        swarm.faults.setdefault("kill at points", 1.0)
 
 
 def _enlarge(swarm: Swarm, workers: int) -> None:

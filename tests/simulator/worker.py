@@ -275,10 +275,13 @@ class Worker(Client):
     # the machine
 
     def sigterm(self) -> None:
+        self.begin_shutdown()
+        self.terminate()
+
+    def begin_shutdown(self) -> None:
         if self._last_hours.told_at is None:
             self._last_hours.told_at = self.world.now
             self._look_at_the_end()
-        self.terminate()
 
     def _look_at_the_end(self) -> None:
         now, cluster_state, last_hours = self.world.now, self.cluster_state, self._last_hours

@@ -87,6 +87,17 @@ def fits_sharding(spec: JobSpec) -> None:
             )
 
 
+def fits_recutting(spec: JobSpec) -> None:
+    """Raise a usage error if a job with `--recut-after` has an option under which its shard count cannot follow."""
+    for option, is_given, why in (
+        ("--per-worker-batches", spec.per_worker_batches, "fewer shards would be a smaller global batch"),
+        ("--shards V,V@STEP", spec.cuts, "that already sets the shards of every step"),
+        ("--procs-per-worker", spec.procs_per_worker > 1, "such a worker cannot recover from a lack of memory yet"),
+    ):
+        if is_given and spec.recut_after_s is not None:
+            refuse(f"--recut-after does not work with {option}, because {why}: leave --recut-after out")
+
+
 def seed(option: str, value: int) -> int:
     if not 0 <= value < SEED_LIMIT:
         refuse(f"{option} must be between 0 and 2**63 - 1, not {value}")

@@ -50,6 +50,16 @@ def declared() -> list[click.Parameter]:
             envvar="ORCH_SHARDS",
             callback=_checked_by(checks.reshardings),
         ),
+        _stored(
+            "--recut-after",
+            "SECONDS",
+            "Cut each batch into fewer shards once a worker has been missing this long, so that the others share it "
+            "evenly, until that worker is back. The weights then depend on when that happens; the summary shows how "
+            "to repeat them. Default: never.",
+            checks.seconds,
+            field="recut_after_s",
+            type=float,
+        ),
         click.Option(
             ["--per-worker-batches"],
             is_flag=True,

@@ -217,6 +217,7 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
     asked = _with_batches(asked, given, resumed)
     checks.fits_sharding(asked)
+    checks.fits_recutting(asked)
     if resumes_there:
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
     if given.get("dashboard"):

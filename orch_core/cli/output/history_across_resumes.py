@@ -23,7 +23,7 @@ BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
 SHOWN_KINDS: Final = frozenset(
     {
         "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
-        "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected",
+        "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected", "recut",
     }
 )  # fmt: skip
 LIMIT = 50  # maximum number of entries; the oldest are dropped

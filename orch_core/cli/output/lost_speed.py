@@ -24,6 +24,8 @@ class LostSpeedNotice:
         state, progress = snapshot.cluster_state, snapshot.progress
         if self._is_shown or state is None or state.job.mode or progress is None or progress.cursor is None:
             return []
+        if state.recutting is not None:
+            return []  # the leader's events explain the shard count
         workers, shards = workers_in(state.living_members), progress.cursor.shards
         self._most_workers = max(self._most_workers, state.wanted)
         is_training = state.status is JobStatus.RUNNING and not state.is_ending
@@ -49,9 +51,11 @@ def _message(job: JobSpec, workers: int, shards: int) -> str:
     )
     if job.per_worker_batches:
         return f"{loss}. With --per-worker-batches only `orch scale {shards} --job {job.name}` or a new worker helps"
+    can_recut = not job.cuts and job.procs_per_worker == 1
     if job.fixed_shards:
-        return f"{loss}. With more shards, such as --shards {4 * shards}, a missing worker costs less"
+        option = "--recut-after 60, or with " if can_recut else ""
+        return f"{loss}. A missing worker costs less in a job with {option}more shards, such as --shards {4 * shards}"
     return (
         f"{loss}. `orch scale {workers} --job {job.name}` gives each one shard, but changes the weights slightly and "
         f"ends the wait for replacements"
-    )
+    ) + (". `orch run --recut-after 60` does the same by itself, until they arrive" if can_recut else "")

@@ -23,15 +23,15 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
     """Return the live workers that are ready to be admitted to a view, in slot order.
 
     A joiner is ready once it has caught up with the members, so that no member waits while state is copied. If the
-    members have finished, or are paused because they are too few, there is nothing to catch up with and it is ready as
-    it is. A worker without state is not ready if it could not start in the middle of an epoch.
+    members have finished, fall back, or are paused because they are too few, there is nothing to catch up with and it
+    is ready as it is. A worker without state is not ready if it could not start in the middle of an epoch.
     """
     if cluster_state.ended or cluster_state.finished is not None:
         return []
     view = cluster_state.view
     present = view.worker_set if view else frozenset()
     living = [observed.status(w) for w in present if w not in cluster_state.dead_set]
-    train = any(s is None or not (s.paused or s.phase is Phase.DONE) for s in living)
+    train = any(s is None or not (s.paused or s.phase is Phase.DONE or s.fallback) for s in living)
     waiting = (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE)
     regular = all(s is None or s.training is None or s.training.regular for s in living)
     found = []

@@ -24,6 +24,7 @@ from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Sl
 from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import MAIN, SlotId, WorkerId, is_server, slot_and_incarnation, worker_order
+from orch_core.protocol.leader import recutting
 
 Changed = tuple[ClusterState, str]
 
@@ -62,11 +63,12 @@ def _scale(cluster_state: ClusterState, text: str) -> Changed | None:
         raise ConfigurationError(f"{wanted} is less than the job's --min-workers {low}")
     if wanted > high:
         raise ConfigurationError(f"{wanted} is more than the job's --max-workers {high}")
+    before, cluster_state = cluster_state, recutting.scaled(cluster_state, wanted)
     resharding = cluster_state.cut or Resharding(0, cluster_state.job.shards)
     if not cluster_state.job.fixed_shards and wanted != resharding.shards:
         cluster_state = replace(cluster_state, cut=Resharding(resharding.number + 1, wanted))
     elif wanted == cluster_state.wanted:
-        return None
+        return None if cluster_state is before else (cluster_state, f"scaled to {wanted}: no worker counts as missing")
     if wanted == cluster_state.wanted:
         return cluster_state, f"each batch is now cut into {wanted} shards, one per worker"
     seats = list(cluster_state.worker_seats)[:wanted]

@@ -6,7 +6,7 @@
 2. end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
 4. end the job if all members have finished training (``_finish``);
-5. otherwise keep the current view or replace it with the next one (``views.next_view``);
+5. otherwise adapt the shard count (``recutting``), and keep the current view or replace it (``views.next_view``);
 6. mark the view as formed once all its members hold the state (``views.form``);
 7. add events for network partitions that begin or heal (``partitions.watch``);
 8. handle scripts that have diverged (``_disagreement``) or have called ``run.stop()`` (``_stop``);
@@ -26,7 +26,16 @@ with a barrier message from every member, so no worker outside the view can be f
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, replace
 
-from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState, Slot, View, amended
+from orch_core.contracts.cluster_state import (
+    ClusterState,
+    Ending,
+    Failure,
+    IncarnationState,
+    Recutting,
+    Slot,
+    View,
+    amended,
+)
 from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
@@ -40,6 +49,7 @@ from orch_core.protocol.leader import (
     hang_detector,
     log_recovery,
     lost_raft_log_events,
+    recutting,
 )
 from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
 from orch_core.protocol.leader.partitions import evict_hint, unheard_members, watch
@@ -84,9 +94,12 @@ class NextClusterState:
 
 def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
     """Return the cluster state of a job that has just started."""
+    record = None if spec.recut_after_s is None else Recutting(spec.workers, spec.shards)
     # the checkpoint may have another shard count
-    resharding = Resharding(1, spec.shards) if spec.resume and spec.fixed_shards else None
-    return ClusterState(job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding)
+    resharding = Resharding(1, spec.shards) if spec.resume and (spec.fixed_shards or record) else None
+    return ClusterState(
+        job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding, recutting=record
+    )
 
 
 def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
@@ -171,14 +184,15 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     elif new.finished is not None or (_all_done(new, observed) and not _is_main_expected(new, observed, now)):
         new = _finish(new, observed, now, wall)
     else:
-        new, again = next_view(new, observed, now, wall)
-        new = form(new, observed, wall)
+        new, again = next_view(recutting.fall_back(new, observed, wall), observed, now, wall)
+        new = recutting.end_if_stranded(form(new, observed, wall), observed, wall)
+        new, recut_due = recutting.recut(new, observed, wall)
         new = lost_raft_log_events.watch(watch(cluster_state, new, observed, now, wall), observed, now, wall)
         new = _stop(_disagreement(new, observed, now, wall), observed)
         new, next_stuck = hang_detector.find(new, observed, now, wall)
         new, due = checkpoint_schedule.order(new, wall)
-        next_save = None if due is None else now + due - wall
-        again = min((t for t in (again, next_stuck, next_save) if t is not None), default=None)
+        next_save, next_recut = (None if at is None else now + at - wall for at in (due, recut_due))
+        again = min((t for t in (again, next_stuck, next_save, next_recut) if t is not None), default=None)
     new = amended(new, status=_status(new), places=updated_slots(new, observed))
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))

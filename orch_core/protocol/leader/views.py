@@ -76,6 +76,7 @@ from orch_core.protocol.leader.failure_detector import (
     without,
 )
 from orch_core.protocol.leader.host_partitions import conclusive, larger_sides, silence_judged_at
+from orch_core.protocol.leader.recutting import stays_until
 from orch_core.protocol.leader.slot_assignment import without_device
 from orch_core.protocol.sharding.optimizer_state_holders import lost
 
@@ -315,7 +316,11 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
     for worker in () if restart or restarting else living:
         status = observed.status(worker)
         others = _has_other(survivors if worker in replaced else lasting, worker)
-        if worker not in out and status is not None and status.leaving and others:
+        falls_back = None if worker in out or status is None else status.fallback
+        if falls_back and (until := stays_until(worker, survivors, cluster_state, observed, now)) is not None:
+            hand_over_until.append(until)
+            held_up += [] if falls_back.is_adopted else [worker]  # its hello in the next view tells the others
+        elif worker not in out and status is not None and status.leaving and others:
             until = _hands_over_until(worker, present, cluster_state, observed, now)
             if until is not None or not can_be_spared(worker, present, view, observed):
                 hand_over_until += [] if until is None else [until]

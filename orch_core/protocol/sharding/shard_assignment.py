@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
+from orch_core.contracts.cursor import Fallback
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, is_server
 from orch_core.protocol.sharding.member_tree import RADIX, together
 
@@ -38,6 +39,8 @@ class Position:
     keeps: bool = False  # it keeps the sums of step `applied` to send them to a joiner
     learns: bool = True  # step applied + 1 has gradients; one without them leaves strategy state as it is
     owned: str = ""  # the parameters whose optimizer state it holds (`pack`); "": all members hold all of it
+    fallback: Fallback | None = None  # its script computes nothing more
+    applied_shards: int = 0  # the shard count of step `applied`; 0: it has not applied that step itself
 
     @property
     def has_begun(self) -> bool:

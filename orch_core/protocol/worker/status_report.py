@@ -80,4 +80,5 @@ def status_of(
         has_shard_state=script.has_shard_state,
         settled=script.settled,
         fingerprint=member.fingerprint,
+        fallback=position.fallback,
     )

@@ -26,6 +26,8 @@ Invariants:
   behind needs only the barrier's result, and sums are not kept once the script has them.
 * **Catch-up data comes first.** A joiner applies everything that it has received before it adopts its first plan. Its
   position includes everything received, because it can apply that without help.
+* **A step is computed with the plan's shard count, or not at all.** A member that has another one, or whose script has
+  run out of memory, *falls back*: it only serves its state from then on. See ``leader.recutting``.
 
 In names here, *beside* refers to the data that a joiner receives outside any view, before it is a member.
 """
@@ -37,7 +39,7 @@ from enum import Enum
 from typing import Any, TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.cursor import NO_RESHARDING, Resharding
+from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
 from orch_core.protocol.sharding.optimizer_state_holders import nothing
 from orch_core.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
@@ -140,6 +142,16 @@ class LookBack:
 
 
 @dataclass(frozen=True, slots=True)
+class FallBack:
+    """The task of changing the shard count in State(`step`) to `Stepper.shards`, with which others repeat the step.
+
+    The script may have begun the step with other shards, so it gets no further step or pass.
+    """
+
+    step: Step
+
+
+@dataclass(frozen=True, slots=True)
 class MoveState:
     """The task of exchanging the strategy state of reassigned shards and then calling :meth:`Stepper.exchanged`."""
 
@@ -228,6 +240,7 @@ Task: TypeAlias = (
     | Received
     | SaveAlone
     | LookBack
+    | FallBack
     | MoveState
     | Open
     | Pass
@@ -252,11 +265,13 @@ class Instructions:
     cut: Resharding | None = None
     save: int = 0
     restore: tuple[str, ...] = ()
+    full_shards: int = 0  # with `--recut-after`, the shard count while no worker is missing
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
         restore = () if cluster_state.living_members else cluster_state.checkpoints
-        return cls(bool(cluster_state.stop), cluster_state.end_at, cluster_state.cut, cluster_state.save, restore)
+        full = 0 if cluster_state.recutting is None else cluster_state.recutting.shards
+        return cls(bool(cluster_state.stop), cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full)
 
 
 @dataclass(frozen=True, slots=True)
@@ -301,7 +316,10 @@ class Stepper:
     must_go: bool = False  # this process ends soon, and no other worker can take over its state
     gives_up: bool = False  # it ends for lack of a leader, so `must_go` also applies after the loops
     ended: bool = False
+    full_shards: int = 0  # see `Instructions`
+    fallback: Fallback | None = None  # set once the script can compute nothing more
 
+    _applied_shards: int = 0  # see `Position`
     _held: set[Shard] = field(default_factory=set)  # shards whose contributions to the open step are here
     _summed_in: ViewNumber = ViewNumber(0)  # the newest view in which it has all sums of the open step
     _computing: Shard | None = None
@@ -344,6 +362,8 @@ class Stepper:
 
         A member that has called run.stop() takes part in such an exchange only once the leader has set the final step.
         """
+        if self.fallback is not None:
+            return None  # it waits for no member
         return self._exchanges if self.entered is None else self.entered
 
     @property
@@ -411,6 +431,8 @@ class Stepper:
             keeps=self.keeps,
             owned=self.owned,
             learns=self._learns,
+            fallback=self.fallback,
+            applied_shards=self._applied_shards,
         )
 
     @property
@@ -466,7 +488,7 @@ class Stepper:
         self._exchanges = None
         if self.ended:
             return End()
-        if self.stage is Stage.BETWEEN and self._may_end and self._is_over():
+        if self.stage is Stage.BETWEEN and self._may_end and self.fallback is None and self._is_over():
             return Over()
         if self._arrived:
             return self._go_on_beside()
@@ -559,17 +581,20 @@ class Stepper:
         step = self.next_step
         if self._looks_back:
             return LookBack(step)
+        if self._has_other_shards(plan):
+            return Open(step) if self._stops else self._fall_back(plan)  # a state is complete only at the next batch
         if self._owes(plan):
             without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
             return Give(plan.step, plan.indices_of(plan.informs), plan.indices_of(without), plan.indices_of(lagging))
         if self.applied is None:
             return Take(plan.step, plan.index_of(plan.donor))
-        if self.stage is Stage.DONE:
+        if self.stage is Stage.DONE or self.fallback is not None:
             return Wait()
         if step < plan.step:
             return Open(step) if self.stage is Stage.BETWEEN else self._fetch(plan, step)
-        if self.stage is Stage.BETWEEN and plan.paused and self._may_pause and step > plan.step and not self.stop_asked:
+        is_paused = plan.paused and (step > plan.step or plan.falls_back)
+        if self.stage is Stage.BETWEEN and is_paused and self._may_pause and not self.stop_asked:
             return Wait(paused=True)
         if self.stage is Stage.BETWEEN and self._stops and self.end_at is None and not self.stop_asked:
             return Wait()
@@ -582,6 +607,25 @@ class Stepper:
             return self._begin_pass(missing)
         assert self._deals is not None
         return Reduce(step, self._deals.dealt(step), plan.index)
+
+    def _has_other_shards(self, plan: Plan) -> bool:
+        is_there = self.applied is not None and self.next_step == plan.step
+        return is_there and self.shards != plan.shards and self.stage is not Stage.DONE and not self.over
+
+    def _fall_back(self, plan: Plan) -> Task:
+        """Adopt the plan's shard count for the open step, and compute nothing more."""
+        too_few = 0 if self.fallback is None else self.fallback.too_few
+        self._abandon(Fallback(plan.shards, too_few, is_adopted=True))
+        self._reshard(Step(plan.step - 1), plan.shards)
+        self._hold_if_complete()
+        return FallBack(plan.step)
+
+    def _abandon(self, fallback: Fallback) -> None:
+        """Drop the work on the open step, and all catch-up data."""
+        self.fallback, self._held, self._computing, self._ahead = fallback, set(), None, ()
+        self._summed_in, self._frozen = ViewNumber(0), True
+        self._arrived.clear()
+        self._received = None if self._received is None else self.applied
 
     def _owes(self, plan: Plan) -> bool:
         if self._given or plan.me in plan.behind:
@@ -661,7 +705,7 @@ class Stepper:
         if cut is not None:
             self.cut, self.shards = cut.number, cut.shards
         self.applied, self.stateful, self.over = Step(step - 1), stateful, over
-        self.ended_in, self.keeps, self._summed_in = ended_in, False, ViewNumber(0)
+        self.ended_in, self.keeps, self._summed_in, self._applied_shards = ended_in, False, ViewNumber(0), 0
         self._shard_state = shard_state if stateful else self._all
         self._held, self._ahead = set(), ()
         if step > 0:  # before the first step no optimizer has a state
@@ -711,6 +755,18 @@ class Stepper:
         self._held.add(shard)
         if took_us is not None:
             self._took.append(max(1, took_us))
+
+    @property
+    def can_fall_back(self) -> bool:
+        """Whether the open step has fewer shards than the job has while no worker is missing."""
+        return self.shards < self.full_shards
+
+    def run_out_of_memory(self) -> None:
+        """Record that a lack of memory has ended the script in a pass. Call this only if :attr:`can_fall_back`.
+
+        The worker's hello may promise passes that it will never finish. Its status makes the leader end that view.
+        """
+        self._abandon(Fallback(self.full_shards, too_few=self.shards))
 
     def summed(self) -> bool:
         """Record that the open step's rounds are done, before joining its barrier.
@@ -776,11 +832,13 @@ class Stepper:
 
     def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, cut: Resharding | None) -> None:
         assert step == self.next_step, f"step {step} was applied after {self.applied}"
-        self.stage, self.applied = Stage.OUTER, step
+        self.stage, self.applied, self._applied_shards = Stage.OUTER, step, self.shards
         self._held, self._ahead, self._summed_in = set(), (), ViewNumber(0)
         if stop:
             self.over = "stop"
         self.reassigned = self._deals is not None and self._deals.applied(step, costs)
+        if self.full_shards and not self._learns:
+            return  # `--shards` can repeat only a change that directly follows a training step
         if cut is not None and cut.number > self.cut:
             self.cut = cut.number
             if cut.shards != self.shards:
@@ -842,7 +900,7 @@ class Stepper:
 
     def _hold_if_complete(self) -> None:
         plan = self.plan
-        if plan is None or self.applied is None or self._looks_back:
+        if plan is None or self.applied is None or self._looks_back or self._has_other_shards(plan):
             return
         if self.next_step == plan.step and not self._owes(plan):
             self.holds = plan.view.number
@@ -853,7 +911,7 @@ class Stepper:
         """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
         self.stop_asked = self.stop_asked or orders.stop
         self.end_at, self.save, self.restore = orders.end_at, orders.save, orders.restore
-        self.ordered = orders.cut or self.ordered
+        self.ordered, self.full_shards = orders.cut or self.ordered, orders.full_shards
 
     def offer(self, plan: Plan, links: Payload = None) -> None:
         """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""

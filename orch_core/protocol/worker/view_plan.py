@@ -83,6 +83,7 @@ class Plan:
     informers: tuple[WorkerId, ...] = ()  # of each member in `behind`
     radix: int = RADIX
     ports: tuple[tuple[int, ...], ...] = ()  # each member's, from its hello
+    falls_back: bool = False  # a member cannot compute `step`, so that step needs another view
 
     @cached_property
     def tree(self) -> ViewTree:
@@ -155,8 +156,10 @@ def make_plan(
         positions = {w: replace(p, applied=BEFORE_FIRST_STEP) if p.applied is None else p for w, p in positions.items()}
     step, standing = Step(applied + 1), stand(positions)
     holders = [w for w in view.workers if positions[w].applied == applied]
+    shards = max(_shards_of(positions[w]) for w in holders) or view.shards or shards
+    falls_back = any(positions[w].fallback or positions[w].shards not in (0, shards) for w in holders)
     ordered = [positions[w] for w in view.workers]
-    shards = next((positions[w].shards for w in holders if positions[w].shards), view.shards or shards)
+    ordered = [_for_shards(position, shards) for position in ordered] if falls_back else ordered
     hosts = view.hosts
     able = carriers(view.workers, view.leaving, hosts)
     busy = [member for member, p in enumerate(ordered) if p.applied == applied and p.has_begun]
@@ -176,12 +179,28 @@ def make_plan(
         without_state=tuple(w for w in view.workers if positions[w].applied is None),
         first_assignment=first,
         next_assignment=later,
-        first_moves=moves_at_start(view.workers, ordered, first, step),
-        min_workers=min_workers,
+        first_moves=()
+        if falls_back
+        else moves_at_start(view.workers, ordered, first, step),  # new shards have no state
+        min_workers=max(min_workers, len(ordered) + 1) if falls_back else min_workers,  # it waits for a replacement
         owned=tuple("" if p.applied is None else p.owned for p in ordered),
         informers=_informers(ViewTree(view, radix), standing.behind, holders, positions),
         radix=radix,
+        falls_back=falls_back,
     )
+
+
+def _shards_of(position: Position) -> int:
+    """Return the shard count that a member needs for its next step, or 0 if it does not know that yet.
+
+    The counts of one step differ only if some members have fallen back to more shards, so the highest is the newest.
+    """
+    return position.shards if position.fallback is None else position.fallback.shards
+
+
+def _for_shards(position: Position, shards: int) -> Position:
+    """Return `position` without the passes that are of no use to a step with `shards` shards."""
+    return position if position.shards == shards else replace(position, partials=(), computing=None, promised=())
 
 
 def _informers(
@@ -217,16 +236,24 @@ def stand(positions: Mapping[WorkerId, Position]) -> Standing:
     applying them unless they serve a joiner.
 
     Members that were in every view are never more than one step apart. A worker that is further behind was leaving, and
-    was taken back because no other seemed to hold state although one did.
+    was taken back because no other seemed to hold state although one did. Nor can a worker finish the step if it has
+    fallen back, or has another shard count than the one with which the step was applied.
     """
     furthest = max((p.applied for p in positions.values() if p.applied is not None), default=BEFORE_FIRST_STEP)
     holders = {w: p for w, p in positions.items() if p.applied == furthest}
     late = {w: p for w, p in positions.items() if p.applied is not None and p.applied < furthest}
     ended_in = {p.ended_in for p in holders.values()}
-    behind = tuple(w for w, p in late.items() if p.applied == furthest - 1 and p.summed_in and p.summed_in in ended_in)
+    shards = max((p.applied_shards for p in holders.values()), default=0)
+    near = {w: p for w, p in late.items() if p.applied == furthest - 1 and _can_apply(p, shards)}
+    behind = tuple(w for w, p in near.items() if p.summed_in and p.summed_in in ended_in)
     feeder = next((w for w, p in holders.items() if p.keeps), behind[0] if behind else None)
     rest = late.keys() - behind
-    lagging = tuple(w for w, p in late.items() if p.applied == furthest - 1 and w in rest and feeder is not None)
+    lagging = tuple(w for w in near if w in rest and feeder is not None)
     rest -= {*lagging}
     overtaken = tuple(w for w in late if w in rest)
     return Standing(behind, lagging, feeder if lagging else None, overtaken)
+
+
+def _can_apply(position: Position, shards: int) -> bool:
+    """Return whether a member can apply the results of its next step, which had `shards` shards (0: unknown)."""
+    return position.fallback is None and (not shards or position.shards in (0, shards))

@@ -38,7 +38,7 @@ class BatchLoop:
     """The script's loops over batches, one at a time. Each inner loop over a batch is one training step."""
 
     def __init__(self, session: "Session", context: PassContext) -> None:
-        self.context = context
+        self.context, self.spec = context, session.setting.spec
         self._session, self._steps = session, context.steps
         self._guard, self._position, self._watch = context.guard, context.position, context.stopwatch
         self._resume_point = ResumePoint(self._steps, self._position)

@@ -26,7 +26,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from orch_core.contracts.errors import LoopError
+from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_core.contracts.ids import Shard
 from orch_core.worker.internals import frame_variables
 from orch_core.worker.internals.backward_patch import intercept_backward
@@ -37,6 +37,7 @@ from orch_core.worker.loops.forward_backward_passes import Passes
 from orch_core.worker.loops.position import AnyLoader
 from orch_core.worker.state.kept_local_variables import LoopVariables
 from orch_core.worker.step.gradient_collection import Gradients
+from orch_core.worker.step.recut_checks import FRAMEWORK_LOOP
 
 T = TypeVar("T")
 
@@ -60,6 +61,8 @@ class Iterations:
     saves_early_failures = True  # the step's state is saved after an exception before the backward pass
 
     def __init__(self, batch_loop: BatchLoop, loader: AnyLoader, variables: LoopVariables, *, shares: bool) -> None:
+        if batch_loop.spec.recut_after_s is not None and not self.saves_early_failures:
+            raise ConfigurationError(FRAMEWORK_LOOP)
         self._batch_loop, self._context, self._loader = batch_loop, batch_loop.context, loader
         self._steps = self._context.steps
         self._batches = batch_loop.batches(loader, "run.loader()")

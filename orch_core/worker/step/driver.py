@@ -43,6 +43,7 @@ from orch_core.protocol.checkpoint.part_writers import Writers, alone
 from orch_core.protocol.worker.stepper import (
     ApplyBeside,
     EnterView,
+    FallBack,
     Fetch,
     Give,
     LookBack,
@@ -69,6 +70,7 @@ from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.snapshot import Snapshot
 from orch_core.worker.state.training_progress import History
+from orch_core.worker.step import recut_checks
 from orch_core.worker.step.current_step_record import Work
 from orch_core.worker.step.curve_recorder import CurveRecorder
 from orch_core.worker.step.gradient_collection import Gradients
@@ -198,6 +200,7 @@ class StepDriver:
                 f"--sync {reducer.name} does not work with --procs-per-worker yet: use the default strategy, or run a "
                 f"script with its own gradient exchange under `orch torchrun`"
             )
+        recut_checks.check_script(self._spec, self.carried, has_owners=bool(state.owners.names))
         self._end = StepEnd(
             self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
         )
@@ -643,6 +646,8 @@ class StepDriver:
                     self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:
                     stepper.looked_back()
+            case FallBack():
+                state.fall_back()
             case MoveState():
                 state.move(task, links)
             case ApplyBeside(_, results):
@@ -666,6 +671,14 @@ class StepDriver:
         if self._ranks.decided("saving before the exit", lambda: bool(name)):
             self._bridge.end_with(name)
         self._bridge.clear_doing()
+
+    def fall_back(self) -> NoReturn:
+        """Report that a pass has run out of memory, and serve the state of its step until this worker is replaced."""
+        self._state.reducer.overlap.end()
+        with self._bridge as stepper:
+            stepper.run_out_of_memory()
+        self._bridge.tell_now(doing="has run out of memory")
+        raise AssertionError(f"{self._run_between_steps()} came to a script that has ended")
 
     def lone_writer(self) -> Writers | None:
         """Return this worker as the only writer of the open step's state, or None if that state cannot be saved.

@@ -14,10 +14,11 @@ from functools import partial
 from torch import Tensor
 
 from orch_core.checkpoints import manifests
-from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.cursor import Cursor, with_resharding
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
+from orch_core.dataplane.step.barrier import STATE_LOST
 from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty, release_free_memory
@@ -216,10 +217,7 @@ class HeldState:
             self.arrival.drop_remarks()
         self._checkpoints.enter_view(plan, is_mean=self.reducer.strategy.is_mean)
         self.owners.enter(plan)
-        if (
-            self._stepper.shards != self.reducer.shards
-        ):  # training restarts with another shard count than the first time
-            self.history.cuts = ()
+        if self._stepper.shards != self.reducer.shards:  # training restarts with another count than the first time
             self.reshard()
         if lost:
             self.reducer.start_again(lost)
@@ -241,8 +239,15 @@ class HeldState:
         self.reducer.cut(shards)
         self.carried.cut(shards)
         self.history.cursor = replace(self.cursor, shards=shards)
-        self.history.cuts = (*self.history.cuts, (int(self.made), shards))
+        self.history.cuts = with_resharding(self.history.cuts, int(self.made), shards)
         logger.info("event=cut-anew step=%d shards=%d strategy_state_lost=%s", self._stepper.next_step, shards, lost)
+
+    def fall_back(self) -> None:
+        """Switch to the Stepper's shard count from the open step on, which other workers will compute."""
+        if self.history.cuts[-1][0] == self.made and not self.reducer.strategy.is_mean:
+            self.exactness.why = self.exactness.why or STATE_LOST  # by a cut that the history no longer shows
+        self.reshard()
+        self._bridge.tell_now(cursor=self.cursor, doing="keeps the state for a new worker, which repeats this step")
 
     # ---------------------------------------------------------------- copies of the state
 

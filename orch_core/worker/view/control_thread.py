@@ -284,6 +284,8 @@ class ControlThread:
         if self._leave_due is not None and now >= self._leave_due:
             self._leave_due = None
             self._leave()
+        if (fallback := reading.position.fallback) is not None and fallback.is_adopted:
+            self._last_hours.told_at = self._last_hours.told_at or now  # it saves a state that no worker takes over
         self._poll_leaderless(now, told)
         self._poll_shutdown(now, told.goes_with)
         if os.getppid() != self._parent:

@@ -16,6 +16,7 @@ from tests.simulator.scenarios import (
     leaving,
     local_ranks,
     owning,
+    recutting,
     relaying,
     saving,
 )
@@ -32,6 +33,7 @@ __all__ = [
     "leaving",
     "local_ranks",
     "owning",
+    "recutting",
     "relaying",
     "saving",
 ]

@@ -1,0 +1,101 @@
+"""Real jobs with `--recut-after`: the summary's shards repeat them, also after a pass has run out of memory."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from orch_core.testing.live import LiveJob, members, plain_weights, run_job
+
+SCRIPT = Path(__file__).parents[1] / "scripts" / "tight_memory.py"
+FITS = "12"  # samples: a quarter of the batch
+
+pytestmark = pytest.mark.live
+thorough = pytest.mark.thorough
+
+
+def drained(folder, *options, **env):
+    flags = ["--recut-after", "0.2", *options]
+    return LiveJob(folder, SCRIPT, workers=4, shards=None, options=flags, env={**env, "GATE": str(folder / "gate")})
+
+
+def drain(job):
+    job.wait_step(2)
+    job.orch("drain", "w3")
+
+
+def has_shards(count):
+    return lambda status: sorted(shard for row in members(status) for shard in row["shards"]) == [*range(count)]
+
+
+def is_replaced(status):
+    return len(members(status)) == 3 and not any(row["id"].endswith(".1") for row in members(status))
+
+
+def repeatable_cuts(job, loop="explicit"):
+    """Let the job finish, check that it has lost nothing and can be repeated, and return its shard counts."""
+    (job.folder / "gate").touch()
+    ended = job.finish()
+    assert ended.code == 0, ended.output[-3000:]
+    summary = ended.summary
+    assert (summary["steps"], summary["lost_steps"], summary["bit_exact"]) == (300, 0, True)
+    assert re.search(rf"repeat with +--seed 7 --shards {summary['cuts']}\n", ended.output)
+    assert summary["weights_sha256"] == plain_weights(SCRIPT, shards=summary["cuts"], LOOP=loop)
+    return re.sub(r"@\d+", "", summary["cuts"])
+
+
+@thorough
+def test_batches_are_cut_anew_until_the_worker_is_back(tmp_path):
+    with drained(tmp_path) as job:
+        drain(job)
+        job.wait("three shards", has_shards(3))
+        job.orch("scale", "4")
+        job.wait("four shards", has_shards(4))
+        assert repeatable_cuts(job).startswith("4,3,4")
+
+
+@pytest.mark.parametrize(
+    ("loop", "env", "cuts"),
+    [
+        ("loader", {"LARGER_STEPS": "3"}, "4,3,4"),
+        pytest.param("explicit", {}, "4", marks=thorough),
+        pytest.param("explicit", {"LARGER_STEPS": "3", "TIGHT_SLOT": "w1"}, "4,3,4", marks=thorough),
+        pytest.param("stream", {}, "4", marks=thorough),
+        pytest.param("stream", {"LARGER_STEPS": "6", "TIGHT_SLOT": "w0"}, "4,3,4", marks=thorough),
+    ],
+)
+def test_a_lack_of_memory_returns_to_the_earlier_cut_and_loses_no_step(tmp_path, loop, env, cuts):
+    with drained(tmp_path, "--checkpoint", "off", LOOP=loop, FITS=FITS, **env) as job:
+        drain(job)
+        job.wait("new workers", is_replaced)
+        assert repeatable_cuts(job, loop) == cuts
+        assert "ran out of memory with 3 shards: the job returns to 4" in job.output()
+
+
+@thorough
+def test_a_worker_that_dies_while_it_hands_over_the_state_loses_no_step(tmp_path):
+    with drained(tmp_path, "--checkpoint", "off", FITS=FITS, LARGER_STEPS="3", SLOW_START="3") as job:
+        drain(job)
+        status = job.wait(
+            "a fallback", lambda status: sum("keeps the state" in w["doing"] for w in status["workers"]) == 2
+        )
+        job.kill(next(row["pid"] for row in status["workers"] if "keeps the state" in row["doing"]))
+        job.wait("new workers", is_replaced)
+        assert repeatable_cuts(job) == "4,3,4"
+
+
+@thorough
+def test_a_lack_of_memory_with_all_shards_fails_the_job(tmp_path):
+    ended = run_job(tmp_path, SCRIPT, workers=2, shards=None, options=["--recut-after", "1"], env={"FITS": FITS})
+    assert (ended.code, ended.summary["failure"]["step"]) == (1, 0)
+    assert "OutOfMemoryError" in ended.summary["failure"]["message"]
+
+
+@thorough
+@pytest.mark.parametrize(
+    ("options", "env", "named"), [([], {"CARRY": "1"}, "run.carry()"), (["--sync", "paramserver"], {}, "--sync")]
+)
+def test_state_that_cannot_follow_a_new_cut_is_refused(tmp_path, options, env, named):
+    ended = run_job(tmp_path, SCRIPT, workers=2, options=["--recut-after", "1", *options], env=env)
+    assert ended.code == 2
+    assert f"--recut-after does not work with {named}" in ended.output

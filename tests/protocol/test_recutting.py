@@ -1,0 +1,139 @@
+"""Tests of the pure rules of `--recut-after`. The simulator tests how they work together."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause, IncarnationState, Slot, Training, View, ViewMember
+from orch_core.contracts.cursor import Fallback, Resharding, parse_reshardings, shown, with_resharding
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_core.protocol.leader.next_cluster_state import Observed, command, hear, initial_cluster_state
+from orch_core.protocol.leader.recutting import STRANDED, end_if_stranded, even_shards, fall_back, recut
+from orch_core.protocol.sharding.shard_assignment import Position
+from orch_core.protocol.worker.stepper import Instructions, Stepper
+from orch_core.protocol.worker.view_plan import make_plan, stand
+
+SPEC = JobSpec("job", workers=8, max_workers=16, shards=8, fixed_shards=False, recut_after_s=60.0)
+NOBODY = Observed({}, {})
+
+
+def view_of(count):
+    return View(1, tuple(ViewMember(f"w{i}.1", "") for i in range(count)), Cause.START, "", 0, 0.0)
+
+
+def with_members(count, state=None):
+    view = view_of(count)
+    places = tuple(Slot(worker[:-2], worker, IncarnationState.MEMBER) for worker in view.workers)
+    state = state or initial_cluster_state(SPEC, 0.0)
+    return replace(state, views=(view,), places=places, formed=1, formed_members=view.workers)
+
+
+def reporting(**fields):
+    return Observed({"w0.1": hear(None, WorkerStatus("w0.1", 1, 1, "", "", Phase.TRAINING, **fields), 0.0)}, {})
+
+
+def after_waiting(state, observed=NOBODY):
+    return recut(recut(state, observed, 1000.0)[0], observed, 1060.0)[0]
+
+
+@pytest.mark.parametrize(
+    ("full", "workers", "shards"), [(8, 7, 7), (8, 5, 5), (8, 4, 8), (8, 3, 6), (8, 1, 8), (32, 7, 28), (4, 7, 4)]
+)
+def test_shards_grow_as_little_as_possible(full, workers, shards):
+    assert even_shards(full, workers) == shards
+
+
+def test_fewer_shards_are_requested_when_the_time_is_up():
+    state, due = recut(with_members(7), NOBODY, 100.0)
+    assert (state.cut, due) == (None, 160.0)
+    assert recut(state, NOBODY, 159.0)[0] is state
+    assert recut(state, NOBODY, 160.0)[0].cut == Resharding(1, 7)
+
+
+def test_the_time_begins_again_with_each_absence():
+    state, _ = recut(with_members(7), NOBODY, 100.0)
+    state, _ = recut(with_members(8, state), NOBODY, 110.0)
+    assert recut(with_members(7, state), NOBODY, 200.0)[1] == 260.0
+
+
+def test_the_full_count_is_requested_as_soon_as_the_worker_is_back():
+    assert recut(with_members(8, after_waiting(with_members(7))), NOBODY, 1061.0)[0].cut == Resharding(2, 8)
+
+
+def test_a_drained_worker_is_missing():
+    assert after_waiting(command(with_members(8), "drain", {"worker": "w3"}, 0.0)).cut.shards == 7
+
+
+def test_a_worker_that_was_scaled_away_is_not_missing():
+    state = with_members(8, initial_cluster_state(replace(SPEC, fixed_shards=True), 0.0))
+    assert after_waiting(command(state, "scale", {"workers": "7"}, 0.0)).cut is None
+
+
+def test_scaling_sets_the_count_to_which_the_job_returns():
+    state = after_waiting(with_members(7))
+    state = command(state, "scale", {"workers": "7"}, 0.0)
+    assert Instructions.of(state).full_shards == 7
+    state = after_waiting(command(state, "scale", {"workers": "10"}, 0.0))
+    assert state.cut.shards == 7
+    assert recut(with_members(10, state), NOBODY, 2000.0)[0].cut.shards == 10
+
+
+def test_a_job_without_the_option_keeps_its_shards():
+    state = with_members(7, initial_cluster_state(replace(SPEC, recut_after_s=None), 0.0))
+    assert after_waiting(state) is state
+
+
+def test_a_resumed_job_does_not_keep_the_cut_of_its_checkpoint():
+    assert initial_cluster_state(replace(SPEC, resume=("name",)), 0.0).cut == Resharding(1, 8)
+
+
+def test_irregular_epochs_keep_their_shards_and_say_so_once():
+    state = after_waiting(with_members(7), reporting(training=Training(1, 100, 10, regular=False)))
+    assert state.cut is None
+    assert ["irregular" in event.text for event in state.events] == [True]
+
+
+def test_a_count_that_has_run_out_of_memory_is_not_requested_again():
+    state = fall_back(after_waiting(with_members(7)), reporting(fallback=Fallback(8, too_few=7)), 0.0)
+    assert (state.cut, state.draining) == (Resharding(2, 8), ("w0.1",))
+    assert after_waiting(with_members(6, replace(state, draining=()))).cut == Resharding(2, 8)
+
+
+def test_a_job_ends_if_nothing_can_take_over_the_state_of_its_last_member():
+    observed, waiting = reporting(fallback=Fallback(8, too_few=7)), with_members(1)
+    assert end_if_stranded(waiting, observed, 0.0) is waiting
+    assert end_if_stranded(replace(waiting, stop="stopped"), observed, 0.0).status is JobStatus.STOPPED
+    assert end_if_stranded(replace(waiting, wanted=1), observed, 0.0).failure.message == STRANDED
+    saving = replace(waiting, wanted=1, job=replace(SPEC, checkpoint="folder"))
+    assert end_if_stranded(saving, observed, 0.0) is saving
+
+
+def test_one_fallback_gives_the_plan_its_shards_and_voids_all_passes():
+    working = Position(4, partials=((0,),), computing=1, shards=2, shard_state=(0,))
+    positions = {"w0.1": working, "w1.1": Position(4, shards=2, fallback=Fallback(3, too_few=2))}
+    plan = make_plan(view_of(2), "w0.1", positions, 3)
+    assert (plan.step, plan.first_assignment, plan.first_moves) == (5, ((0,), (1, 2)), ())
+
+
+@pytest.mark.parametrize("late", [Position(4, shards=2), Position(4, shards=3, fallback=Fallback(3))])
+def test_results_go_only_to_a_worker_that_can_apply_them(late):
+    ahead = Position(5, shards=3, applied_shards=3, keeps=True)
+    standing = stand({"w0.1": ahead, "w1.1": late, "w2.1": Position(4, shards=3)})
+    assert (standing.overtaken, standing.lagging) == (("w1.1",), ("w2.1",))
+
+
+def test_a_new_cut_begins_after_a_training_step_and_not_after_an_evaluation():
+    stepper = Stepper(8, applied=0, full_shards=8)
+    for step, learns, shards in ((1, False, 8), (2, True, 7)):
+        stepper.enter(learns=learns)
+        stepper.apply_beside(step, (), stop=False, now=0.0, cut=Resharding(1, 7))
+        assert stepper.shards == shards
+
+
+@pytest.mark.parametrize(
+    ("before", "step", "shards", "after"),
+    [("8,7@5", 9, 8, "8,7@5,8@9"), ("8,7@5", 5, 8, "8"), ("8,7@5,6@9", 9, 8, "8,7@5,8@9"), ("8", 0, 4, "4")],
+)
+def test_a_cut_that_no_step_has_used_leaves_the_history(before, step, shards, after):
+    assert shown(with_resharding(parse_reshardings(before), step, shards)) == after

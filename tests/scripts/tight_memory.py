@@ -1,0 +1,68 @@
+"""A script whose passes run out of memory with more than FITS samples, after LARGER_STEPS steps with such passes.
+
+LOOP is "explicit", "loader" or "stream". TIGHT_SLOT limits the lack of memory to one slot. Steps are slow until the
+file GATE exists, and a replacement takes SLOW_START seconds to start.
+"""
+
+import os
+import time
+
+import torch
+import torch.nn.functional as F
+from torch.utils.data import IterableDataset, TensorDataset, get_worker_info
+
+import orch_core as orch
+
+LOOP, WORKER = os.environ.get("LOOP", "explicit"), os.environ.get("ORCH_WORKER", "")
+FITS = int(os.environ.get("FITS", "1000")) if WORKER.startswith(os.environ.get("TIGHT_SLOT", "")) else 1000
+GATE = os.environ.get("GATE", "")
+
+
+class Rows(IterableDataset):
+    def __iter__(self):
+        info = get_worker_info()
+        for index in range(len(data)) if info is None else range(info.id, len(data), info.num_workers):
+            yield data[index]
+
+
+if WORKER.endswith(".2"):
+    time.sleep(float(os.environ.get("SLOW_START", "0")))
+run = orch.init()
+g = torch.Generator().manual_seed(5)
+data = TensorDataset(torch.randn(240, 8, generator=g), torch.randn(240, 2, generator=g))
+model = torch.nn.Sequential(
+    torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 2)
+)
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+run.prepare(model, optimizer)
+if os.environ.get("CARRY"):
+    run.carry(hidden=None)
+rows, larger_steps = Rows(), set()
+
+
+def loss_of(x, y):
+    loss = F.mse_loss(model(x), y)
+    if len(x) > FITS:
+        larger_steps.add(run.step)
+        if len(larger_steps) > int(os.environ.get("LARGER_STEPS", "0")):
+            raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
+    return loss
+
+
+def update():
+    optimizer.step()
+    optimizer.zero_grad()
+    if GATE and not os.path.exists(GATE):
+        time.sleep(0.1 if run.step < 200 else 1.0)
+
+
+for _ in run.epochs(steps=int(os.environ.get("STEPS", "300"))):
+    if LOOP == "explicit":
+        for batch in run.batches(data, batch_size=48):
+            for x, y in batch:
+                loss_of(x, y).backward()
+            update()
+    else:
+        for x, y in run.loader(rows if LOOP == "stream" else data, batch_size=48):
+            loss_of(x, y).backward()
+            update()
