@@ -86,6 +86,7 @@ BENCHMARKS = (
     Benchmark("member_costs", "scale_member_costs.py", "", None),
     Benchmark("engines", "engines.py", "--only ssh slurm", None),
     Benchmark("fluid", "slow_worker_balancing.py", "--rounds 2", "--rounds 1"),
+    Benchmark("missing-worker", "missing_worker.py", "", None),
     Benchmark("allocator", "allocator.py", "--rounds 1", "--rounds 1 --steps 10"),
     Benchmark("strategies", "strategies.py", "--only mlp-1m quantized powersgd topk", None),
     Benchmark(
