@@ -71,7 +71,8 @@ class Memory:
             return  # the previous command of a job script has used the same endpoint
         if own.job.cluster is not None and own.job.cluster.follows == cluster_state.started_at != 0:
             return  # likewise, but this client has missed that job's end
-        if own.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
+        # A state without a view may be from a start whose log was lost too, before it had recovered anything.
+        if own.view is None or cluster_state.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
             self._since = self._since if self._known else now
             # Most clients send the same state, which is large if they are many.
             same = (

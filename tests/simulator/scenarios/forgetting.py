@@ -25,6 +25,23 @@ def the_only_coordinator_forgets_everything(play: Play) -> None:
     play.when(play.joins("w1.2"), play.reached)
 
 
+@scenario(coordinators=1, steps=200)
+def a_new_worker_knows_only_a_log_that_is_lost_too(play: Play) -> None:
+    """It has heard only the coordinator's second start, and is stopped while the third one recovers the job."""
+
+    def has_heard() -> bool:
+        return play.living("w1.2") and play.worker("w1.2").cluster_state is not None
+
+    def forget_again() -> None:
+        if play.cluster_state.view is None:
+            play.reached()
+        _forget(play)
+
+    play.when(play.applies("w0.1", 5), lambda: _forget(play), play.kill("w1.1"))
+    play.when(has_heard, play.stop("w1.2"), forget_again, play.later(4.0, play.thaw("w1.2")))
+    play.expect("it joins", lambda: "w1.2" in play.view())
+
+
 @scenario(coordinators=1, steps=7)
 def all_are_done_while_nobody_leads(play: Play) -> None:
     """They report to the next coordinator before they hear what it lacks. It takes none of them for a new worker that
