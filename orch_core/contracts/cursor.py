@@ -151,6 +151,12 @@ def parse_reshardings(text: str) -> Reshardings:
     return tuple(found)
 
 
+def planned_resharding(cuts: Reshardings, cursor: Cursor, step: Step, number: int) -> Resharding | None:
+    """Return the successor of resharding `number` that `cuts` plan after protocol step `step` at `cursor`, if any."""
+    shards = dict(cuts).get(cursor.made(step) + (cursor.kind is ExchangeKind.STEP))
+    return None if shards is None else Resharding(number + 1, shards)
+
+
 def with_resharding(cuts: Reshardings, step: int, shards: int) -> Reshardings:
     """Return a history of shard counts that has `shards` from `step` on, in place of any count planned for `step`."""
     earlier = tuple(cut for cut in cuts if cut[0] < step)

@@ -32,7 +32,13 @@ def is_replaced(status):
     return len(members(status)) == 3 and not any(row["id"].endswith(".1") for row in members(status))
 
 
-def repeatable_cuts(job, loop="explicit"):
+def holders(status):
+    """Return the members of the view that wait to be replaced."""
+    present = {member["worker"] if isinstance(member, dict) else member for member in status["view"]["members"]}
+    return [row for row in status["workers"] if row["id"] in present and row["state"] == "leaving"]
+
+
+def repeatable_cuts(job, **env):
     """Let the job finish, check that it has lost nothing and can be repeated, and return its shard counts."""
     (job.folder / "gate").touch()
     ended = job.finish()
@@ -40,7 +46,7 @@ def repeatable_cuts(job, loop="explicit"):
     summary = ended.summary
     assert (summary["steps"], summary["lost_steps"], summary["bit_exact"]) == (300, 0, True)
     assert re.search(rf"repeat with +--seed 7 --shards {summary['cuts']}\n", ended.output)
-    assert summary["weights_sha256"] == plain_weights(SCRIPT, shards=summary["cuts"], LOOP=loop)
+    assert summary["weights_sha256"] == plain_weights(SCRIPT, shards=summary["cuts"], **env)
     return re.sub(r"@\d+", "", summary["cuts"])
 
 
@@ -60,7 +66,7 @@ def test_batches_are_cut_anew_until_the_worker_is_back(tmp_path):
         ("loader", {"LARGER_STEPS": "3"}, "4,3,4"),
         pytest.param("explicit", {}, "4", marks=thorough),
         pytest.param("explicit", {"LARGER_STEPS": "3", "TIGHT_SLOT": "w1"}, "4,3,4", marks=thorough),
-        pytest.param("stream", {}, "4", marks=thorough),
+        pytest.param("stream", {"LARGER_STEPS": "3"}, "4,3,4", marks=thorough),
         pytest.param("stream", {"LARGER_STEPS": "6", "TIGHT_SLOT": "w0"}, "4,3,4", marks=thorough),
     ],
 )
@@ -68,20 +74,30 @@ def test_a_lack_of_memory_returns_to_the_earlier_cut_and_loses_no_step(tmp_path,
     with drained(tmp_path, "--checkpoint", "off", LOOP=loop, FITS=FITS, **env) as job:
         drain(job)
         job.wait("new workers", is_replaced)
-        assert repeatable_cuts(job, loop) == cuts
+        assert repeatable_cuts(job, LOOP=loop) == cuts
         assert "ran out of memory with 3 shards: the job returns to 4" in job.output()
+
+
+@thorough
+@pytest.mark.parametrize("loop", ["explicit", "loader"])
+def test_a_step_that_unfreezes_parameters_and_clears_old_gradients_can_be_repeated(tmp_path, loop):
+    env = {"LOOP": loop, "UNFREEZE_AT": "60"}
+    with drained(tmp_path, "--checkpoint", "off", FITS=FITS, TIGHT_SLOT="w1", **env) as job:
+        drain(job)
+        job.wait("new workers", is_replaced)
+        assert repeatable_cuts(job, **env) == "4,3,4"
+        assert "new workers repeat step 60" in job.output()
 
 
 @thorough
 def test_a_worker_that_dies_while_it_hands_over_the_state_loses_no_step(tmp_path):
     with drained(tmp_path, "--checkpoint", "off", FITS=FITS, LARGER_STEPS="3", SLOW_START="3") as job:
         drain(job)
-        status = job.wait(
-            "a fallback", lambda status: sum("keeps the state" in w["doing"] for w in status["workers"]) == 2
-        )
-        job.kill(next(row["pid"] for row in status["workers"] if "keeps the state" in row["doing"]))
+        status = job.wait("a fallback", lambda status: len(holders(status)) == len(status["view"]["members"]) == 2)
+        job.kill(holders(status)[0]["pid"])
         job.wait("new workers", is_replaced)
         assert repeatable_cuts(job) == "4,3,4"
+        assert "killed by signal 9" in job.output()
 
 
 @thorough

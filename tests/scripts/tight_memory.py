@@ -1,7 +1,8 @@
 """A script whose passes run out of memory with more than FITS samples, after LARGER_STEPS steps with such passes.
 
 LOOP is "explicit", "loader" or "stream". TIGHT_SLOT limits the lack of memory to one slot. Steps are slow until the
-file GATE exists, and a replacement takes SLOW_START seconds to start.
+file GATE exists, and a replacement takes SLOW_START seconds to start. With UNFREEZE_AT, that step is the first to lack
+memory and to train the first layer, and gradients are cleared before the backward pass instead of after the update.
 """
 
 import os
@@ -15,7 +16,7 @@ import orch_core as orch
 
 LOOP, WORKER = os.environ.get("LOOP", "explicit"), os.environ.get("ORCH_WORKER", "")
 FITS = int(os.environ.get("FITS", "1000")) if WORKER.startswith(os.environ.get("TIGHT_SLOT", "")) else 1000
-GATE = os.environ.get("GATE", "")
+GATE, UNFREEZE_AT = os.environ.get("GATE", ""), int(os.environ.get("UNFREEZE_AT", "0"))
 
 
 class Rows(IterableDataset):
@@ -34,6 +35,7 @@ model = torch.nn.Sequential(
     torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8), torch.nn.Dropout(0.2), torch.nn.Linear(8, 2)
 )
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+model[0].requires_grad_(not UNFREEZE_AT)
 run.prepare(model, optimizer)
 if os.environ.get("CARRY"):
     run.carry(hidden=None)
@@ -42,16 +44,23 @@ rows, larger_steps = Rows(), set()
 
 def loss_of(x, y):
     loss = F.mse_loss(model(x), y)
-    if len(x) > FITS:
+    if len(x) > FITS and run.step >= UNFREEZE_AT:
         larger_steps.add(run.step)
         if len(larger_steps) > int(os.environ.get("LARGER_STEPS", "0")):
             raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 2.00 GiB")
     return loss
 
 
+def begin():
+    if UNFREEZE_AT:
+        model[0].requires_grad_(run.step >= UNFREEZE_AT)
+        optimizer.zero_grad()
+
+
 def update():
     optimizer.step()
-    optimizer.zero_grad()
+    if not UNFREEZE_AT:
+        optimizer.zero_grad()
     if GATE and not os.path.exists(GATE):
         time.sleep(0.1 if run.step < 200 else 1.0)
 
@@ -59,10 +68,12 @@ def update():
 for _ in run.epochs(steps=int(os.environ.get("STEPS", "300"))):
     if LOOP == "explicit":
         for batch in run.batches(data, batch_size=48):
+            begin()
             for x, y in batch:
                 loss_of(x, y).backward()
             update()
     else:
         for x, y in run.loader(rows if LOOP == "stream" else data, batch_size=48):
+            begin()
             loss_of(x, y).backward()
             update()

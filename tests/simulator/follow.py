@@ -2,6 +2,7 @@
 workers."""
 
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from orch_core.contracts.cluster_state import ClusterState
@@ -196,7 +197,9 @@ class Following:
                 had = Step(step - 1) if is_state else step
                 if self.follower.had is not None and had <= self.follower.had:
                     return  # it came from the previous feeder already
-                if (steps.arrive_state if is_state else steps.arrive_results)(step, payload, payload.ended_in):
+                learns = not self.worker.simulation.course.trip(step)
+                arrive = steps.arrive_state if is_state else partial(steps.arrive_results, learns=learns)
+                if arrive(step, payload, payload.ended_in, payload.cut):
                     self.follower.had = had
                     self.worker.point("fed beside")
                     self.worker.wake()

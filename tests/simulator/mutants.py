@@ -143,8 +143,7 @@ end-kept-local: a member that does not know where training ended before still en
 stop-kept-local: the members end at the step that the barrier decides
     worker.stepper.Stepper._leave_inner: if stop: => if stop and self.stop_asked:
 cut-by-own-order: the shard count changes only once all members have received the request
-    worker.stepper.Stepper._leave_inner: cut is not None and cut.number > self.cut
-        => (cut := self.ordered).number > self.cut
+    worker.stepper.Stepper._leave_inner: self.shards), cut, => self.shards), self.ordered,
 deal-by-own-clock: all members know the same costs
     worker.stepper.Stepper._leave_inner: applied(step, costs) => applied(step, (self.cost,) * len(costs))
 deal-flaps: the shard assignment changes only after several consecutive barriers favour it
@@ -377,6 +376,8 @@ servers-forget: servers that were alone finish what they have begun
 # the log of the only coordinator is lost
 lost-log-unnoticed: a leader with a new log collects the clients' cluster states before it decides
     leader.log_recovery.Memory.hear: if not self.alone or knows( => if True or knows(
+viewless-client-ignored: a client that knows only a start whose log was lost again is told the recovered state
+    leader.log_recovery.Memory.hear: or cluster_state.view is None =>
 decides-before-it-listens: no first view begins while a worker is in one
     leader.log_recovery.Memory.listens: return any( => return False and any(
 old-log-decides-at-once: the only coordinator decides nothing until clients have had time to show that its log is old
@@ -409,6 +410,8 @@ never-cuts-back: the full shard count returns with the missing worker
     leader.recutting.recut: if wanted == _requested( => if wanted >= _requested(
 tries-too-few-again: a shard count that has run out of memory is not requested again
     leader.recutting._rule_out: too_few=too_few, =>
+backlog-hides-shards: a joiner's hello has the shard count that follows from the results that it has yet to apply
+    worker.stepper.Stepper.position: shards = self._received_cut.shards => shards = 0
 plan-ignores-fallback: a view's plan has the shard count to which a member falls back
     worker.view_plan._shards_of: if position.fallback is None else position.fallback.shards =>
 computes-with-own-shards: a member whose shard count is not the plan's falls back too

@@ -279,6 +279,8 @@ class Script:
                     self.worker.give_way("there is a newer checkpoint than its state")
                 self.steps.looked_back()
             case stepper.FallBack(step):
+                if not self.swarm.out_of_memory:
+                    raise Violation(f"{self.worker.name} falls back, although no pass has run out of memory")
                 self.worker.world.say(f"{self.worker.name} falls back to {self.steps.shards} shards in step {step}")
                 self.shard_state = set(self.steps.position.shard_state)
                 self.worker.hop(self.worker.begin_shutdown)

@@ -50,8 +50,9 @@ def even_shards(full: int, workers: int) -> int:
 def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
     """Request the shard count that suits the present members. Return the state, and the Unix time to check again."""
     job, record = cluster_state.job, cluster_state.recutting
-    workers = workers_in(w for w in cluster_state.living_members if not cluster_state.sends_away(w))
-    if record is None or job.recut_after_s is None or not workers:
+    if record is None or job.recut_after_s is None:
+        return cluster_state, None
+    if not (workers := workers_in(w for w in cluster_state.living_members if not cluster_state.sends_away(w))):
         return cluster_state, None
     wanted = even_shards(record.shards, workers) if workers < record.workers else record.shards
     if record.too_few < wanted < record.shards and _is_irregular(cluster_state, observed):

@@ -335,6 +335,7 @@ class Stepper:
     _arrived: deque[_Arrived] = field(default_factory=deque)
     _received: Step | None = None  # during catch-up: the newest step whose results have arrived
     _received_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended that step
+    _received_cut: Resharding = NO_RESHARDING  # the resharding that will be in effect after that step
     _expected: Step = BEFORE_FIRST_STEP  # the newest one whose results are on their way
     _frozen: bool = False  # a hello has reported the position, so no more catch-up data is accepted
     _catching_up_since: float | None = None  # when it applied its first step as a joiner
@@ -414,7 +415,8 @@ class Stepper:
     @property
     def position(self) -> Position:
         if self._received is not None and (self.applied is None or self._received > self.applied):
-            return Position(self._received, cost=self.cost, ended_in=self._received_in, owned=self.owned)
+            shards = self._received_cut.shards
+            return Position(self._received, cost=self.cost, shards=shards, ended_in=self._received_in, owned=self.owned)
         subtrees = maximal(self._held, self.shards)
         partials = tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
         state, ahead = self._shard_state, self._ahead
@@ -837,12 +839,16 @@ class Stepper:
         if stop:
             self.over = "stop"
         self.reassigned = self._deals is not None and self._deals.applied(step, costs)
-        if self.full_shards and not self._learns:
-            return  # `--shards` can repeat only a change that directly follows a training step
-        if cut is not None and cut.number > self.cut:
-            self.cut = cut.number
-            if cut.shards != self.shards:
-                self._reshard(step, cut.shards)
+        cut = self._cut_after(Resharding(self.cut, self.shards), cut, learns=self._learns)
+        self.cut = cut.number
+        if cut.shards != self.shards:
+            self._reshard(step, cut.shards)
+
+    def _cut_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
+        """Return the resharding in effect after a step that has `present`, and whose barrier has chosen `wanted`."""
+        if self.full_shards and not learns:
+            return present  # `--shards` can repeat only a change that directly follows a training step
+        return wanted if wanted is not None and wanted.number > present.number else present
 
     def _reshard(self, step: Step, shards: int) -> None:
         """Change the shard count after `step`, discarding the strategy state and pass durations of the old shards."""
@@ -927,23 +933,45 @@ class Stepper:
 
     # ---------------------------------------------------------------- outside the view
 
-    def arrive_state(self, step: Step, state: Payload, ended_in: ViewNumber = ViewNumber(0)) -> bool:
-        """Queue a complete State(`step`) received during catch-up. Return False if it is too late to accept it."""
+    def arrive_state(
+        self, step: Step, state: Payload, ended_in: ViewNumber = ViewNumber(0), cut: Resharding = NO_RESHARDING
+    ) -> bool:
+        """Queue a complete State(`step`) received during catch-up. Return False if it is too late to accept it.
+
+        `ended_in` and `cut` are as for :meth:`take`.
+        """
         if not self.takes_more:
             return False
-        self._received, self._received_in = Step(step - 1), ended_in
+        self._received, self._received_in, self._received_cut = Step(step - 1), ended_in, cut
         if step > 0:
             self.owned = nothing(self.owned)
         self._arrived.append(_Arrived(step, state=state))
         return True
 
-    def arrive_results(self, step: Step, results: Payload, ended_in: ViewNumber = ViewNumber(0)) -> bool:
-        """Queue the next step's results, received during catch-up. Return False if it is too late to accept them."""
+    @property
+    def received_cut(self) -> Resharding:
+        """The resharding that will be in effect once all catch-up data is applied."""
+        return self._received_cut
+
+    def arrive_results(
+        self,
+        step: Step,
+        results: Payload,
+        ended_in: ViewNumber = ViewNumber(0),
+        cut: Resharding | None = None,
+        *,
+        learns: bool = True,
+    ) -> bool:
+        """Queue the next step's results, received during catch-up. Return False if it is too late to accept them.
+
+        `ended_in` and `cut` are as for :meth:`apply`, and `learns` as for :meth:`enter`.
+        """
         if not self.takes_more:
             return False
         assert self._received is not None
         assert step == self._received + 1, f"results of step {step} arrived after those of {self._received}"
         self._received, self._received_in = step, ended_in
+        self._received_cut = self._cut_after(self._received_cut, cut, learns=learns)
         self._arrived.append(_Arrived(step, results=results))
         return True
 

@@ -153,7 +153,7 @@ def make_plan(
     if applied is None:
         return None
     if applied == BEFORE_FIRST_STEP and view.fresh:
-        positions = {w: replace(p, applied=BEFORE_FIRST_STEP) if p.applied is None else p for w, p in positions.items()}
+        positions = _with_first_state(positions)
     step, standing = Step(applied + 1), stand(positions)
     holders = [w for w in view.workers if positions[w].applied == applied]
     shards = max(_shards_of(positions[w]) for w in holders) or view.shards or shards
@@ -168,6 +168,7 @@ def make_plan(
     reassigned = reassign_open_step([ordered[member] for member in now], step, shards, [hosts[m] for m in now])
     initial = initial_assignment([ordered[member].cost for member in able], shards, [hosts[m] for m in able])
     first, later = among(now, reassigned, len(ordered)), among(able, initial, len(ordered))
+    moves = () if falls_back else moves_at_start(view.workers, ordered, first, step)  # new shards have no state
     return Plan(
         view=view,
         me=me,
@@ -179,15 +180,22 @@ def make_plan(
         without_state=tuple(w for w in view.workers if positions[w].applied is None),
         first_assignment=first,
         next_assignment=later,
-        first_moves=()
-        if falls_back
-        else moves_at_start(view.workers, ordered, first, step),  # new shards have no state
+        first_moves=moves,
         min_workers=max(min_workers, len(ordered) + 1) if falls_back else min_workers,  # it waits for a replacement
         owned=tuple("" if p.applied is None else p.owned for p in ordered),
         informers=_informers(ViewTree(view, radix), standing.behind, holders, positions),
         radix=radix,
         falls_back=falls_back,
     )
+
+
+def _with_first_state(positions: Mapping[WorkerId, Position]) -> dict[WorkerId, Position]:
+    """Give the members without a state their script's own State(0), with the shard count of any that have it."""
+    shards = max((_shards_of(p) for p in positions.values() if p.applied is not None), default=0)
+    return {
+        w: replace(p, applied=BEFORE_FIRST_STEP, shards=shards or p.shards) if p.applied is None else p
+        for w, p in positions.items()
+    }
 
 
 def _shards_of(position: Position) -> int:

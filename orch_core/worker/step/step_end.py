@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from orch_core import failpoints, telemetry
-from orch_core.contracts.cursor import ExchangeKind, Resharding
+from orch_core.contracts.cursor import ExchangeKind, Resharding, planned_resharding
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
@@ -255,8 +255,7 @@ class StepEnd:
 
     def _next_resharding(self, results: Decision) -> Resharding:
         """Return the resharding for the next step: as ``--shards`` plans it, else the newest that all members know."""
-        planned = dict(self._spec.cuts).get(self._state.made + (self._state.cursor.kind is ExchangeKind.STEP))
-        return results.cut if planned is None else Resharding(self._stepper.cut + 1, planned)
+        return planned_resharding(self._spec.cuts, self._state.cursor, results.step, self._stepper.cut) or results.cut
 
     def _report_reassignment(self, results: Decision) -> None:
         if self._stepper.reassigned:

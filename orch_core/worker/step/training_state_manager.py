@@ -14,7 +14,7 @@ from functools import partial
 from torch import Tensor
 
 from orch_core.checkpoints import manifests
-from orch_core.contracts.cursor import Cursor, with_resharding
+from orch_core.contracts.cursor import Cursor, ExchangeKind, with_resharding
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
@@ -45,6 +45,7 @@ from orch_core.worker.step.member_connections import Links
 from orch_core.worker.view.shared_thread_state import ControlBridge
 
 RELEASE_AFTER = 3  # steps; until then a join's last results and the previous view's buffers may be in use
+EVALUATED_BEFORE = "a step ran out of memory after an evaluation, whose last bits a repeated job may not reproduce"
 
 logger = logging.getLogger(__name__)
 
@@ -244,8 +245,11 @@ class HeldState:
 
     def fall_back(self) -> None:
         """Switch to the Stepper's shard count from the open step on, which other workers will compute."""
-        if self.history.cuts[-1][0] == self.made and not self.reducer.strategy.is_mean:
+        if self.made in dict(self.history.cuts) and not self.reducer.strategy.is_mean:
             self.exactness.why = self.exactness.why or STATE_LOST  # by a cut that the history no longer shows
+        before = None if self.reducer.decision is None else self.reducer.decision.parts[0].cursor
+        if before is not None and before.kind is ExchangeKind.EVALUATION:  # `--shards` would give it the new count
+            self.exactness.why = self.exactness.why or EVALUATED_BEFORE
         self.reshard()
         self._bridge.tell_now(cursor=self.cursor, doing="keeps the state for a new worker, which repeats this step")
 

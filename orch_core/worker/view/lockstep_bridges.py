@@ -44,7 +44,7 @@ class FirstRankBridge(ControlBridge):
     """The bridge of local rank 0, which passes tasks, views and the leader's instructions on to the other ranks."""
 
     def __init__(self, spec: JobSpec, ranks: LocalRanks) -> None:
-        super().__init__(spec.shards, costs_count=spec.deal != "equal")
+        super().__init__(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
         self._ranks = ranks
         self._heard: Heard | None = None
         self._arrived_limit = ARRIVED_BYTES // ranks.size

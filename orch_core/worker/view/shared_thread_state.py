@@ -21,7 +21,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from orch_core.contracts.cluster_state import Finished, Training
-from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.dataplane.step.step_results import Results
@@ -128,7 +128,9 @@ class ControlBridge:
     should poll at once; it must not block.
     """
 
-    def __init__(self, shards: int, wake: Callable[[], None] = lambda: None, *, costs_count: bool = True) -> None:
+    def __init__(
+        self, shards: int, wake: Callable[[], None] = lambda: None, *, costs_count: bool = True, cuts: Reshardings = ()
+    ) -> None:
         self.wake = wake
         self.leave: Callable[[int, str], None] = _stay  # ends the process
         self.feeds = Feeds()  # the joiners that catch up from this worker
@@ -136,6 +138,7 @@ class ControlBridge:
         self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
         self.main_prepares = False  # the main worker's script has yet to reach its training loop
         self._stepper = Stepper(shards, costs_count=costs_count)
+        self._cuts = cuts  # as `--shards` plans them
         self._changed = threading.Condition()
         self._waiting = 0  # threads
         self._group: Group | None = None  # offered and not yet taken
@@ -151,7 +154,7 @@ class ControlBridge:
 
     @classmethod
     def of(cls, spec: JobSpec) -> "ControlBridge":
-        return cls(spec.shards, costs_count=spec.deal != "equal")
+        return cls(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
 
     def __enter__(self) -> Stepper:
         self._changed.acquire()
@@ -308,16 +311,20 @@ class ControlBridge:
     def arrive_state(self, state: Snapshot) -> bool:
         """Hand a completely received state to the stepper. Return False if it came too late to be used."""
         with self as stepper:
-            return stepper.arrive_state(state.step, state, state.ended_in)
+            return stepper.arrive_state(state.step, state, state.ended_in, state.cut)
 
     def arrive_results(self, results: Results, size: int) -> bool:
         """Hand the next step's results, of `size` bytes, to the stepper.
 
         Return False if they came too late to be used.
         """
+        step, cursor, cut = results.step, results.parts[0].cursor, results.cut
+        learns = cursor is None or cursor.kind is ExchangeKind.STEP
         with self as stepper:
-            self._sizes[results.step] = size
-            return stepper.arrive_results(results.step, results, ViewNumber(results.ended_in))
+            self._sizes[step] = size
+            if cursor is not None:
+                cut = planned_resharding(self._cuts, cursor, step, stepper.received_cut.number) or cut
+            return stepper.arrive_results(step, results, ViewNumber(results.ended_in), cut, learns=learns)
 
     # ---------------------------------------------------------------- the control thread
 

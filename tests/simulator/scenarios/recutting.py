@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from orch_core.contracts.ids import Step
 from tests.simulator.play import Play, scenario
 
 _recuts = partial(scenario, workers=4, max_workers=4, shards=4, steps=80, cuts=True, recut_after_s=0.5, follow=True)
@@ -44,6 +45,18 @@ def a_worker_that_is_replaced_in_time_changes_no_bit(play: Play) -> None:
     _keeps_every_step(play, [4])
 
 
+@scenario(workers=2, max_workers=4, shards=2, steps=60, cuts=True, follow=True, slow={"w2": 50.0})
+def a_joiner_with_a_backlog_has_the_only_state(play: Play) -> None:
+    """It is still in its rehearsal, and the leader has requested another shard count than its results lead to."""
+
+    def has_backlog() -> bool:
+        return play.applied("w2.1") > 0 and play.worker("w2.1").script.steps.has_to_catch_up
+
+    play.when(play.applies("w0.1", 2), play.scale(3))
+    play.when(has_backlog, play.kill("w0.1"), play.kill("w1.1"), play.scale(4), play.reached)
+    play.never_begins_anew()
+
+
 @_recuts(out_of_memory=1.0)
 def all_run_out_of_memory_at_once(play: Play) -> None:
     _drain(play)
@@ -59,7 +72,10 @@ def one_runs_out_of_memory_after_many_larger_shards(play: Play) -> None:
     _drain(play)
     play.when(lambda: len(_falling_back(play)) == 3, play.reached)
     shards = play.checks.applied_shards
-    play.expect("that step has all shards", lambda: (shards[39], shards[40]) == (3, 4) and not play.checks.lost_steps)
+    play.expect(
+        "that step has all shards",
+        lambda: (shards[Step(39)], shards[Step(40)]) == (3, 4) and not play.checks.lost_steps,
+    )
 
 
 @_recuts(out_of_memory=1.0)
