@@ -47,6 +47,7 @@ class Benchmark:
         return self.short if short and self.short is not None else self.full
 
 
+REAL = "orch-loader resnet18 llama-lora llama-bf16"
 BENCHMARKS = (
     Benchmark("recovery", "recovery.py", "--kills 10", "--kills 3 --epochs 150"),
     Benchmark("failover", "failover.py", "--kills 5", "--kills 2 --epochs 100"),
@@ -77,6 +78,11 @@ BENCHMARKS = (
         "--batch 96 --only orch orch-loader mlp-4k mlp-1m mlp-25m --pairs 10",
         "--batch 96 --only orch mlp-1m --pairs 5",
     ),
+    Benchmark("real-models", "throughput.py", f"--only {REAL} batchnorm-3 batchnorm-53 --pairs 6", None),
+    Benchmark("real-models-1gbit", "throughput.py", f"--only {REAL} --mbit 1000 --pairs 4", None),
+    Benchmark("memory-cpu", "memory.py", "--only cpu", None),
+    Benchmark("memory-device", "memory.py", "--only device", None),
+    Benchmark("fine-tuning", "fine_tuning.py", "", None),
     Benchmark("loops", "loops.py", "", "--epochs 40 --widths 24"),
     Benchmark("sharded", "sharded.py", "", None),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
