@@ -81,5 +81,10 @@ def test_a_position_is_whole(reference):
     for worker in job.workers.values():
         position = worker.bridge.read().position
         assert position == Position(
-            Step(STEPS - 1), shard_state=position.shard_state, cost=position.cost, shards=SHARDS, ended_in=1
+            Step(STEPS - 1),
+            shard_state=position.shard_state,
+            cost=position.cost,
+            shards=SHARDS,
+            ended_in=1,
+            applied_shards=SHARDS,
         )

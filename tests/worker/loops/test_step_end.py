@@ -10,8 +10,20 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane import GradientSync
 from orch_core.dataplane.reduce import rounds
+from orch_core.dataplane.step.reducer import GradientReducer
 from orch_core.dataplane.strategy import bucket_rounds
-from tests.worker.loops.threaded_job import HANG_S, STEPS, Job, alone, door, joins, reference, same, strategy
+from tests.worker.loops.threaded_job import (
+    HANG_S,
+    STEPS,
+    Job,
+    alone,
+    door,
+    joins,
+    reference,
+    same,
+    strategy,
+    wait_until,
+)
 
 __all__ = ["door", "reference", "strategy"]  # fixtures
 
@@ -127,6 +139,13 @@ def test_a_death_behind_a_round_that_only_one_has_ended_leaves_one_sum_of_the_st
             killed.append(job.kill("w2.1"))
         end(self, result)
 
+    def barrier_after_the_kill(self, part, group, run_barrier=GradientReducer._run_barrier):
+        """A real link cannot deliver a barrier ahead of the partial sums that w2 withholds."""
+        if (self.step, part.member) == (1, 2):
+            wait_until(lambda: killed)
+        return run_barrier(self, part, group)
+
+    monkeypatch.setattr(GradientReducer, "_run_barrier", barrier_after_the_kill)
     monkeypatch.setattr(rounds.Round, "_send_partials", send_none_from_2_to_1)
     monkeypatch.setattr(bucket_rounds.BucketRounds, "_end_round", kill_2_once_0_has_the_sum)
     job = Job(["w0.1", "w1.1", "w2.1"], strategy=Momentum())
