@@ -9,6 +9,7 @@ import hypothesis
 import pytest
 import schemathesis
 from schemathesis import GenerationMode
+from schemathesis.python import asgi
 from schemathesis.specs.openapi.checks import positive_data_acceptance
 
 from orch_dashboard_panel.access_control import Guard
@@ -38,6 +39,7 @@ def api(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr(board.job, "order", order)
     app = Guard(create_app(board), token=TOKEN, host="127.0.0.1", names=frozenset({"testserver"}))
     yield schemathesis.openapi.from_asgi("/api/openapi.json", app)
+    asgi._shutdown()  # otherwise its event loop, which has sockets, runs until the process exits
     board.history.close()
 
 
