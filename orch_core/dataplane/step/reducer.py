@@ -180,7 +180,7 @@ class GradientReducer:
         are frozen; without them, all stay in the buckets.
         """
         made = GlobalStep(step) if made is None else made
-        self._start = self.buffer_layout.capture(present_buffers)
+        self._start = self.buffer_layout.capture(present_buffers, self._start)
         if sums:
             self._buckets.open(made, parameters)
             self.overlap.follow(self.layout)

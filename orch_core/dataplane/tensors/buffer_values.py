@@ -5,6 +5,7 @@ packed into one flat tensor on the host. Large ones are copied one by one, and s
 """
 
 import functools
+import operator
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, overload
@@ -12,10 +13,12 @@ from typing import Any, TypeAlias, overload
 import numpy as np
 import torch
 from torch import Tensor
-from torch._utils import _flatten_dense_tensors, _unflatten_dense_tensors
+from torch._utils import _unflatten_dense_tensors
 
 PACKED_BYTES = 64 << 10  # a larger buffer is not packed
 _PACKED = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.int32, torch.bool)
+_KIND = operator.attrgetter("shape", "dtype", "device")
+_SHAPE_AND_DTYPE = operator.attrgetter("shape", "dtype")
 _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 Flags: TypeAlias = "np.ndarray[Any, np.dtype[np.bool_]]"  # one for each buffer
@@ -29,6 +32,7 @@ class _Pack:
     positions: Positions
     indices: "np.ndarray[Any, Any]"  # the same, for numpy
     starts: "np.ndarray[Any, Any]"  # of each buffer in the flat tensor
+    sizes: list[int]
     likes: tuple[Tensor, ...]  # tensors without memory, in the buffers' shapes
     device: torch.device
 
@@ -40,18 +44,56 @@ class _Plan:
     is_on_host: bool
 
 
+class _Views:
+    """Flat views of the packed buffers. They take longer to make than to use, so they are kept while they are valid.
+
+    They keep the buffers' memory alive, so no other tensor can get one of their addresses.
+    """
+
+    def __init__(self, buffers: Sequence[Tensor], groups: tuple[Positions, ...]) -> None:
+        self.plan = _plan(groups, tuple(map(_KIND, buffers)))
+        self._single = [_KIND(buffers[at]) for at in self.plan.single]
+        self._packs: dict[_Pack, tuple[list[object], list[Tensor]]] = {}
+        for pack in self.plan.packs:
+            each = [buffers[at].detach() for at in pack.positions]
+            is_viewed = all(one.is_contiguous() and one.data_ptr() for one in each)  # a wrapper has no address
+            views = [one.view(-1) for one in each] if is_viewed else []
+            self._packs[pack] = _identity(pack, buffers), views
+
+    def fit(self, buffers: Sequence[Tensor]) -> bool:
+        """Return whether `buffers` are of the same kinds and at the same addresses as when the views were made."""
+        is_packed_alike = all(_identity(pack, buffers) == identity for pack, (identity, _) in self._packs.items())
+        return is_packed_alike and self._single == [_KIND(buffers[at]) for at in self.plan.single]
+
+    def of(self, pack: _Pack, buffers: Sequence[Tensor]) -> list[Tensor]:
+        """Return the views of `pack`, or an empty list if it has none or they are not those of `buffers` any more."""
+        identity, views = self._packs[pack]
+        return views if _identity(pack, buffers) == identity else []
+
+    def flattened(self, pack: _Pack, buffers: Sequence[Tensor]) -> Tensor:
+        """Return a flat copy of those of `buffers`, which must fit, that belong to `pack`."""
+        return torch.cat(self._packs[pack][1] or [buffers[at].detach().reshape(-1) for at in pack.positions])
+
+
 class BufferValues(Sequence[Tensor]):
     """The values that `buffers` have now. Only buffers within one of `groups` are packed together.
 
     `changed` marks those that differ bitwise from `before`, whose copies of large unchanged buffers are shared.
+    `earlier` values of the same buffers only save time.
     """
 
     def __init__(
-        self, buffers: Sequence[Tensor], groups: tuple[Positions, ...] = (), before: "BufferValues | None" = None
+        self,
+        buffers: Sequence[Tensor],
+        groups: tuple[Positions, ...] = (),
+        before: "BufferValues | None" = None,
+        *,
+        earlier: "BufferValues | None" = None,
     ) -> None:
         self._groups, self._count = groups, len(buffers)
-        self._plan = plan = _plan(groups, tuple([(one.shape, one.dtype, one.device) for one in buffers]))
-        self._there = {pack.positions: _flattened([buffers[at] for at in pack.positions]) for pack in plan.packs}
+        self._views: _Views = _views_of(buffers, groups, earlier if before is None else before)
+        self._plan = plan = self._views.plan
+        self._there = {pack.positions: self._views.flattened(pack, buffers) for pack in plan.packs}
         self._flats = self._there if plan.is_on_host else _on_host(self._there)
         self._bits = [_as_integers(flat) for flat in self._flats.values()]  # numpy's calls cost less than torch's
         self.changed = np.zeros(len(buffers), bool) if before is None else self._compare(before, buffers)
@@ -101,7 +143,11 @@ class BufferValues(Sequence[Tensor]):
         pack = next(pack for pack in self._plan.packs if pack.positions == positions)
         if not len(chosen := wanted[pack.indices].nonzero()[0]):
             return
-        views = _unflatten_dense_tensors(flat.to(pack.device, self._flats[positions].dtype), pack.likes)
+        flat = flat.to(pack.device, self._flats[positions].dtype)
+        if len(chosen) == len(positions) and (targets := self._views.of(pack, buffers)):
+            torch._foreach_copy_(targets, flat.split_with_sizes(pack.sizes))
+            return
+        views = _unflatten_dense_tensors(flat, pack.likes)
         if len(chosen) < len(positions):
             views, positions = [views[at] for at in chosen], tuple(positions[at] for at in chosen)
         with torch.no_grad():
@@ -148,10 +194,15 @@ def _differing(pairs: Iterable[tuple[int, Tensor, Tensor]]) -> list[int]:
     return found
 
 
-def _flattened(buffers: Sequence[Tensor]) -> Tensor:
-    flat: Tensor = _flatten_dense_tensors(buffers)
-    flat = flat.detach() if flat.requires_grad else flat
-    return flat.clone() if len(buffers) == 1 else flat  # a single tensor is only viewed
+def _identity(pack: _Pack, buffers: Sequence[Tensor]) -> list[object]:
+    """Return the addresses and kinds of the buffers of `pack`, without running any bytecode for each."""
+    each = [*map(buffers.__getitem__, pack.positions)]
+    return [*map(Tensor.data_ptr, each), *map(Tensor.is_contiguous, each), *map(_SHAPE_AND_DTYPE, each)]
+
+
+def _views_of(buffers: Sequence[Tensor], groups: tuple[Positions, ...], known: BufferValues | None) -> _Views:
+    fits = known is not None and known._groups == groups and len(known) == len(buffers) and known._views.fit(buffers)
+    return known._views if known is not None and fits else _Views(buffers, groups)
 
 
 def _as_integers(flat: Tensor) -> "np.ndarray[Any, Any]":
@@ -180,8 +231,8 @@ def _plan(groups: tuple[Positions, ...], kinds: tuple[tuple[torch.Size, torch.dt
     packs = []
     for (_, _, device), positions in together.items():
         likes = tuple(torch.empty(kinds[at][0], device="meta") for at in positions)
-        starts = np.cumsum([0, *(like.numel() for like in likes[:-1])])
-        packs.append(_Pack(tuple(positions), np.array(positions), starts, likes, device))
+        sizes = [like.numel() for like in likes]
+        packs.append(_Pack(tuple(positions), np.array(positions), np.cumsum([0, *sizes[:-1]]), sizes, likes, device))
     packed = {at for pack in packs for at in pack.positions}
     single = tuple(at for at in range(len(kinds)) if at not in packed)
     return _Plan(tuple(packs), single, all(pack.device.type == "cpu" for pack in packs))

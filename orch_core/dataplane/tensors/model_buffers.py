@@ -59,9 +59,9 @@ class BufferLayout:
     def _positions(self) -> tuple[Positions, ...]:
         return tuple(group.positions for group in self.groups)
 
-    def capture(self, buffers: Sequence[Tensor]) -> BufferValues:
-        """Return a copy of `buffers`, which are those of this layout, or none."""
-        return BufferValues(buffers, self._positions if buffers else ())
+    def capture(self, buffers: Sequence[Tensor], earlier: BufferValues | None = None) -> BufferValues:
+        """Return a copy of `buffers`, which are those of this layout, or none. An `earlier` copy makes that faster."""
+        return BufferValues(buffers, self._positions if buffers else (), earlier=earlier)
 
     async def reduce(self, values: BufferValues, share: float, comm: Comm[Tensor]) -> Tensor:
         """Reduce the `values` that one shard's pass has left. `share` is the shard's relative weight in a mean."""

@@ -1,0 +1,49 @@
+"""Copies of a model's buffers, which reuse views of them for as long as those are valid."""
+
+import pytest
+import torch
+
+from orch_core.dataplane.tensors.buffer_values import BufferValues
+
+GROUPS = ((0, 1),)
+
+
+def replace(buffers):
+    buffers[0] = buffers[0] + 1
+
+
+def swap_data(buffers):
+    buffers[0].data = buffers[0] + 1
+
+
+def transpose(buffers):
+    buffers[0].t_()
+
+
+def shrink(buffers):
+    buffers[0].data = buffers[0][:1]
+
+
+def write(buffers):
+    buffers[0].data.add_(1)
+
+
+@pytest.mark.parametrize("change", [replace, swap_data, transpose, shrink, write])
+def test_a_copy_has_the_present_values_however_a_buffer_has_changed(change):
+    buffers = [torch.arange(4.0).view(2, 2), torch.ones(3)]
+    start = BufferValues(buffers, GROUPS)
+    change(buffers)
+    for now in (start.after(buffers), BufferValues(buffers, GROUPS, earlier=start)):
+        assert [one.tolist() for one in now] == [one.tolist() for one in buffers]
+    assert start.after(buffers).changed.tolist() == [True, False]
+    assert start[0].tolist() == [[0, 1], [2, 3]]
+
+
+@pytest.mark.parametrize("change", [replace, swap_data, transpose, write])
+def test_restoring_writes_to_the_present_buffers(change):
+    buffers = [torch.arange(4.0).view(2, 2), torch.ones(3)]
+    start = BufferValues(buffers, GROUPS)
+    change(buffers)
+    buffers[1].zero_()
+    start.restore(buffers)
+    assert [one.tolist() for one in buffers] == [[[0, 1], [2, 3]], [1, 1, 1]]
