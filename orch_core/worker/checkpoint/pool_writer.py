@@ -23,9 +23,9 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.dataplane.tensors.side_stream import SideStream
 from orch_core.worker.checkpoint import finite_check
-from orch_core.worker.checkpoint.fingerprints import Fingerprints
 from orch_core.worker.checkpoint.storage_format import Part, Pooled
 from orch_core.worker.state import tensor_pieces
+from orch_core.worker.state.fingerprints import Fingerprints
 from orch_core.worker.state.tensorfile import stored_as
 
 COPIED_BYTES = 64 << 20  # new tensors up to this total are copied, even if they are not expected to change

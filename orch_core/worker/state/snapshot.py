@@ -19,6 +19,7 @@ from orch_core.dataplane.step.barrier import STATE_LOST
 from orch_core.dataplane.step.step_results import Decision, Results
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.protocol.sharding.stream_sample_assignment import Progress
+from orch_core.worker.state.live_tensors import NONE, LiveTensors
 from orch_core.worker.state.training_progress import History
 
 VERSION = 6
@@ -48,6 +49,7 @@ class Snapshot:
     #: The checkpoints from which this run and its predecessors were resumed, oldest first. They determine which
     #: checkpoints the run may delete.
     origins: tuple[str, ...] = ()
+    live: LiveTensors = NONE  # on a joiner: the tensors of `state` that are its script's own; not packed
 
     @property
     def made(self) -> GlobalStep:

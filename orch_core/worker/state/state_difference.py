@@ -9,17 +9,19 @@
 Samples only spare both sides from hashing tensors that obviously differ, such as trained weights. SHA-256 alone decides
 what is left out, so it does not matter whether a tensor is frozen, what it is called, or how it was written to.
 
-Invariant: each side hashes memory that nobody writes to. The member hashes the very bytes that it would send. The
-joiner hashes private copies in host memory, and those copies, not the script's tensors, become part of the state. So a
-state is complete from the moment it arrives. The script may change its tensors at any time, and the state can be
-installed repeatedly or passed on.
+Invariant: a hash describes the very bytes that are sent or installed. The member hashes its copy of the state. The
+joiner hashes private copies in host memory, and those copies, not the script's tensors, become part of the state. So
+the script may change its tensors at any time, and the state can be installed repeatedly or passed on.
+
+The frozen parameters of a large model are the exception: both sides leave them in place (:mod:`.live_tensors`), and
+check their fingerprints whenever they use them. If one has changed, the transfer fails, and is repeated with copies.
 """
 
 import hashlib
 import os
 import threading
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar
@@ -31,6 +33,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.dataplane.tensors.buffer_pool import empty_once
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.worker.state.digests import raw
+from orch_core.worker.state.live_tensors import NONE, LiveTensors
 
 COMPARED_FROM = 512  # bytes; a smaller tensor costs less to send than to compare
 SAMPLE_ELEMENTS = 256
@@ -43,12 +46,15 @@ T = TypeVar("T")
 
 
 class OutgoingState:
-    """A packed state that a member sends to joiners. Its tensors must not change while this object is in use."""
+    """A packed state that a member sends to joiners. Only its `live` tensors may change while this object is in use."""
 
-    def __init__(self, packed: Blob) -> None:
-        self._header = packed.header
-        self._tensors = [one if one.is_cpu and one.is_contiguous() else _host_copy(one) for one in packed.tensors]
-        self._samples = {index: _sample(one) for index, one in enumerate(self._tensors) if one.nbytes >= COMPARED_FROM}
+    def __init__(self, packed: Blob, live: LiveTensors = NONE) -> None:
+        self._header, self.live = packed.header, live
+        self._tensors = {
+            index: one if index in live.tensors or (one.is_cpu and one.is_contiguous()) else _host_copy(one)
+            for index, one in enumerate(packed.tensors)
+        }
+        self._samples = {index: _sample(one) for index, one in self._tensors.items() if one.nbytes >= COMPARED_FROM}
         self._hashes: dict[int, str] = {}
 
     @property
@@ -57,41 +63,48 @@ class OutgoingState:
         return sorted({*self._samples.values()})
 
     def lacking(self, answer: Any) -> Blob:
-        """Return the state without the tensors that are in a joiner's `answer`. Raises MalformedMessage."""
-        pairs = _read(answer, Answer)
+        """Return the state without the tensors in a joiner's `answer`. Raises MalformedMessage and ContentChanged."""
+        pairs, live = _read(answer, Answer), self.live
         samples, hashes = {sample for sample, _ in pairs}, {sha256 for _, sha256 in pairs}
         similar = [index for index, sample in self._samples.items() if sample in samples]
-        new = [index for index in similar if index not in self._hashes]
-        self._hashes.update(zip(new, _hashes([self._tensors[index] for index in new]), strict=True))
+        self._hashes |= _hashes({index: self._tensors[index] for index in similar if index not in self._hashes}, live)
         omitted = {index: self._hashes[index] for index in similar if self._hashes[index] in hashes}
-        sent = [tensor for index, tensor in enumerate(self._tensors) if index not in omitted]
+        sent = [live.copy(at) if at in live.tensors else one for at, one in self._tensors.items() if at not in omitted]
         return Blob({**self._header, OMITTED: [*omitted.items()]}, sent)
 
 
 class OwnCopies:
-    """A joiner's private copies of those of its tensors that may be part of the state that it is about to receive."""
+    """Those of a joiner's tensors that may be part of the state that it is about to receive.
 
-    def __init__(self, copies: Sequence[tuple[int, Tensor]] = ()) -> None:
-        """Hash `copies`, which are pairs of a sample and a tensor that nothing else refers to."""
-        hashes = _hashes([tensor for _, tensor in copies])
-        self.answer: Answer = [(sample, sha256) for (sample, _), sha256 in zip(copies, hashes, strict=True)]
-        self._unused = {sha256: tensor for (_, tensor), sha256 in zip(copies, hashes, strict=True)}
+    Each of `tensors` is either one of the `live` ones, or a copy that nothing else refers to.
+    """
+
+    def __init__(self, tensors: Mapping[int, Tensor], live: LiveTensors = NONE) -> None:
+        self._tensors, self._hashes, self.live = tensors, _hashes(tensors, live), live
+        self.answer: Answer = [(_sample(tensors[index]), sha256) for index, sha256 in self._hashes.items()]
 
     def complete(self, received: Blob) -> Blob:
         """Return the whole state for a result of :meth:`OutgoingState.lacking`, and free the other copies.
 
-        Raises MalformedMessage.
+        Raises MalformedMessage and ContentChanged.
         """
         header, tensors = _read(received.header, dict[str, Any]), list(received.tensors)
-        unused, self._unused = self._unused, {}
-        used: dict[str, Tensor] = {}
+        own, live, self._tensors = self._tensors, self.live, {}
+        holders = {sha256: index for index, sha256 in self._hashes.items()}
+        used: set[int] = set()
+        in_place: set[int] = set()
         for index, sha256 in _read(header.pop(OMITTED, []), list[tuple[int, str]]):
-            if sha256 in used:  # equal tensors must not share memory, because a script may get them without a copy
-                tensors.insert(index, _host_copy(used[sha256]))
-            elif sha256 in unused:
-                tensors.insert(index, used.setdefault(sha256, unused[sha256]))
-            else:
+            if (holder := holders.get(sha256)) is None:
                 raise MalformedMessage(f"a state lacks tensor {index}, which this worker does not have either")
+            if index in live.tensors and self._hashes[index] == sha256:
+                tensors.insert(index, own[index])
+                in_place.add(index)
+            elif holder in live.tensors:  # installing the state may overwrite it
+                tensors.insert(index, live.copy(holder))
+            else:  # equal tensors must not share memory, because a script may get them without a copy
+                tensors.insert(index, _host_copy(own[holder]) if holder in used else own[holder])
+                used.add(holder)
+        live.keep(in_place)
         return Blob(header, tensors)
 
 
@@ -114,14 +127,20 @@ class OwnTensors:
             with self._lock:
                 self._tensors = ()
 
-    def copies_like(self, samples: Any) -> OwnCopies:
-        """Copy and hash the tensors that have one of a member's `samples`. Raises MalformedMessage."""
+    def copies_like(self, samples: Any, live: Collection[int] = ()) -> OwnCopies:
+        """Copy and hash the tensors that have one of a member's `samples`. Those at the indices `live` stay in place.
+
+        Raises MalformedMessage and ContentChanged.
+        """
         wanted = _read(samples, set[int])
         self._was_lent.wait()  # a worker announces itself a moment before its script begins to wait
         with self._lock:
-            sampled = ((_sample(one), one) for one in self._tensors if one.nbytes >= COMPARED_FROM)
-            copies = [(sample, _host_copy(one)) for sample, one in sampled if sample in wanted]
-        return OwnCopies(copies)
+            large = ((index, one) for index, one in enumerate(self._tensors) if one.nbytes >= COMPARED_FROM)
+            similar = {
+                index: one if index in live else _host_copy(one) for index, one in large if _sample(one) in wanted
+            }
+            in_place = LiveTensors({index: one for index, one in similar.items() if index in live})
+        return OwnCopies(similar, in_place)
 
 
 def _host_copy(tensor: Tensor) -> Tensor:
@@ -136,19 +155,22 @@ def _sample(tensor: Tensor) -> int:
     return zlib.crc32(raw(part[len(part) // 2 :][: SAMPLE_ELEMENTS // row]), zlib.crc32(_description(tensor)))
 
 
-def _hashes(tensors: Sequence[Tensor]) -> list[str]:
-    """Return the SHA-256 of each tensor, using up to half of the cores."""
+def _hashes(tensors: Mapping[int, Tensor], live: LiveTensors) -> dict[int, str]:
+    """Return the SHA-256 of each tensor, using up to half of the cores. Raises ContentChanged."""
+
+    def sha256(index: int) -> str:
+        digest = hashlib.sha256(_description(tensors[index]))
+        if index in live.tensors:
+            live.read(index, lambda piece: digest.update(raw(piece)))
+        else:
+            digest.update(raw(tensors[index]))
+        return digest.hexdigest()
+
     threads = min(MOST_THREADS, len(os.sched_getaffinity(0)) // 2)
-    if threads < 2 or sum(tensor.nbytes for tensor in tensors) < THREADS_FROM:
-        return [*map(_sha256, tensors)]
+    if threads < 2 or sum(tensor.nbytes for tensor in tensors.values()) < THREADS_FROM:
+        return {index: sha256(index) for index in tensors}
     with ThreadPoolExecutor(threads, "orch-hashes") as pool:
-        return [*pool.map(_sha256, tensors)]
-
-
-def _sha256(tensor: Tensor) -> str:
-    digest = hashlib.sha256(_description(tensor))
-    digest.update(raw(tensor))
-    return digest.hexdigest()
+        return dict(zip(tensors, pool.map(sha256, tensors), strict=True))
 
 
 def _description(tensor: Tensor) -> bytes:

@@ -1,7 +1,7 @@
 """A state that this worker has received, held until it is installed in the script's objects."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from orch_core.contracts.cluster_state import Training
@@ -25,6 +25,7 @@ class IncomingState:
     resumed: Fitted | None = None  # how another job's checkpoint was adapted to this script
     left: PartialEpoch | None = None  # the checkpoint's partly read epoch, until the script has found its position
     restart_reason: str = ""  # why that epoch restarts from its first sample, if it does
+    check: Callable[[], None] = lambda: None  # call it before `state` is used; it returns only if that is intact
 
     def compare(self, here: Training) -> None:
         """Compare this script's loop dimensions with the job's, once. Raises ConfigurationError if regular loops
@@ -46,6 +47,7 @@ class IncomingState:
         if self.is_from_an_end and is_epoch_start:
             self.install(prepared)
         elif self.state is not None:
+            self.check()
             install(prepared, self.state)
 
     def install(self, prepared: Prepared) -> None:
@@ -53,6 +55,7 @@ class IncomingState:
         state, self.state = self.state, None
         if state is None:
             return
+        self.check()
         if self.resumed is not None:
             print_remarks(self.resumed.remarks(prepared))
             self.resumed = None

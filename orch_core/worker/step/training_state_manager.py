@@ -33,6 +33,7 @@ from orch_core.worker.resume.reshard_state import sharded_now
 from orch_core.worker.sharded_optimizer.owned_parameter_updates import Owners
 from orch_core.worker.state.capture import Captured, Start, capture
 from orch_core.worker.state.leftover_gradients import MISSED
+from orch_core.worker.state.live_tensors import ContentChanged, LiveTensors
 from orch_core.worker.state.prepared_object_registry import Prepared
 from orch_core.worker.state.recurrent_state import CarriedValues
 from orch_core.worker.state.snapshot import Sink, Snapshot
@@ -261,6 +262,7 @@ class HeldState:
         If a state has arrived and is not installed yet, that state is returned instead.
         """
         if (state := self.arrival.state) is not None:  # pass on what has arrived
+            self.arrival.check()
             return Captured(state.header, list(state.tensors), [])
         return capture(self._prepared, self._start or Start.of(self._prepared), self.owners.names)
 
@@ -386,7 +388,7 @@ class HeldState:
     def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
         """Adopt `snapshot`; its tensors are installed later. `whole` means that it contains all optimizer state."""
         history = self.history = snapshot.history
-        self.arrival = IncomingState(snapshot.state, history.training)
+        self.arrival = IncomingState(snapshot.state, history.training, check=partial(self._check_live, snapshot.live))
         self._release_in = RELEASE_AFTER
         self.owners.have(snapshot.step, everything=whole)
         if history.cursor.shards != self.reducer.shards:
@@ -398,6 +400,13 @@ class HeldState:
         self.exactness.why = self.exactness.why or snapshot.inexact
         self.epoch.take(snapshot.totals, snapshot.heads)
         self._set_newcomer(newcomer=not history.cursor.is_epoch_start)
+
+    def _check_live(self, live: LiveTensors) -> None:
+        """Exit if the script has changed a tensor to which the received state refers. The next incarnation copies."""
+        try:
+            live.check()
+        except ContentChanged as error:
+            self._bridge.give_way(str(error))
 
     def _set_newcomer(self, *, newcomer: bool) -> None:
         """Record and report whether this worker has joined in the middle of the current epoch."""

@@ -16,6 +16,9 @@ import logging
 import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+
+import msgspec
 
 from orch_core import failpoints
 from orch_core.contracts import codec
@@ -221,14 +224,19 @@ def read_header(sock: socket.socket) -> Header:
 
 def read_state(sock: socket.socket, header: Header, own: OwnTensors) -> tuple[Snapshot, int]:
     """Read the state whose first message `header` announces. Return the whole state, and the tensor bytes received."""
-    copies = OwnCopies()
+    copies = OwnCopies({})
     if header.kind is SAMPLES:
-        copies = own.copies_like(read_blob(sock, header, seldom=False).header)
+        try:
+            samples, live = msgspec.convert(read_blob(sock, header, seldom=False).header, tuple[list[int], set[int]])
+        except msgspec.ValidationError as error:
+            raise MalformedMessage(f"a member's samples cannot be read: {error}") from error
+        copies = own.copies_like(samples, live)
         sock.sendall(framed(json.dumps(copies.answer).encode()))
         header = read_header(sock)
     step, blob = Step(header.step), read_blob(sock, header, seldom=True)
     failpoints.reach("followed", step)
-    return Snapshot.unpack(copies.complete(blob), step), sum(tensor.nbytes for tensor in blob.tensors)
+    state = Snapshot.unpack(copies.complete(blob), step)
+    return replace(state, live=copies.live), sum(tensor.nbytes for tensor in blob.tensors)
 
 
 def read_blob(sock: socket.socket, header: Header, *, seldom: bool) -> Blob:

@@ -4,7 +4,10 @@ The rules are in :mod:`orch_core.protocol.worker.catch_up`. The script's thread 
 on references to results, which never change. Each joiner has its own sending thread. So a joiner costs the sending
 member one copy of the state, plus memory for the results that are not sent yet, all on the host. The other members do
 nothing. The sending thread leaves out what the joiner has (:mod:`orch_core.worker.state.state_difference`), so the
-script never waits for a hash.
+script never waits for SHA-256.
+
+The frozen parameters of a large model are not copied, but only for a slot's first attempt to join. If the member's or
+the joiner's script changes one of them too early, that attempt fails, and the next one has copies.
 
 If workers have several processes, each local rank serves the same rank of the joiner. All must send parts of one state,
 so they begin in the same step: the first in which every rank has its connection and the memory for its copy.
@@ -24,7 +27,7 @@ from torch import Tensor
 
 from orch_core import failpoints
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import Step, WorkerId
+from orch_core.contracts.ids import Step, WorkerId, worker_order
 from orch_core.dataplane.step.step_results import Results
 from orch_core.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
 from orch_core.dataplane.wire.peer_links_poll_loop import JSON_LIMIT, LOOK_AFTER_MS, Blob, pack_blob
@@ -32,13 +35,15 @@ from orch_core.dataplane.wire.tcp_framing import Header, Kind, Sender, unreachab
 from orch_core.local import local_ranks
 from orch_core.local.priority import carry_data
 from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
-from orch_core.worker.state.state_difference import OutgoingState
+from orch_core.worker.state.live_tensors import NONE, LiveTensors
+from orch_core.worker.state.state_difference import COMPARED_FROM, OutgoingState
 from orch_core.worker.view.greetings import LENGTH, SAMPLES
 
 if TYPE_CHECKING:
     from orch_core.worker.state.snapshot import Snapshot
 
 AT_ONCE = 4 << 20  # up to this state size the script's thread allocates the buffer itself, in under 1 ms
+LIVE_FROM = 64 << 20  # bytes of frozen parameters; fewer are copied like the rest
 
 logger = logging.getLogger(__name__)
 
@@ -50,6 +55,7 @@ class Feeds:
         self._lock = threading.Lock()
         self._feeds: dict[WorkerId, _Feed] = {}
         self._drops = Drops()
+        self._served: set[int] = set()  # the slots that have connected since they were last in a view
         self._ranks = local_ranks.current()
         self.in_use = False  # with several processes: whether rank 0 had a joiner when it gave out the newest task
 
@@ -59,7 +65,10 @@ class Feeds:
         """Start serving a joiner that has received everything up to step `had`. Takes ownership of the socket."""
         with self._lock:
             before = self._feeds.get(joiner)
-            self._feeds[joiner] = _Feed(joiner, sock, had, attempt, outpaced=self._drops.outpaced(joiner))
+            slot, outpaced = worker_order(joiner)[0], self._drops.outpaced(joiner)
+            is_first = attempt <= 1 and slot not in self._served
+            self._feeds[joiner] = _Feed(joiner, sock, had, attempt, outpaced=outpaced, is_first=is_first)
+            self._served.add(slot)
         if before is not None:
             before.close()
 
@@ -113,6 +122,7 @@ class Feeds:
         """Reset the count of dropped connections for the workers that have become `members`."""
         with self._lock:
             self._drops.forget(members)
+            self._served -= {worker_order(member)[0] for member in members}
 
     def _living(self) -> "list[_Feed]":
         if not self._feeds:
@@ -126,15 +136,17 @@ class Feeds:
 class _Feed:
     """The connection and the sending thread for one joiner.
 
-    If `outpaced` is set, the joiner only gets the message that it cannot keep up.
+    If `outpaced` is set, the joiner only gets the message that it cannot keep up. `is_first` means that no earlier
+    attempt of its slot is known to have failed.
     """
 
     def __init__(
-        self, joiner: WorkerId, sock: socket.socket, had: Step | None, attempt: int = 0, *, outpaced: bool
+        self, joiner: WorkerId, sock: socket.socket, had: Step | None, attempt: int, *, outpaced: bool, is_first: bool
     ) -> None:
         self.joiner_id, self.attempt = joiner, attempt
         self.closed = False
-        self._outpaced = outpaced
+        self._outpaced, self._is_first = outpaced, is_first
+        self._live = NONE  # of the queued state
         self._sender = Sender(0, sock)
         self._changed = threading.Condition()
         self._backlog = Backlog(had)
@@ -164,7 +176,7 @@ class _Feed:
         """Return whether :meth:`begin` would not have to wait for a later step. If it lacks memory, request that."""
         if self.closed or self._backlog.had is not None:
             return not self.closed
-        return snapshot is not None and self._has_room(room_for(snapshot().pack().tensors))
+        return snapshot is not None and self._has_room(room_for([*self._to_copy(snapshot().pack()).values()]))
 
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
         """Queue the state or results that the joiner needs to catch up from `step`, or keep waiting for a later step.
@@ -194,16 +206,29 @@ class _Feed:
 
     def _copy(self, packed: Blob, step: Step) -> Item | None:
         """Copy a packed state for sending, or return None if the buffer for it is not ready yet."""
-        began, size = time.perf_counter(), room_for(packed.tensors)
-        if not self._has_room(size):
+        began, copied = time.perf_counter(), self._to_copy(packed)
+        if not self._has_room(size := room_for([*copied.values()])):
             return None
         room, self._room = self._room, None
         assert room is not None
-        copies = zip(laid_out(packed.tensors, room), packed.tensors, strict=True)
-        blob = Blob(packed.header, [copy.copy_(tensor.detach()) for copy, tensor in copies])
+        tensors = {index: tensor.detach() for index, tensor in enumerate(packed.tensors)}
+        self._live = LiveTensors({index: tensor for index, tensor in tensors.items() if index not in copied})
+        for index, copy in zip(copied, laid_out([*copied.values()], room), strict=True):
+            tensors[index] = copy.copy_(tensors[index])
+        blob = Blob(packed.header, [*tensors.values()])
         took = 1000 * (time.perf_counter() - began)
         logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.joiner_id, step, size, took)
         return Item(step, blob, size, is_state=True)
+
+    def _to_copy(self, packed: Blob) -> dict[int, Tensor]:
+        """Return the tensors of a packed state that are copied, by index. Parameters are a state's first tensors."""
+        tensors, requires_grad = dict(enumerate(packed.tensors)), packed.header["state"].get("requires_grad", ())
+        frozen = {
+            at for at, requires in enumerate(requires_grad) if not requires and tensors[at].nbytes >= COMPARED_FROM
+        }
+        if not self._is_first or sum(tensors[index].nbytes for index in frozen) < LIVE_FROM:
+            return tensors
+        return {index: tensor for index, tensor in tensors.items() if index not in frozen}
 
     def _has_room(self, size: int) -> bool:
         """Return whether there is a buffer of `size` bytes, and otherwise have the sending thread prepare one.
@@ -293,10 +318,10 @@ class _Feed:
 
     def _lacking(self, packed: Blob, step: Step) -> Blob:
         """Ask the joiner which tensors of a state it has, and return the state without those."""
-        state = OutgoingState(packed)
+        state, self._live = OutgoingState(packed, self._live), NONE
         if not state.samples:
             return packed
-        text, _ = pack_blob(Blob(state.samples))
+        text, _ = pack_blob(Blob([state.samples, [*state.live.tensors]]))
         self._sender.put(Header(SAMPLES, step, length=len(text)), [memoryview(text)])
         self._pump()
         (length,) = LENGTH.unpack(self._receive(LENGTH.size))

@@ -6,6 +6,7 @@ import re
 import socket
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import torch
@@ -25,6 +26,7 @@ from tests.worker.loops.threaded_job import (
     data,
     door,
     initial,
+    is_asked,
     joins,
     same,
     strategy,
@@ -126,3 +128,84 @@ def test_a_comparison_that_fills_several_tls_records_works():
         state, size = read_state(joiner, read_header(joiner), own)
     assert size == tensors[0].nbytes
     assert torch.equal(torch.stack(state.state.tensors), torch.stack(tensors))
+
+
+def frozen_base(run, happened, spoils=""):
+    """Has three frozen square layers. The worker `spoils` writes to one before its received state is installed."""
+    layers = [nn.Linear(WIDTH, WIDTH, bias=False).requires_grad_(False) for _ in range(3)]
+    model = initial(nn.Sequential(nn.Linear(3, WIDTH), *layers, nn.Linear(WIDTH, 2)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    run.prepare(model, optimizer)
+    for _ in run.epochs(EPOCHS):
+        if run._session.setting.worker == spoils:
+            layers[0].weight.data.zero_()
+        for batch in run.batches(data(), BATCH):
+            for x, y in batch:
+                happened("pass", run)
+                F.mse_loss(model(x) / WIDTH**2, y).backward()
+            happened("outer", run)
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def test_the_frozen_weights_of_a_large_model_are_neither_copied_nor_sent(door, caplog, monkeypatch):
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    caplog.set_level(logging.INFO)
+    job = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=frozen_base, door=door)
+    same(job.finish(), alone(script=frozen_base))
+    assert layers_received(caplog, "captured") == layers_received(caplog, "follows") == [0]
+
+
+def test_a_joiner_exits_if_its_script_changes_a_frozen_weight_of_which_it_has_no_copy(door, monkeypatch):
+    def happened(job, where, run):
+        if (where, run.step) == ("pass", 2):
+            job.follow("w2.1")
+        if (where, run.step) == ("pass", 4):
+            wait_until(lambda: job.workers["w2.1"].dead or any(map(is_asked, job.alive())))
+        if (where, run.step) == ("outer", 6):
+            wait_until(lambda: job.workers["w2.1"].dead)
+
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    job = Job(["w0.1", "w1.1"], happened=happened, script=partial(frozen_base, spoils="w2.1"), door=door)
+    same(job.finish(), alone(script=frozen_base))
+
+
+def transfer(feeds, joiner, members, own, before_sending=lambda: None):
+    """Send the frozen tensors `members` to a joiner that has built `own`, and return what it has received."""
+    header, lender = {"requires_grad": [False] * len(members)}, OwnTensors()
+    ends = socket.socketpair()
+    with ends[0], lender.lent(own):
+        feeds.accept(joiner, ends[1], None)
+        feeds.begin(5, lambda: replace(snapshot(5), state=Blob(header, members)), None)
+        before_sending()
+        return read_state(ends[0], read_header(ends[0]), lender)[0]
+
+
+def squares(*values):
+    return [torch.arange(1024.0).view(32, 32).t() * value for value in values]
+
+
+@pytest.mark.parametrize("own", [(1, 2), (1, 3)], ids=["hashed", "sent"])
+def test_a_members_change_of_a_frozen_weight_ends_the_transfer_and_the_next_one_has_copies(monkeypatch, own):
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    members = squares(1, 2)
+    with closing(state_sender.Feeds()) as feeds:
+        with pytest.raises(EOFError):
+            transfer(feeds, "w2.1", members, squares(*own), lambda: members[1].data[0, 0].add_(1))
+        members = squares(1, 2)
+        state = transfer(feeds, "w2.2", members, squares(*own), lambda: members[1].data[0, 0].add_(1))
+    assert not state.live.tensors
+    assert all(map(torch.equal, state.state.tensors, squares(1, 2)))
+
+
+def test_a_joiners_tensor_stays_in_place_only_for_the_same_position_in_the_state(monkeypatch):
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    own = squares(1, 2, 3, 4)
+    with closing(state_sender.Feeds()) as feeds:
+        state = transfer(feeds, "w2.1", squares(1, 3, 2, 5), own)
+    assert [*state.live.tensors] == [0]
+    for tensor in own[1:]:
+        tensor.zero_()
+    state.live.check()
+    assert all(map(torch.equal, state.state.tensors, squares(1, 3, 2, 5)))
+    assert state.state.tensors[0].data_ptr() == own[0].data_ptr()

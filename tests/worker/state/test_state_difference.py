@@ -86,7 +86,7 @@ def test_equal_tensors_of_a_state_do_not_share_memory():
 
 
 def test_trained_tensors_are_not_hashed(monkeypatch):
-    monkeypatch.setattr(state_difference, "_sha256", lambda tensor: pytest.fail("the samples differ"))
+    monkeypatch.setattr(state_difference.hashlib, "sha256", lambda data: pytest.fail("the samples differ"))
     transfer([random(40, 40, seed=1)], [random(40, 40)])
 
 
@@ -106,4 +106,4 @@ def test_tensors_are_not_read_once_the_script_runs_again():
 
 def test_a_state_with_a_gap_that_the_joiner_cannot_fill_is_refused():
     with pytest.raises(MalformedMessage, match="lacks tensor 0"):
-        OwnCopies().complete(Blob({state_difference.OMITTED: [[0, "f" * 64]]}))
+        OwnCopies({}).complete(Blob({state_difference.OMITTED: [[0, "f" * 64]]}))
