@@ -28,7 +28,7 @@ from orch_core.testing.die_with_parent import end_with_parent
 
 HERE = Path(__file__).parent
 MINUTES, SHORT_MINUTES = 25.0, 8.0  # for all of them; an idle machine with two cores needs less
-LIMIT_S = 300.0  # for one benchmark
+LIMIT_S = 600.0  # for one benchmark
 GRACE_S = 30.0  # to end what it has started
 SHOW_S = 0.5  # interval at which a benchmark's stderr is echoed
 TOLD = 2000  # characters of stderr that are recorded for a failed benchmark
@@ -47,7 +47,7 @@ class Benchmark:
         return self.short if short and self.short is not None else self.full
 
 
-REAL = "orch-loader resnet18 llama-lora llama-bf16"
+REAL = "resnet18 llama-lora llama-bf16"
 BENCHMARKS = (
     Benchmark("recovery", "recovery.py", "--kills 10", "--kills 3 --epochs 150"),
     Benchmark("failover", "failover.py", "--kills 5", "--kills 2 --epochs 100"),
@@ -78,8 +78,9 @@ BENCHMARKS = (
         "--batch 96 --only orch orch-loader mlp-4k mlp-1m mlp-25m --pairs 10",
         "--batch 96 --only orch mlp-1m --pairs 5",
     ),
-    Benchmark("real-models", "throughput.py", f"--only {REAL} batchnorm-3 batchnorm-53 --pairs 6", None),
-    Benchmark("real-models-1gbit", "throughput.py", f"--only {REAL} --mbit 1000 --pairs 4", None),
+    Benchmark("real-models", "throughput.py", f"--only {REAL} --pairs 16", None),
+    Benchmark("batchnorm", "throughput.py", "--only batchnorm-3 batchnorm-53 --pairs 30 --starts 2", None),
+    Benchmark("real-models-1gbit", "throughput.py", f"--only {REAL} --mbit 1000 --pairs 8", None),
     Benchmark("memory-cpu", "memory.py", "--only cpu", None),
     Benchmark("memory-device", "memory.py", "--only device", None),
     Benchmark("fine-tuning", "fine_tuning.py", "", None),

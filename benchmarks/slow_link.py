@@ -39,7 +39,7 @@ class SlowLink:
     def orch(self, script: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start `script` with a coordinator and an agent on each host, and return the second host's agent."""
         first, token = self._hosts["a"], self._folder / "token"
-        job = ["--workers", "2", "--min-workers", "2", "--seed", "7", "--checkpoint", "off", *script]
+        job = ["--job", "slow", "--workers", "2", "--min-workers", "2", "--seed", "7", "--checkpoint", "off", *script]
         replica = ["--id", "c0", "--replica", f"c0={first.address}:{PORT},{PORT + 1}"]
         coordinator = self._start(first, [*ORCH, "coordinator", *replica, "--token-file", str(token), *job])
         deadline = time.monotonic() + START_S

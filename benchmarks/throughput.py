@@ -20,10 +20,10 @@ column `of limit` has the first contestant's speed as a fraction of the limit's.
 usage. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and coordinators slow all equally.
 
 The workloads are perceptrons of four sizes, a convolutional network (digits) and a small transformer (bytegpt).
-These run only if `--only` names them, and have a global batch of their own, for two or four workers:
+These run only if `--only` names them, compare orch-loader with ddp, and have a global batch for two or four workers:
 
     resnet18       ResNet-18 with BatchNorm, on images of 64 x 64 pixels
-    llama-lora     LoRA on a Llama under the Hugging Face Trainer, which has only the contestants orch-loader and ddp
+    llama-lora     LoRA on a Llama under the Hugging Face Trainer
     llama-bf16     a small Llama in bfloat16
     batchnorm-N    N tiny layers with BatchNorm, whose steps are all overhead
 
@@ -160,7 +160,7 @@ def started(command: Sequence[str], folder: Path, **more: str) -> Iterator[subpr
 
 def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace) -> list[dict[str, Any]]:
     """Run the contestants in turns on one workload, and return a result row for each compared pair."""
-    compared = [LOADER_AND_DDP] if workload == TRAINER or options.mbit else options.compared
+    compared = [LOADER_AND_DDP] if workload in OWN_BATCH or options.mbit else options.compared
     wanted = {name for pair in compared for name in pair}
     has_limit = wanted.difference(SINGLE) and workload not in OWN_BATCH and not options.mbit
     names = [name for name in ORDER if name in wanted or (name == "limit" and has_limit)]
