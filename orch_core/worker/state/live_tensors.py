@@ -4,11 +4,12 @@ Frozen weights are most of a fine-tuned model, and hardly ever change. So a stat
 records only their fingerprints. Whoever reads them later gets either the recorded content or an error.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
 from torch import Tensor
 
 from orch_core.dataplane.tensors.buffer_pool import empty_once
+from orch_core.dataplane.tensors.side_stream import SideStream
 from orch_core.worker.state import tensor_pieces
 from orch_core.worker.state.fingerprints import Fingerprints
 
@@ -33,14 +34,22 @@ class LiveTensors:
         """Forget all tensors except those at `indices`."""
         self.tensors = {index: self.tensors[index] for index in indices}
 
-    def check(self) -> None:
-        """Raise ContentChanged unless all tensors have their recorded content."""
-        if any(self._fingerprints.of(tensor) != self._recorded[index] for index, tensor in self.tensors.items()):
-            raise ContentChanged
+    def check(self, owners: Sequence[Tensor]) -> None:
+        """Raise ContentChanged unless each tensor has its recorded content, and is still the one of `owners` there.
+
+        Otherwise, as after a swap of two parameters' `.data`, installing one tensor could overwrite another.
+        """
+        for index, tensor in self.tensors.items():
+            if tensor.data_ptr() != owners[index].data_ptr() or self._fingerprints.of(tensor) != self._recorded[index]:
+                raise ContentChanged
 
     def read(self, index: int, consume: Callable[[Tensor], object]) -> None:
-        """Pass a tensor to `consume` as flat host pieces. Afterwards, raise ContentChanged if they were not right."""
+        """Pass a tensor to `consume` as flat host pieces. Afterwards, raise ContentChanged if they were not right.
+
+        The script's thread must not call this, because it changes the thread's device stream.
+        """
         tensor = self.tensors[index]
+        SideStream(tensor.device)  # taking the fingerprint has waited for the script's earlier work
 
         def pieces() -> Iterator[Tensor]:
             for piece in tensor_pieces.split(tensor):

@@ -56,6 +56,7 @@ class IncomingState:
         if state is None:
             return
         self.check()
+        self.check = lambda: None  # it keeps tensors alive
         if self.resumed is not None:
             print_remarks(self.resumed.remarks(prepared))
             self.resumed = None

@@ -404,7 +404,7 @@ class HeldState:
     def _check_live(self, live: LiveTensors) -> None:
         """Exit if the script has changed a tensor to which the received state refers. The next incarnation copies."""
         try:
-            live.check()
+            live.check([*self._prepared.model.values()] if live.tensors else ())
         except ContentChanged as error:
             self._bridge.give_way(str(error))
 

@@ -15,6 +15,7 @@ from torch import nn
 
 from orch_core.dataplane.wire.peer_links_poll_loop import Blob
 from orch_core.network import tls
+from orch_core.worker.state.live_tensors import ContentChanged
 from orch_core.worker.state.state_difference import OwnTensors
 from orch_core.worker.view import state_sender
 from orch_core.worker.view.state_receiver import read_header, read_state
@@ -206,6 +207,8 @@ def test_a_joiners_tensor_stays_in_place_only_for_the_same_position_in_the_state
     assert [*state.live.tensors] == [0]
     for tensor in own[1:]:
         tensor.zero_()
-    state.live.check()
+    state.live.check(own)
+    with pytest.raises(ContentChanged):
+        state.live.check([own[0].clone(), *own[1:]])
     assert all(map(torch.equal, state.state.tensors, squares(1, 3, 2, 5)))
     assert state.state.tensors[0].data_ptr() == own[0].data_ptr()
