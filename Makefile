@@ -12,7 +12,7 @@ K8S     := $(VENV)/kubernetes
 STAMP   := $(VENV)/.installed
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
-DEFAULT := . plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/jobs plugins/sync_allreduce plugins/torchrun
+DEFAULT := . plugins/runtime plugins/adapters plugins/testing plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/jobs plugins/sync_allreduce plugins/torchrun
 WATCH   := plugins/dashboard_panel plugins/telemetry_otlp
 CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples sharded) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
@@ -64,11 +64,11 @@ check: $(STAMP) ## Lint, format, types, import rules, dependencies, generated co
 	@for dist in $(DISTS); do \
 		name=$$(sed -n '/^\[project\]/,/^$$/s/^name = "\(.*\)"/\1/p' $$dist/pyproject.toml | tr - _); \
 		echo "deptry $$dist ($$name)"; (cd $$dist && "$(CURDIR)/$(BIN)/deptry" $$name --no-ansi \
-			--known-first-party $$name --per-rule-ignores 'DEP001=train,DEP002=pluggy|torch|websockets|lightning,DEP004=pytest') || exit 1; \
+			--known-first-party $$name --per-rule-ignores 'DEP001=train,DEP002=pluggy|torch|websockets|lightning|orch-adapters|orch-runtime|orch-testing,DEP004=pytest') || exit 1; \
 	done
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && $(call generate,$$scratch) && \
 		for made in $$(cd $$scratch && find . -type f); do \
-			diff -u $$made $$scratch/$$made || { echo "generated code is out of date: make protos"; exit 1; }; \
+			diff -u plugins/runtime/$$made $$scratch/$$made || { echo "generated code is out of date: make protos"; exit 1; }; \
 		done && echo "generated code is up to date"
 
 # torch of that age comes with 2 GB for GPUs unless pip knows an index with builds for CPUs. BUT=torch takes today's.
@@ -148,7 +148,7 @@ gpu: $(STAMP) ## Try orch on this machine's GPU, and write gpu.md
 	$(PY) benchmarks/gpu.py $(ARGS)
 
 protos: $(STAMP) ## Generate the gRPC stubs from protos/
-	@$(call generate,.)
+	@$(call generate,plugins/runtime)
 
 wheels: $(BUILDS) ## Build the wheels of all distributions into dist/
 	rm -rf dist

@@ -1,6 +1,6 @@
 """A build hook that lets `pip install "orch-core[raft] @ git+URL"` find the plugins in the same checkout.
 
-The extras name the plugins' distributions, which is enough for an index or for `pip --find-links dist`. But when pip
+The requirements name our other distributions, which is enough for an index or for `pip --find-links dist`. But when pip
 builds from the repository there may be no such index, and a stranger's package could have one of the names.
 """
 
@@ -16,7 +16,7 @@ BUILT_BY_PIP = "PIP_BUILD_TRACKER"  # `make wheels` does not use pip, because it
 class LocalPlugins(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
         if BUILT_BY_PIP in os.environ:
-            for requirements in metadata["optional-dependencies"].values():
+            for requirements in (metadata["dependencies"], *metadata["optional-dependencies"].values()):
                 requirements[:] = map(self._with_folder, requirements)
 
     def _with_folder(self, name: str) -> str:

@@ -23,8 +23,8 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from orch_core.local.atomic import write_atomically
-from orch_core.testing.die_with_parent import end_with_parent
+from orch_core.filesystem import write_atomically
+from orch_testing.die_with_parent import end_with_parent
 
 HERE = Path(__file__).parent
 MINUTES, SHORT_MINUTES = 25.0, 8.0  # for all of them; an idle machine with two cores needs less

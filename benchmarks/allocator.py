@@ -17,8 +17,8 @@ from pathlib import Path
 
 import psutil
 
-from orch_core.agent.spawn.environment import LARGE_MODELS
-from orch_core.testing.live import LiveJob
+from orch_runtime.agent.spawn.environment import LARGE_MODELS
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "large_mlp.py"
 WARM_STEPS = 3

@@ -45,11 +45,11 @@ from join import copy_s
 from throughput import HANG_S, TORCHRUN, run
 
 from orch_checkpoint_local.store import LocalStore
-from orch_core.checkpoints import manifests
 from orch_core.contracts.ids import ViewNumber, WorkerId
-from orch_core.protocol.checkpoint.part_writers import Writers
-from orch_core.testing.live import LiveJob
-from orch_core.worker.checkpoint.storage_format import Part, load, write
+from orch_runtime.checkpoints import manifests
+from orch_runtime.protocol.checkpoint.part_writers import Writers
+from orch_runtime.worker.checkpoint.storage_format import Part, load, write
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "checkpoint_methods.py"
 WORKERS, EVERY = 2, 10

@@ -26,8 +26,8 @@ from join import copy_s
 from throughput import HANG_S
 
 from orch_checkpoint_local.store import LocalStore
-from orch_core.checkpoints import manifests
-from orch_core.testing.live import LiveJob
+from orch_runtime.checkpoints import manifests
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "lora_checkpoints.py"
 WORKERS, EVERY = 2, 8

@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_core.testing.netns import Hosts
+from orch_testing.netns import Hosts
 
 sys.path += map(str, (Path(__file__).parents[1] / "plugins").glob("launch_*/tests"))
 

@@ -15,10 +15,10 @@ import tempfile
 import time
 from pathlib import Path
 
-from orch_core.curves import compaction
 from orch_core.curves.file_format import OPEN, STEP, VERSION, Block, encode
-from orch_core.curves.open_files import OpenFiles
-from orch_core.testing.live import LiveJob
+from orch_runtime.curves import compaction
+from orch_runtime.curves.open_files import OpenFiles
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "timed_recording.py"
 LIMIT_PERCENT = 1.0

@@ -28,8 +28,8 @@ from opentelemetry.proto.metrics.v1.metrics_pb2 import AGGREGATION_TEMPORALITY_C
 from websockets.sync.client import ClientConnection, connect
 
 from orch_core.contracts.ids import JobName
-from orch_core.local import proc
 from orch_dashboard_panel.process import DashboardProcess
+from orch_runtime.local import proc
 
 SERVICE = "/opentelemetry.proto.collector.{}.v1.{}Service/Export"
 WORKERS, EXPORT_S, STEPS_PER_S = 8, 0.5, 10

@@ -30,14 +30,14 @@ import torch.distributed as dist
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
-from orch_core.dataplane.reduce.rounds import Call, Operation, RoundContext
-from orch_core.dataplane.wire.link_ends import Link
-from orch_core.dataplane.wire.peer_links_poll_loop import Group
-from orch_core.local.peer_memory import Window, reach
-from orch_core.protocol.sharding.summation_tree import leaf
-from orch_core.testing import netns
-from orch_core.testing.die_with_parent import end_with_parent
+from orch_runtime.dataplane.device.transport import Transport, TransportOptions
+from orch_runtime.dataplane.reduce.rounds import Call, Operation, RoundContext
+from orch_runtime.dataplane.wire.link_ends import Link
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.local.peer_memory import Window, reach
+from orch_runtime.protocol.sharding.summation_tree import leaf
+from orch_testing import netns
+from orch_testing.die_with_parent import end_with_parent
 
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20}
 NOT_HERE = 77
@@ -157,7 +157,7 @@ def _crossing(act: Callable[[], object]) -> int:
     return so_far() - before
 
 
-def _connect(me: int, host: str) -> tuple[Group, list[str]]:
+def _connect(me: int, host: str) -> tuple[PeerGroup, list[str]]:
     """Connect to all other members, and return the group and the members' addresses.
 
     The first byte on a connection identifies the caller. Direct memory reads are used only within a host.
@@ -171,7 +171,7 @@ def _connect(me: int, host: str) -> tuple[Group, list[str]]:
     for _ in senders:
         peer = (receiver := listener.accept()[0]).recv(1)[0]
         links[peer] = Link(senders[peer], receiver, reach(windows[peer]) if addresses[peer][0] == host else None)
-    return Group(me, links), [joined(*address) for address in addresses]
+    return PeerGroup(me, links), [joined(*address) for address in addresses]
 
 
 def _of_all(value: object) -> list[Any]:

@@ -28,7 +28,7 @@ from typing import Any
 
 from clusters import ENGINES, Engine, is_installed
 
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from tests.support.launched import Launched, members
 
 SCRIPT = Path(__file__).parent / "workloads" / "log_step_hosts.py"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from recovery import HERE, calm, longest_gap, timeline
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 AROUND_S = 2.0  # a kill's pauses are looked for this long after it
 BETWEEN_S = 1.0

@@ -19,8 +19,8 @@ from typing import Any
 
 from safetensors.torch import load_file
 
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.live import LiveJob
+from orch_testing.die_with_parent import end_with_parent
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "lora_sft.py"
 HANG_S = 900.0

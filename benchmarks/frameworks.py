@@ -16,7 +16,7 @@ from typing import Any
 
 from throughput import HANG_S, TORCHRUN, run
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "gpt2_in_frameworks.py"
 FRAMEWORKS = ("trainer", "accelerate", "lightning")

@@ -26,8 +26,8 @@ from pathlib import Path
 
 import torch
 
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.live import LiveJob
+from orch_testing.die_with_parent import end_with_parent
+from orch_testing.live import LiveJob
 
 ROOT = Path(__file__).parents[1]
 SCRIPT = ROOT / "tests" / "scripts" / "on_accelerator.py"

@@ -42,8 +42,8 @@ from typing import Any
 
 import numpy as np
 
-from orch_core.local import proc
-from orch_core.testing.live import HANG_S, LiveJob, members
+from orch_runtime.local import proc
+from orch_testing.live import HANG_S, LiveJob, members
 
 EXAMPLE = Path(__file__).parent.parent / "examples" / "digits" / "train.py"
 COLD = "ORCH_COLD_START"

@@ -21,8 +21,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from orch_core.local import syscalls
-from orch_core.testing.live import HANG_S, POLL_S, LiveJob, members
+from orch_runtime.local import syscalls
+from orch_testing.live import HANG_S, POLL_S, LiveJob, members
 
 WORKLOAD = Path(__file__).parent / "workloads" / "log_step_times.py"
 VICTIM = "w1"

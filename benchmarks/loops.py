@@ -15,7 +15,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "loader_vs_explicit_loops.py"
 HANG_S = 600.0

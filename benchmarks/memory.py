@@ -20,7 +20,7 @@ from pathlib import Path
 
 from throughput import HANG_S, TORCHRUN, run
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "peak_memory.py"
 KINDS = ("float32", "bfloat16", "lora")

@@ -19,7 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from orch_core.testing.live import LiveJob, run_plain
+from orch_testing.live import LiveJob, run_plain
 
 SCRIPT = Path(__file__).parent / "workloads" / "sleeping_model.py"
 WARM_UP = 2  # steps

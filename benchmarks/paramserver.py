@@ -25,7 +25,7 @@ from typing import Any
 
 from recovery import HERE, longest_gap, timeline
 
-from orch_core.testing.live import LiveJob, members
+from orch_testing.live import LiveJob, members
 
 SCRIPT = HERE / "workloads" / "plain_ddp_orch_loops.py"
 KINDS = {

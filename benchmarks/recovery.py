@@ -19,7 +19,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from orch_core.testing.live import LiveJob, members, run_job
+from orch_testing.live import LiveJob, members, run_job
 
 HERE = Path(__file__).parent
 KILLS_PER_JOB = 10

@@ -14,8 +14,8 @@ from typing import Any
 import scale_member_costs
 from scale_routes import Job, Traffic, Transport, busiest_over_mean
 
-from orch_core.dataplane.reduce.rounds import CHUNK_BYTES
-from orch_core.protocol.sharding.member_tree import RADIX
+from orch_runtime.dataplane.reduce.rounds import CHUNK_BYTES
+from orch_runtime.protocol.sharding.member_tree import RADIX
 
 SIZES = (64, 256, 1024, 4096)
 MODELS = {"125M": 125_000_000, "1B": 1_000_000_000}

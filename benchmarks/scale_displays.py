@@ -18,11 +18,11 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from orch_core.checkpoints import concurrent_requests, manifests
-from orch_core.cli.commands.status import render
-from orch_core.cli.output.display import StatusFormatter
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.protocol.checkpoint.part_writers import Writers
+from orch_runtime.checkpoints import concurrent_requests, manifests
+from orch_runtime.cli.commands.status import render
+from orch_runtime.cli.output.display import StatusFormatter
+from orch_runtime.protocol.checkpoint.part_writers import Writers
 
 ROOT = Path(__file__).parents[1]
 sys.path += [str(ROOT), str(ROOT / "plugins" / "dashboard_panel" / "tests")]
@@ -87,10 +87,10 @@ def _checkpoint(writers: Writers, delay_s: float) -> dict[str, Any]:
 
     from orch_core.contracts.cluster_state import Training
     from orch_core.contracts.cursor import Cursor
-    from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-    from orch_core.worker.checkpoint import storage_format
-    from orch_core.worker.state.snapshot import Snapshot
-    from orch_core.worker.state.training_progress import History
+    from orch_runtime.dataplane.wire.peer_group import Blob
+    from orch_runtime.worker.checkpoint import storage_format
+    from orch_runtime.worker.state.history import History
+    from orch_runtime.worker.state.snapshot import Snapshot
 
     state = Blob({"requires_grad": []}, [torch.zeros(16) for _ in range(1024)])
     history = History(Cursor(2), ((0, 2),), Training(3, 20, 10))

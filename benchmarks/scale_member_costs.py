@@ -23,20 +23,20 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
-from orch_core.dataplane.step import barrier
-from orch_core.dataplane.step.barrier import BarrierPart
-from orch_core.dataplane.step.step_results import Decision
-from orch_core.dataplane.wire.link_ends import Link
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group, pack_blob, read_specs
-from orch_core.dataplane.wire.tcp_framing import Header, Kind
-from orch_core.dataplane.wire.tree_exchange import tell_all
 from orch_core.network import tls
-from orch_core.protocol.sharding.member_tree import MemberTree, member_tree, together
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker import member_events as events
-from orch_core.protocol.worker.hello_exchange import Hello, Introduction, Wave
-from orch_core.protocol.worker.member import Member
-from orch_core.worker.view.greetings import Greeting
+from orch_runtime.dataplane.step import barrier
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.dataplane.wire.link_ends import Link
+from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup, pack_blob, read_specs
+from orch_runtime.dataplane.wire.tcp_framing import Header, Kind
+from orch_runtime.dataplane.wire.tree_exchange import tell_all
+from orch_runtime.protocol.sharding.member_tree import MemberTree, member_tree, together
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker import member_events as events
+from orch_runtime.protocol.worker.hello_exchange import Hello, Introduction, Wave
+from orch_runtime.protocol.worker.member import Member
+from orch_runtime.worker.view.greetings import Greeting
 
 TENSORS, STEP, REPEATS = 300, Step(1000), 5
 MODEL = tuple(f"transformer.layers.{index}.attention.weight float32 (4096, 4096)" for index in range(TENSORS))
@@ -156,7 +156,7 @@ def _change_view(workers: int, per_host: int) -> Cost:
 def _run_barrier(workers: int, per_host: int) -> Cost:
     tree = _tree(workers, per_host)
     pairs = {peer: (socket.socketpair(), socket.socketpair()) for peer in tree.neighbours(0)}
-    group = Group(0, {peer: Link(out[0], back[0]) for peer, (out, back) in pairs.items()}, tree)
+    group = PeerGroup(0, {peer: Link(out[0], back[0]) for peer, (out, back) in pairs.items()}, tree)
     frames = {peer: _frame(tree.branch(peer)) for peer in pairs}
 
     def answer(peer: int) -> None:

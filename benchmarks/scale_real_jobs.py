@@ -27,8 +27,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from orch_core.testing import netns
-from orch_core.testing.live import MARKER, kill_marked, marked, run_plain
+from orch_testing import netns
+from orch_testing.live import MARKER, kill_marked, marked, run_plain
 
 SCRIPT = Path(__file__).absolute().parent / "workloads" / "paced_tiny_model.py"
 PATIENCE_S = 180.0  # for each thing that must happen

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from orch_core.contracts.ids import Shard, Step
-from orch_core.dataplane.reduce.rounds import CHUNK_BYTES
-from orch_core.protocol.sharding import reduction_routes
-from orch_core.protocol.sharding.member_tree import together
-from orch_core.protocol.sharding.shard_assignment import Position, initial_assignment, reassign_open_step
-from orch_core.protocol.sharding.summation_tree import maximal
+from orch_runtime.dataplane.reduce.rounds import CHUNK_BYTES
+from orch_runtime.protocol.sharding import reduction_routes
+from orch_runtime.protocol.sharding.member_tree import together
+from orch_runtime.protocol.sharding.shard_assignment import Position, initial_assignment, reassign_open_step
+from orch_runtime.protocol.sharding.summation_tree import maximal
 
 BUCKET = 25 * 2**20 // 4  # float32 elements, as with the default --bucket-mb
 Transport = Literal["links", "islands"]  # islands: the workers of a host use a collective among themselves

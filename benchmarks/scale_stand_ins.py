@@ -31,11 +31,11 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, View
 from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId, worker_id
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer, Phase, ProcessReport, ProcessState, Status
-from orch_core.local.priority import lower_priority
-from orch_core.local.resource_limits import raise_file_limit
 from orch_core.network import links
-from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_core.rpc.leader_stream import LeaderStream
+from orch_runtime.local.priority import lower_priority
+from orch_runtime.local.resource_limits import raise_file_limit
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.rpc.leader_stream import LeaderStream
 
 __all__ = ["decide_timings", "serve_stand_ins"]
 
@@ -268,7 +268,7 @@ def _coordinators(folder: Path, workers: int) -> Iterator[tuple[JobFile, list[su
         (folder / "job.json").write_bytes(codec.encode(job))
         processes = []
         for row in rows:
-            command = [sys.executable, "-m", "orch_core.coordinator.main", "--job-file", f"{folder}/job.json"]
+            command = [sys.executable, "-m", "orch_runtime.coordinator.main", "--job-file", f"{folder}/job.json"]
             log = stack.enter_context((folder / f"{row.id}.log").open("wb"))
             processes.append(stack.enter_context(subprocess.Popen([*command, "--id", row.id], stderr=log)))
             stack.callback(processes[-1].kill)

@@ -27,8 +27,8 @@ from recovery import longest_gap
 from take_turns import Gate, Turn
 from throughput import HANG_S, TORCHRUN, started
 
-from orch_core.agent.spawn.environment import SHARDED_MODELS
-from orch_core.testing.live import LiveJob, members
+from orch_runtime.agent.spawn.environment import SHARDED_MODELS
+from orch_testing.live import LiveJob, members
 
 SCRIPT = Path(__file__).parent / "workloads" / "sharded_orch_or_hsdp.py"
 MODELS = {"0.3m": (128, 2, 32), "9m": (512, 4, 32), "50m": (1024, 6, 8)}  # width, layers and batch size

@@ -17,7 +17,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from orch_core.testing.live import run_job
+from orch_testing.live import run_job
 
 SCRIPT = Path(__file__).parents[1] / "tests" / "scripts" / "sharded_language_model.py"
 FORMATS = ("safetensors", "hf", "dcp", "pt")

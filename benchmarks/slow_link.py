@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from orch_core.testing.netns import Host, Hosts
+from orch_testing.netns import Host, Hosts
 
 ORCH = (sys.executable, "-m", "orch_core.cli.main")
 APART = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")  # or workers would read each other's memory

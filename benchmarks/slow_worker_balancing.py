@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "one_slow_worker.py"
 

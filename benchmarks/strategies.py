@@ -29,8 +29,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from orch_core.testing.live import LiveJob
-from orch_core.testing.netns import Host, Hosts, why_not
+from orch_testing.live import LiveJob
+from orch_testing.netns import Host, Hosts, why_not
 
 HERE = Path(__file__).parent
 EXAMPLES = HERE.parent / "examples"

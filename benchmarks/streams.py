@@ -16,7 +16,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 WORKLOADS = Path(__file__).parent / "workloads"
 HANG_S = 600.0

@@ -33,9 +33,9 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from orch_core.local import proc
-from orch_core.testing.live import LiveJob
-from orch_core.testing.otlp import Receiver
+from orch_runtime.local import proc
+from orch_testing.live import LiveJob
+from orch_testing.otlp import Receiver
 
 SCRIPT = Path(__file__).parent / "workloads" / "endless_mlp.py"
 WARM_STEPS = 100  # skipped, to exclude one-time costs

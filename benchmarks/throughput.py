@@ -52,9 +52,9 @@ import torch
 from slow_link import SlowLink
 from take_turns import Gate, Turn
 
-from orch_core.testing import netns
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.live import LiveJob
+from orch_testing import netns
+from orch_testing.die_with_parent import end_with_parent
+from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "plain_ddp_orch_loops.py"
 WORKLOADS = ("mlp-4k", "mlp-100k", "mlp-1m", "mlp-25m", "digits", "bytegpt")

@@ -22,7 +22,7 @@ from typing import Any
 
 import torch
 
-from orch_core.testing.netns import Host, Hosts, why_not
+from orch_testing.netns import Host, Hosts, why_not
 
 sys.path += [str(Path(__file__).parent / "peers"), str(Path(__file__).parents[1])]
 

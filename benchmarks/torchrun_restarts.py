@@ -36,7 +36,7 @@ import torch
 from take_turns import Gate
 from throughput import HANG_S, SCRIPT
 
-from orch_core.testing.live import marked
+from orch_testing.live import marked
 
 sys.path.append(str(Path(__file__).parent / "peers"))
 

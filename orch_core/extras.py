@@ -13,6 +13,8 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 CORE = "orch-core"
+PARTS = ("runtime", "testing")  # the extras whose plugins orch-core requires anyway
+_COMMANDS = "run attach status scale drain evict stop logs checkpoint dashboard alerts coordinator agent worker doctor"
 #: The extra that installs a plugin, by the plugin's kind and name.
 EXTRAS: Mapping[tuple[str, str], str] = {
     ("consensus", "raft"): "raft",
@@ -36,6 +38,9 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("integration", "lightning"): "lightning",
     ("integration", "pytorch_lightning"): "lightning",
     ("integration", "transformers"): "transformers",
+    **{("command", name): "runtime" for name in _COMMANDS.split()},
+    ("command", "plugins.new"): "testing",
+    ("command", "plugins.check"): "testing",
     ("command", "check"): "check",
     ("command", "demo"): "demo",
     ("command", "torchrun"): "torchrun",

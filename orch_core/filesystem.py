@@ -1,8 +1,11 @@
-"""File system helpers that tolerate missing features, as on SMB shares and many FUSE file systems."""
+"""Durable and atomic file operations that tolerate missing features, as on SMB shares and many FUSE file systems."""
 
 import errno
 import os
+import secrets
+from collections.abc import Callable
 from pathlib import Path
+from typing import IO
 
 CANNOT = {errno.EINVAL, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EBADF, errno.EISDIR, errno.ENOTTY}
 FORBIDDEN = {errno.EACCES, errno.EPERM}
@@ -35,3 +38,46 @@ def free_bytes(folder: Path) -> int | None:
     """
     system = os.statvfs(folder)
     return system.f_bavail * system.f_frsize if system.f_blocks else None
+
+
+def write_atomically(
+    path: Path, content: bytes | Callable[[IO[bytes]], object], *, mode: int = 0o666, temporary: Path | None = None
+) -> None:
+    """Replace the file at `path` atomically and durably: after a power failure it has its old or its new contents.
+
+    A path that is not a regular file, such as /dev/stdout, is written in place.
+
+    Args:
+        path: The file to write.
+        content: The bytes to write, or a function that writes them to the open file.
+        mode: The permissions of the new file, before the umask.
+        temporary: The temporary file, in the same folder. By default each call uses a name that is unique even among
+            hosts that share the folder, and the file stays behind if the process is killed. A fixed path is overwritten
+            by the next writer, but allows only one writer at a time.
+
+    Raises:
+        OSError: If the file cannot be written. Exceptions from `content` propagate, too.
+    """
+    if path.exists() and not path.is_file():
+        with open(path, "wb") as file:
+            _write(file, content)
+        return
+    temporary = temporary or path.with_name(f".{path.name}.{secrets.token_hex(8)}.tmp")
+    try:
+        handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
+        with open(handle, "wb") as file:
+            _write(file, content)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(temporary, path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+    flush_folder(path.parent)
+
+
+def _write(file: IO[bytes], content: bytes | Callable[[IO[bytes]], object]) -> None:
+    if callable(content):
+        content(file)
+    else:
+        file.write(content)

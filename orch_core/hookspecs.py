@@ -161,7 +161,8 @@ def orch_make_command(name: str) -> "click.Command | None":
     """Create the click command for `orch NAME` (group ``orch.command``).
 
     Called only when the command is used: `orch --help` shows the description of the plugin's distribution and imports
-    nothing.
+    nothing. A distribution with several commands adds an entry point in the group ``orch.help``, which names a mapping
+    from each command to its summary.
 
     Args:
         name: The name of the command, which is also the plugin's name.
@@ -210,7 +211,7 @@ def orch_make_leader_rules() -> object | None:
     Called once in each coordinator of such a job. The types involved are internal, and may change in any release.
 
     Returns:
-        An ``orch_core.protocol.leader.pluggable_rules.Rules``. None is an error.
+        The runtime's `Rules`. None is an error.
     """
 
 
@@ -221,10 +222,10 @@ def orch_make_workers(host: Any) -> object | None:
     Called once in each agent that runs workers. The types involved are internal, and may change in any release.
 
     Args:
-        host: An ``orch_core.agent.worker_interface.Host``, with the agent's means to start processes.
+        host: The runtime's `Host`, with the agent's means to start processes.
 
     Returns:
-        An ``orch_core.agent.worker_interface.LocalWorkers``. None is an error.
+        The runtime's `LocalWorkers`. None is an error.
     """
 
 

@@ -30,7 +30,7 @@ from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue, convert
 from orch_core.contracts.sync import GradientSync
-from orch_core.extras import CORE, EXTRAS, install_command
+from orch_core.extras import CORE, EXTRAS, PARTS, install_command
 
 if TYPE_CHECKING:
     import click
@@ -93,6 +93,15 @@ class Plugins:
         """Return all installed plugins, sorted by kind and name, without importing them."""
         rows = [_describe(kind, entry) for kind, entries in self._found.items() for entry in entries]
         return sorted(rows, key=lambda row: (list(FACTORIES).index(row.kind), row.name, row.dist))
+
+    @property
+    def is_bare(self) -> bool:
+        """Whether nothing is installed but the parts that orch-core itself requires."""
+        return all(EXTRAS.get((plugin.kind, plugin.name)) in PARTS for plugin in self.available())
+
+    def has(self, kind: str, name: str) -> bool:
+        """Return whether a plugin of this kind and name is installed."""
+        return any(entry.name == name for entry in self._found[kind])
 
     def find(self, kind: str, name: str) -> Available:
         """Return the plugin of this kind and name without importing it.
@@ -199,7 +208,9 @@ class Plugins:
 
     def _entry(self, kind: str, name: str) -> EntryPoint:
         named = [entry for entry in self._found[kind] if entry.name == name]
-        if not any(self._found.values()):
+        if kind == "command" and EXTRAS.get((kind, name)) in PARTS:  # a plugin cannot replace a built-in command
+            named = [entry for entry in named if _describe(kind, entry).dist == f"orch-{EXTRAS[kind, name]}"]
+        elif self.is_bare and not named:
             raise PluginError(none_installed())
         if not named:
             raise PluginError(_unknown(kind, name, sorted({entry.name for entry in self._found[kind]})))

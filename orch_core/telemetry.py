@@ -29,10 +29,10 @@ from typing import NamedTuple, Protocol
 
 from opentelemetry import _logs, metrics, trace
 
-from orch_core import telemetry_sampling
+from orch_core import (
+    telemetry_sampling,
+)
 from orch_core.contracts.ids import WorkerId
-from orch_core.local import cgroups as cgroups  # for exporters, which see nothing else of that folder
-from orch_core.local.step_timing_ring_buffer import Journal
 
 sampling = telemetry_sampling  # for exporters
 
@@ -213,9 +213,9 @@ class _Outbox:
 
 Source = Callable[[], list[PastSpan]]
 
-STEPS_TOLD = Journal()
 _spans = _Outbox()
 _sources: list[Source] = []
+_when_listening: list[Callable[[], None]] = []
 _speakers: "Speakers | None" = None
 _steps_lost = 0
 _is_urgent = True
@@ -375,7 +375,15 @@ def listen(speakers: Speakers) -> None:
     global _speakers
     _speakers = speakers
     _spans.is_open = True
-    STEPS_TOLD.open()
+    for act in _when_listening:
+        act()
+
+
+def when_listening(act: Callable[[], None]) -> None:
+    """Call `act` as soon as an exporter has called :func:`listen`, which it may have done already."""
+    _when_listening.append(act)
+    if _spans.is_open:
+        act()
 
 
 def is_listened_to() -> bool:

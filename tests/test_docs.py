@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, members, run_plain
+from orch_testing.live import LiveJob, members, run_plain
 
 TREE = Path(__file__).parents[1]
 PAGE = TREE / "docs" / "writing-a-sync-plugin.md"
@@ -265,7 +265,7 @@ def test_the_map_shows_calls_that_exist() -> None:
     )
     assert len(chains) > 20
     for name, file in chains:
-        text = (TREE / "orch_core" / file).read_text()
+        text = (TREE / "plugins/runtime/orch_runtime" / file).read_text()
         owner, _, function = name.rpartition(".")
         assert re.search(rf"def {function}\(", text), (name, file)
         assert not owner or re.search(rf"class {owner}\b", text), (name, file)

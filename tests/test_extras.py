@@ -19,7 +19,9 @@ def test_every_plugin_is_installed_by_the_extra_that_messages_name():
     declared = project(TREE)["optional-dependencies"]
     found = set()
     for plugin in (project(path.parent) for path in TREE.glob("plugins/*/pyproject.toml")):
-        for group, names in plugin["entry-points"].items():
+        for group, names in plugin.get("entry-points", {}).items():
+            if group == "orch.help":
+                continue
             for key in ((group.removeprefix("orch."), name) for name in names):
                 assert plugin["name"] in declared[EXTRAS[key]]
                 found.add(key)

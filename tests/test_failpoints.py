@@ -103,7 +103,7 @@ def test_actions(action: str, code: int) -> None:
 
 
 def test_the_points_are_exactly_those_that_the_code_reaches() -> None:
-    files = [*TREE.glob("orch_core/**/*.py"), *TREE.glob("plugins/*/orch_*/*.py")]
+    files = [*TREE.glob("orch_core/**/*.py"), *TREE.glob("plugins/*/orch_*/**/*.py")]
     assert {name for path in files for name in _reached(path)} == set(POINTS)
 
 

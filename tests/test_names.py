@@ -4,6 +4,7 @@ The store of a URL is found by its scheme. So a package of stores has an entry p
 A plugin that adds a command is named after the command alone.
 """
 
+import re
 import tomllib
 from pathlib import Path
 
@@ -18,6 +19,7 @@ SCHEMES = {
     "integration_transformers": ("accelerate", "transformers"),
     "launch_kubernetes": ("kubernetes", "k8s"),
 }
+PARTS = ("adapters", "runtime", "testing")  # orch-core requires them, and they have no kind
 PLUGINS = sorted(path.parent for path in (Path(__file__).parents[1] / "plugins").glob("*/pyproject.toml"))
 
 
@@ -38,6 +40,8 @@ def test_folder_dist_package_and_entry_point_are_one_name(folder: Path) -> None:
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     assert project["name"] == f"orch-{folder.name.replace('_', '-')}"
     assert (folder / f"orch_{folder.name}" / "__init__.py").is_file()
+    if folder.name in PARTS:
+        return
     names = SCHEMES.get(folder.name, (name,))
     assert project["entry-points"] == {f"orch.{kind}": dict.fromkeys(names, f"orch_{folder.name}.plugin")}
 
@@ -53,21 +57,30 @@ def test_a_plugin_says_which_core_it_is_for(folder: Path) -> None:
 
 def test_a_plugin_has_a_readme_tests_and_types(folder: Path) -> None:
     assert (folder / "README.md").is_file()
-    assert list((folder / "tests").glob("test_*.py"))
+    assert list((folder / "tests").glob("test_*.py")) or folder.name == "runtime"  # whose tests are those here
     assert (folder / f"orch_{folder.name}" / "py.typed").is_file()
 
 
 def test_the_extra_all_has_every_plugin() -> None:
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     named = {f"orch-{folder.name.replace('_', '-')}" for folder in PLUGINS}
-    assert set(project["optional-dependencies"]["all"]) == named
+    required = {f"orch-{name}" for name in PARTS}
+    assert required <= set(project["dependencies"])
+    assert set(project["optional-dependencies"]["all"]) == named - required
 
 
 def test_the_import_rules_cover_every_plugin() -> None:
     rules = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["tool"]["importlinter"]
     packages = {f"orch_{folder.name}" for folder in PLUGINS}
     assert packages <= set(rules["root_packages"])
-    for contract in rules["contracts"]:
-        if contract["id"] in ("core", "plugins", "strangers"):
-            listed = {"core": "forbidden_modules", "plugins": "source_modules", "strangers": "modules"}[contract["id"]]
-            assert packages <= set(contract[listed]), contract["id"]
+    contracts = {contract["id"]: contract for contract in rules["contracts"]}
+    assert packages == set(contracts["core"]["forbidden_modules"])
+    assert packages == {*contracts["runtime"]["source_modules"], "orch_runtime"}
+    assert packages == {*contracts["libraries"]["source_modules"], *(f"orch_{name}" for name in PARTS)}
+    assert packages == set(" | ".join(contracts["strangers"]["layers"]).split(" | "))
+
+
+def test_only_the_table_of_forwarded_names_names_another_distribution() -> None:
+    pattern = re.compile(rf"\borch_({'|'.join(folder.name for folder in PLUGINS if folder.name in PARTS)})\b")
+    files = (Path(__file__).parents[1] / "orch_core").rglob("*.py")
+    assert [file.name for file in files if pattern.search(file.read_text())] == ["forwarding.py"]

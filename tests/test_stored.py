@@ -13,9 +13,9 @@ from orch_core.cli.main import main
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.testing.live import LiveJob
 from orch_dashboard_panel.sqlite_storage import History
 from orch_dashboard_panel.store import Store
+from orch_testing.live import LiveJob
 from tests.support.frameworks import check_resumed
 
 STORED = Path(__file__).with_name("stored") / "f5a2894"

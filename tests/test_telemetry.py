@@ -11,6 +11,7 @@ import pytest
 from opentelemetry.metrics import NoOpMeter
 
 from orch_core import telemetry
+from orch_runtime.worker import journal
 
 TREE = Path(__file__).parents[1]
 PAGE = (TREE / "docs" / "telemetry.md").read_text()
@@ -120,7 +121,7 @@ def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
 
 
 def test_the_page_tells_of_every_event() -> None:
-    folders = (TREE / "orch_core" / name for name in ("protocol", "coordinator"))
+    folders = (TREE / "plugins/runtime/orch_runtime" / name for name in ("protocol", "coordinator"))
     code = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
     literal = set(re.findall(r"(?:\.told|\bEvent)\(\s*wall,\s*\"(\w+)\"", code))
     assert len(literal) > 5
@@ -146,14 +147,13 @@ def test_without_an_exporter_everything_is_a_no_op() -> None:
     assert telemetry.past_span(telemetry.REDO, 1, 2) == 0
     assert telemetry.drain() == []
     assert not telemetry.is_listened_to()
-    assert not telemetry.STEPS_TOLD.is_open
+    assert not journal.STEPS.is_open
 
 
 def test_nothing_is_named_that_is_never_measured() -> None:
     """A metric that is declared but never recorded would show as an empty chart."""
-    tree = Path(telemetry.__file__).parent
-    sources = [*tree.rglob("*.py"), *TREE.glob("plugins/torchrun/orch_torchrun/**/*.py")]  # a mode replaces core parts
-    code = "".join(path.read_text() for path in sources if path != Path(telemetry.__file__))
+    sources = [*TREE.glob("plugins/runtime/orch_*/**/*.py"), *TREE.glob("plugins/torchrun/orch_*/**/*.py")]
+    code = "".join(path.read_text() for path in sources)
     instruments = {name for name, value in vars(telemetry).items() if name.isupper() and hasattr(value, "_name")}
     assert "RAFT_TERM" in instruments
     assert {name for name in instruments | set(constants()) if f"telemetry.{name}" not in code} == set()

@@ -6,11 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from orch_core import extras, plugins, torchrun_hint
+from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
-from orch_core.worker import script_errors
+from orch_runtime import torchrun_hint
+from orch_runtime.worker import script_errors
 
 
 @pytest.fixture(autouse=True)

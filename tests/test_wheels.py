@@ -74,7 +74,7 @@ def test_no_module_needs_one_that_is_not_shipped(wheels: list[Path]) -> None:
                 for node in ast.walk(ast.parse(wheel.read(name))):
                     if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("orch_"):
                         imported |= {node.module}
-                        imported |= {f"{node.module}.{a.name}" for a in node.names if node.module.endswith("testing")}
+                        imported |= {f"{node.module}.{a.name}" for a in node.names if node.module == "orch_testing"}
     assert imported - shipped == set()
 
 
@@ -83,13 +83,16 @@ def test_pip_finds_the_plugins_beside_a_core_that_it_builds(wheels: list[Path], 
 
     def plugins(wheel: Path, extra: str = "all") -> set[str]:
         lines = zipfile.ZipFile(wheel).read(f"{wheel.name.removesuffix('-py3-none-any.whl')}.dist-info/METADATA")
-        return set(re.findall(rf"^Requires-Dist: (orch-.*?) ?; extra == '{extra}'", lines.decode(), re.MULTILINE))
+        pattern = rf"(orch-.*?) ?; extra == '{extra}'" if extra else r"(orch-[^;\n]*)$"
+        return set(re.findall(f"^Requires-Dist: {pattern}", lines.decode(), re.MULTILINE))
 
     run("-m", "build", "--wheel", "--no-isolation", "-o", str(tmp_path), str(TREE), cwd=tmp_path, PIP_BUILD_TRACKER="x")
     [core] = [wheel for wheel in wheels if wheel.name.startswith("orch_core")]
     names = {f"orch-{dist.name.replace('_', '-')}": dist for dist in DISTS[1:]}
-    assert plugins(core) == set(names)
-    assert plugins(tmp_path / core.name) == {f"{name} @ {dist.as_uri()}" for name, dist in names.items()}
+    assert plugins(core) | plugins(core, "") == set(names)
+    assert plugins(tmp_path / core.name) | plugins(tmp_path / core.name, "") == {
+        f"{name} @ {dist.as_uri()}" for name, dist in names.items()
+    }
     assert plugins(tmp_path / core.name, "topk") == {f"orch-sync-topk @ {names['orch-sync-topk'].as_uri()}"}
 
 
@@ -106,7 +109,7 @@ def test_wheels_work_outside_the_repository(site: Path, tmp_path: Path) -> None:
     where, _, shown = run("-c", program, cwd=tmp_path, PYTHONPATH=str(site)).partition("\n")
     assert Path(where).is_relative_to(site)
     names = {row["dist"] for row in json.loads(shown)["plugins"]}
-    assert names == {f"orch-{dist.name.replace('_', '-')}" for dist in DISTS[1:]}
+    assert names == {f"orch-{dist.name.replace('_', '-')}" for dist in DISTS[1:]} - {"orch-adapters"}  # a library
 
 
 def test_the_dashboards_page_is_shipped_drawn(site: Path, tmp_path: Path) -> None:

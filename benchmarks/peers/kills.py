@@ -24,9 +24,9 @@ from typing import Any, Protocol
 
 import torch
 
-from orch_core.local import proc
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.live import MARKER, LiveJob, marked
+from orch_runtime.local import proc
+from orch_testing.die_with_parent import end_with_parent
+from orch_testing.live import MARKER, LiveJob, marked
 
 WORKLOADS = Path(__file__).parents[1] / "workloads"
 CALM_STEPS = 20  # that every worker has applied before one of them is killed, and up to as many more

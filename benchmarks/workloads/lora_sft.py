@@ -58,7 +58,7 @@ def sums(count: int, draw: random.Random) -> Dataset:
 
 
 def main(model: str, steps: int) -> None:
-    if (adapters := sys.modules.get("orch_core.adapters")) is not None:
+    if (adapters := sys.modules.get("orch_adapters")) is not None:
         adapters.Training.run_trial = timed(adapters.Training.run_trial)
     draw = random.Random(0)
     args = SFTConfig(

@@ -52,7 +52,7 @@ def passes(forward: nn.Module) -> Iterator[int]:
 
 
 if device == "fake":
-    from orch_core.testing import fake_device
+    from orch_testing import fake_device
 
     fake_device.install()
 if "ORCH_WORKER" in os.environ:

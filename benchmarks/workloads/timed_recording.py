@@ -12,7 +12,7 @@ import torch.nn.functional as F
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.worker.step.curve_recorder import CurveRecorder
+from orch_runtime.worker.step.curve_recorder import CurveRecorder
 
 WARM_STEPS = 100
 width, steps = map(int, sys.argv[1:])

@@ -1,14 +1,13 @@
 """The `orch` command, which dispatches to a subcommand and turns its errors into one sentence and an exit code.
 
-A subcommand's module is imported only when it is used, because `orch --help` must take less than 200 ms of CPU time.
-Each such module defines ``command``, whose callback returns the exit code (None means 0). Plugins add subcommands
-through the ``orch_make_command`` hook, but cannot replace a built-in one.
+Every subcommand but `orch plugins` comes from a plugin's ``orch_make_command`` hook, and is imported only when it is
+used, because `orch --help` must take less than 200 ms of CPU time. Its callback returns the exit code (None means 0).
 """
 
 import errno
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from importlib import import_module
 from typing import Any
 
@@ -18,69 +17,49 @@ from orch_core import __version__
 from orch_core.cli import container_init
 from orch_core.contracts.errors import ConfigurationError, OrchError
 
-SUBCOMMANDS: Mapping[str, tuple[str, str]] = {  # name -> (module, summary in `orch --help`)
-    "run": ("orch_core.cli.commands.run", "Train a script on several workers, here or on other hosts."),
-    "attach": ("orch_core.cli.commands.attach", "Show a job on other hosts again, after --detach or a reboot."),
-    "status": ("orch_core.cli.commands.status", "Show how a job is doing."),
-    "scale": ("orch_core.cli.commands.scale", "Change the number of workers while a job runs."),
-    "drain": ("orch_core.cli.commands.drain", "Remove a worker without pausing the others."),
-    "evict": ("orch_core.cli.commands.evict", "Declare an unreachable worker dead, or a coordinator's disk lost."),
-    "stop": ("orch_core.cli.commands.stop", "End a job after its current step."),
-    "logs": ("orch_core.cli.commands.logs", "Show what workers have printed."),
-    "checkpoint": ("orch_core.cli.commands.checkpoint", "List, verify, export, delete or request checkpoints."),
-    "dashboard": ("orch_core.cli.commands.dashboard", "Serve a live web page for a job."),
-    "alerts": ("orch_core.cli.commands.alerts_check", "Check a file of alert rules."),
-    "coordinator": ("orch_core.cli.commands.coordinator", "Run one coordinator of a multi-host job."),
-    "agent": ("orch_core.cli.commands.agent", "Run workers of a multi-host job on this host."),
-    "worker": ("orch_core.cli.commands.worker", "Run a single worker of a multi-host job, for batch schedulers."),
-    "doctor": ("orch_core.cli.commands.doctor", "Check this host's PyTorch, devices, limits and plugins."),
-    "plugins": ("orch_core.cli.commands.plugins", "List the installed plugins, or create and check your own."),
-}
+PLUGINS = {"plugins": "List the installed plugins, or create and check your own."}
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
 
 
 class LazyGroup(click.Group):
-    """A click group that imports each subcommand on first use."""
+    """A click group whose subcommands are plugins. Those of `orch plugins` have names such as ``plugins.new``."""
+
+    prefix = ""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*SUBCOMMANDS, *_plugin_subcommands()]
+        return [*subcommands(self.prefix)]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name not in SUBCOMMANDS:
-            return _plugin_command(cmd_name)
-        command: click.Command = import_module(SUBCOMMANDS[cmd_name][0]).command
-        return command
+        """Load a subcommand, or return None if its name is unknown.
+
+        Raises PluginError if loading fails, or if it belongs to one of orch's plugins that is not installed.
+        """
+        from orch_core import extras, plugins
+
+        name = f"{self.prefix}{cmd_name}"
+        if name in PLUGINS:
+            return import_module("orch_core.cli.plugins").command  # type: ignore[no-any-return]
+        registry = plugins.installed()
+        is_known = ("command", name) in extras.EXTRAS or registry.has("command", name)
+        return registry.make_command(name) if is_known and "." not in cmd_name else None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl(
-                [(subcommand, about) for subcommand, (_, about) in SUBCOMMANDS.items()]
-                + [*_plugin_subcommands().items()]
-            )
+            formatter.write_dl([*subcommands(self.prefix).items()])
 
 
-def _plugin_subcommands() -> dict[str, str]:
-    """Return the subcommands of installed plugins, each with its package's description, without importing them."""
+def subcommands(prefix: str = "") -> dict[str, str]:
+    """Return the summaries of the installed subcommands whose names have `prefix`, without importing the commands."""
     from importlib.metadata import entry_points
 
-    found = sorted(entry_points(group="orch.command"), key=lambda entry: entry.name)
-    return {
-        entry.name: _sentence(str(entry.dist.metadata.json.get("summary", ""))) + "." if entry.dist else ""
-        for entry in found
-        if entry.name not in SUBCOMMANDS
-    }
-
-
-def _plugin_command(subcommand: str) -> click.Command | None:
-    """Load a plugin's subcommand, or return None if the name is unknown.
-
-    Raises PluginError if loading fails, or if the subcommand belongs to one of orch's plugins that is not installed.
-    """
-    from orch_core import extras, plugins
-
-    if subcommand in _plugin_subcommands() or ("command", subcommand) in extras.EXTRAS:
-        return plugins.installed().make_command(subcommand)
-    return None
+    found = entry_points()
+    summaries = {name: text for entry in found.select(group="orch.help") for name, text in entry.load().items()}
+    summaries |= PLUGINS
+    for entry in sorted(found.select(group="orch.command"), key=lambda entry: entry.name):
+        if entry.name not in summaries and entry.dist:
+            summaries[entry.name] = f"{_sentence(str(entry.dist.metadata.json.get('summary', '')))}."
+    named = {name.removeprefix(prefix): text for name, text in summaries.items() if name.startswith(prefix)}
+    return {name: text for name, text in named.items() if "." not in name}
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})

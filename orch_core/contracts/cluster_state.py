@@ -331,7 +331,7 @@ class Replica:
 
 @dataclass(frozen=True, slots=True)
 class Recutting:
-    """The leader's record for ``--recut-after``. See :mod:`orch_core.protocol.leader.recutting`."""
+    """The leader's record for ``--recut-after``. See the runtime's `protocol/leader/recutting.py`."""
 
     workers: int  # as the job was started or last scaled; a drained worker counts as missing
     shards: int  # the full shard count, for that many workers

@@ -40,7 +40,7 @@ class Cursor:
     reads: int = 0  # a checksum of what the epoch reads: which samples, in which order
     evaluations: int = 0  # earlier protocol steps that were not training steps, of any ExchangeKind
     offset: int = 0  # samples of the epoch before this batch
-    size: int = 0  # samples in the batch; 0 if unknown, see :mod:`orch_core.worker.resume.partial_epoch`
+    size: int = 0  # samples in the batch; 0 if unknown, see the runtime's `worker/resume/partial_epoch.py`
 
     def made(self, step: Step) -> GlobalStep:
         """Convert the number of the protocol step at this cursor to the number of training steps before it."""
@@ -124,7 +124,7 @@ class Resharding:
 class Fallback:
     """A worker's report that its script cannot finish the open step, which needs another shard count.
 
-    See :mod:`orch_core.protocol.leader.recutting`.
+    See the runtime's `protocol/leader/recutting.py`.
     """
 
     shards: int  # the count with which other workers should compute the step

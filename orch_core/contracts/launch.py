@@ -1,6 +1,6 @@
 """The interface of launcher plugins, which start agents on other hosts for `orch run --on`.
 
-A launcher starts copies of one command, lists them and stops them. :mod:`orch_core.protocol.agent.agent_count_rules`
+A launcher starts copies of one command, lists them and stops them. the runtime's `protocol/agent/fleet_size.py`
 decides how many there should be, so a launcher needs no logic for lost hosts, time limits or `orch scale`.
 
 Several launcher objects may exist for one job, on different hosts or one after the other, but only one at a time starts

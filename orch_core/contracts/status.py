@@ -86,7 +86,7 @@ class WorkerStatus:
     evaluated: Mapping[str, float | None] = field(default_factory=dict)  # see Progress
     evaluated_at: GlobalStep | None = None
     version: Literal[1] = 1
-    device_wait_s: float = 0.0  # how long its device has had work and completed none; see `device_stall_clock`
+    device_wait_s: float = 0.0  # how long its device has had work and completed none; see `stall_clock`
     in_collective: bool = False  # that time is spent in a collective, for which its own work is complete
     fingerprint: str = ""  # the versions and hardware that determine its results; empty until it is ready
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state

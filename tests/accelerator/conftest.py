@@ -1,9 +1,9 @@
-"""The `device` fixture: this machine's accelerator, or else the simulated `orch_core.testing.fake_device`."""
+"""The `device` fixture: this machine's accelerator, or else the simulated `orch_testing.fake_device`."""
 
 import pytest
 import torch
 
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 
 if not torch.accelerator.is_available():  # PyTorch must know of it before this process's first backward
     fake_device.install()

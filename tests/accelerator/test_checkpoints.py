@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from orch_core.worker.checkpoint import pool_writer
-from orch_core.worker.state import fingerprints, tensor_pieces
-from orch_core.worker.state.fingerprints import Fingerprints
+from orch_runtime.worker.checkpoint import pool_writer
+from orch_runtime.worker.state import fingerprints, tensor_pieces
+from orch_runtime.worker.state.fingerprints import Fingerprints
 from tests.worker.state.test_pool_writer import FROZEN, LAYER, Job, Store
 
 TENSORS = {

@@ -10,7 +10,7 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import TensorDataset
 
 from orch_core.contracts.ids import Shard
-from orch_core.worker.data.loader import Loader
+from orch_runtime.worker.data.loader import Loader
 
 
 class Encoding(collections.UserDict):

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_core.dataplane.device import wait_thread
-from orch_core.dataplane.device.wait_thread import Job, WaitThread
-from orch_core.worker.view import device_watch
-from orch_core.worker.view.device_watch import CudaMarkers, DeviceWatch
+from orch_runtime.dataplane.device import wait_thread
+from orch_runtime.dataplane.device.wait_thread import Job, WaitThread
+from orch_runtime.worker.view import device_watch
+from orch_runtime.worker.view.device_watch import CudaMarkers, DeviceWatch
 
 
 def until(condition):

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.fake_host import FakeHost
-from orch_core.testing.live import LiveJob, run_plain
+from orch_testing.fake_host import FakeHost
+from orch_testing.live import LiveJob, run_plain
 from tests.scripts import cuda_errors
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "device_faults.py"

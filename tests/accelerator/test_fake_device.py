@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 
 
 def test_a_failure_during_backward_is_raised_by_the_next_operation(device, monkeypatch):

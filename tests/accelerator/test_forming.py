@@ -15,11 +15,12 @@ import torch
 import torch.distributed as dist
 
 from orch_core.contracts.errors import ViewBroken
-from orch_core.dataplane.device import backends, device_rounds, process_group
-from orch_core.dataplane.device.process_group import FORMING, WAITING
-from orch_core.dataplane.device.transport_selection import describe_transport
-from orch_core.dataplane.tensors.side_stream import SideStream
-from orch_core.testing import fake_device
+from orch_runtime.dataplane.device import backends, device_round
+from orch_runtime.dataplane.device import collective as process_group
+from orch_runtime.dataplane.device.collective import FORMING, WAITING
+from orch_runtime.dataplane.device.transport import describe_transport
+from orch_runtime.dataplane.tensors.side_stream import SideStream
+from orch_testing import fake_device
 from tests.accelerator.fake_nccl import FakeNccl
 from tests.dataplane.hosted import Hosted
 
@@ -231,7 +232,7 @@ def test_memory_is_pinned_only_for_copies_that_every_step_makes(device, monkeypa
     if device != torch.device(fake_device.DEVICE):
         pytest.skip("only the fake device has collectives within one process")
     sizes = []
-    monkeypatch.setattr(device_rounds, "pinned", lambda size, dtype, device: sizes.append(size) or torch.empty(size))
+    monkeypatch.setattr(device_round, "pinned", lambda size, dtype, device: sizes.append(size) or torch.empty(size))
     with Hosted(hosts, [[shard] for shard in range(len(hosts))], device, transport=transport) as job:
         job.train_until(lambda: job.engines[0].transport._formation is None)
         assert not sizes

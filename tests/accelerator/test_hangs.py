@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from orch_core.testing.fake_host import FakeHost
-from orch_core.testing.live import LiveJob, plain_weights
+from orch_testing.fake_host import FakeHost
+from orch_testing.live import LiveJob, plain_weights
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "device_hangs.py"
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from orch_core import plugins
 from orch_core.contracts.ids import WorkerId
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, same, strategy
 
 __all__ = ["door", "strategy"]  # fixtures

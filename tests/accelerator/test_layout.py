@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from orch_core.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
 
 
 def test_gradients_leave_the_device_as_they_would_lie_on_the_cpu(device):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, run_plain
+from orch_testing.live import LiveJob, run_plain
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "on_accelerator.py"
 

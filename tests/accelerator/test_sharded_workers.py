@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from orch_core.testing.fake_host import VARIABLE, FakeHost
-from orch_core.testing.live import LiveJob, run_job
+from orch_testing.fake_host import VARIABLE, FakeHost
+from orch_testing.live import LiveJob, run_job
 from tests.scripts import cuda_errors
 from tests.sharded.test_lockstep import Job
 
@@ -21,7 +21,7 @@ SHOWS_ITS_DEVICES = """
 import os, time
 import torch
 import orch_core as orch
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 
 fake_device.install()
 device = orch.init().device

@@ -3,9 +3,9 @@
 import pytest
 import torch
 
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.worker.state.capture import install
-from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.state.capture import install
+from orch_runtime.worker.state.prepared import Prepared
 from tests.worker.state.test_adapt_state import Job
 from tests.worker.state.test_capture import captured, net, prepared, sent
 

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from orch_core.testing import fake_device
-from orch_core.worker.state.digests import digests_of
+from orch_runtime.worker.state.digests import digests_of
+from orch_testing import fake_device
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 from torch import nn
 
-from orch_core.adapters.partial_batch_results import Outcome, Piece
-from orch_core.adapters.trial_passes import TrialPasses
-from orch_core.worker.state.prepared_object_registry import Prepared
-from orch_core.worker.step.gradient_collection import Gradients
+from orch_adapters.outcomes import Outcome, Piece
+from orch_adapters.trial_passes import TrialPasses
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.gradient_collection import GradientCollection
 
 
 @pytest.mark.parametrize("is_full", [False, True])
@@ -19,7 +19,7 @@ def test_the_steps_gradient_leaves_the_device_only_if_a_pass_needs_its_room(devi
     prepared.add(model)
     prepared.add(torch.optim.SGD(model.parameters()))
     prepared.close()
-    steps = SimpleNamespace(gradients=Gradients(prepared, lambda error: error))
+    steps = SimpleNamespace(gradients=GradientCollection(prepared, lambda error: error))
     session = SimpleNamespace(prepared=prepared, steps=steps, generator=torch.Generator())
     model.weight.grad = torch.tensor([[7.0, 8.0]]).to(device)
     waiting = weakref.ref(model.weight.grad)

@@ -17,9 +17,6 @@ import sys
 import time
 from pathlib import Path
 
-from orch_core.agent import folder as folders
-from orch_core.agent.agent import Agent
-from orch_core.agent.spawn.environment import worker_program
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import (
     Cause,
@@ -34,7 +31,10 @@ from orch_core.contracts.cluster_state import (
 from orch_core.contracts.ids import slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import ProcessState
-from orch_core.rpc.wire import Update
+from orch_runtime.agent import folder as folders
+from orch_runtime.agent.agent import Agent
+from orch_runtime.agent.spawn.environment import worker_program
+from orch_runtime.rpc.wire import Update
 
 PRELUDE = """
 import os, signal, subprocess, sys, time

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.local import proc
+from orch_runtime.local import proc
 
 PROGRAM = Path(__file__).with_name("host_program.py")
 HANG_S = 60.0
@@ -336,7 +336,7 @@ sys.exit("no space for a vote")
 
 
 def fork_server_of(job):
-    return next((pid for pid, command in job.living().items() if "orch_core.worker.fork_server" in command), None)
+    return next((pid for pid, command in job.living().items() if "orch_runtime.worker.fork_server" in command), None)
 
 
 @pytest.mark.slow

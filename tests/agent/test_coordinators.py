@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from orch_core.agent.coordinators import HOPELESS_STARTS, Coordinators
 from orch_core.contracts.ids import CoordinatorId
+from orch_runtime.agent.coordinators import HOPELESS_STARTS, Coordinators
 
 
 @pytest.mark.parametrize(

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from orch_core.agent.spawn.environment import worker_environment
 from orch_core.contracts.ids import JobName, WorkerId
 from orch_core.contracts.job import JobSpec
+from orch_runtime.agent.spawn.environment import worker_environment
 
 SPEC = JobSpec(JobName("digits"), threads=2)
 FAULTS = """

@@ -7,9 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.agent.cluster import fleet as module
-from orch_core.agent.cluster.fleet import Fleet, LauncherBackend
-from orch_core.agent.report.remote_output_reader import RemoteLogs
 from orch_core.contracts.cluster_state import (
     Cause,
     ClusterState,
@@ -26,6 +23,9 @@ from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, Wor
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
+from orch_runtime.agent.cluster import fleet as module
+from orch_runtime.agent.cluster.fleet import Fleet, LauncherBackend
+from orch_runtime.agent.report.remote_logs import RemoteLogs
 
 
 class Hosts(Launcher):
@@ -107,9 +107,9 @@ class Job:
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in (("READ_S", 0.005), ("LOOK_S", 0.01), ("EXIT_WAIT_S", 0.05)):
         monkeypatch.setattr(module, name, value)
-    monkeypatch.setattr("orch_core.protocol.agent.agent_count_rules.FIRST_PAUSE_S", 0.01)
-    monkeypatch.setattr("orch_core.protocol.agent.agent_count_rules.IDLE_S", 0.05)
-    monkeypatch.setattr("orch_core.protocol.agent.agent_count_rules.SILENT_S", 0.05)
+    monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.FIRST_PAUSE_S", 0.01)
+    monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.IDLE_S", 0.05)
+    monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.SILENT_S", 0.05)
 
 
 @pytest.fixture
@@ -292,7 +292,7 @@ def test_a_manager_on_a_workers_host_cancels_only_pending_agents_at_the_end(tmp_
 
 
 def test_spare_agents_are_started_and_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("orch_core.protocol.agent.agent_count_rules.IDLE_S", 0.0)
+    monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.IDLE_S", 0.0)
     job = Job(tmp_path, spares=1)
     job.on_update()
     job.fleet._look()
@@ -311,7 +311,7 @@ def test_an_agent_without_contact_is_stopped_unless_its_workers_may_train(
     job.on_update("x0", "x1", idle=("x2",))
     job.fleet._look()
     job.on_update("x0")
-    monkeypatch.setattr("orch_core.protocol.agent.agent_count_rules.ORPHAN_S", 1e-9)
+    monkeypatch.setattr("orch_runtime.protocol.agent.fleet_size.ORPHAN_S", 1e-9)
     job.fleet._look()
     assert [*job.hosts.running] == ["x0", "x1"]
 

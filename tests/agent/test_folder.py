@@ -6,9 +6,9 @@ import stat
 
 import pytest
 
-from orch_core.agent import folder as folders
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder as folders
 
 
 def test_a_described_job_can_be_read_by_others_and_is_private(tmp_path):
@@ -234,7 +234,7 @@ def test_a_reserved_port_is_nobody_elses(tmp_path):
 
 
 def test_a_made_up_name_is_a_folder_name_whatever_the_script_is_called():
-    from orch_core.cli.options.run_checks import JOB_NAME
+    from orch_runtime.cli.options.run_checks import JOB_NAME
 
     for script in ("train.py", "a b/my träin.py", "package.module", "-x.py", "", "ü.py", "x" * 300):
         assert JOB_NAME.fullmatch(folders.made_up_name(script)), script

@@ -15,19 +15,19 @@ from unittest import mock
 
 import pytest
 
-from orch_core.agent.spawn import fork_client
-from orch_core.agent.spawn.environment import (
+from orch_core.contracts import codec
+from orch_core.contracts.ids import CoordinatorId, JobName
+from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
+from orch_runtime.agent.spawn import fork_client
+from orch_runtime.agent.spawn.environment import (
     fork_server_environment,
     fork_server_program,
     worker_environment,
     worker_program,
 )
-from orch_core.agent.spawn.fork_client import SLOW_S, ForkServer
-from orch_core.agent.spawn.log_capture import LogPump
-from orch_core.agent.spawn.process import Spawner
-from orch_core.contracts import codec
-from orch_core.contracts.ids import CoordinatorId, JobName
-from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
+from orch_runtime.agent.spawn.fork_client import SLOW_S, ForkClient
+from orch_runtime.agent.spawn.log_pump import LogPump
+from orch_runtime.agent.spawn.process import Spawner
 
 pytestmark = pytest.mark.slow
 
@@ -62,7 +62,7 @@ class Bench:
         self.pump = LogPump(lambda *_: None, lambda *_: None)
         self.pump.start()
         self.spawner = Spawner(self.folder)
-        self.fork_server = ForkServer(
+        self.fork_server = ForkClient(
             self.spawner,
             self.pump,
             self.log,
@@ -197,7 +197,8 @@ told = {
     "hash": hash("orch"), "limit": sys.getrecursionlimit(), "level": logging.getLogger().level,
     "seen": sorted(e.decode() for e in own if e.startswith((b"ORCH_WORKER=", b"ORCH_JOB_FOLDER="))),
     "cmdline": os.fsdecode(open("/proc/self/cmdline", "rb").read().rstrip(b"\\0")).split("\\0"),
-    "modules": sorted(m for m in sys.modules if m.startswith(("orch_core.worker.fork_server", "orch_core.agent"))),
+    "modules": sorted(m for m in sys.modules if m.startswith(("orch_runtime.worker.fork_server",
+    "orch_runtime.agent"))),
 }
 print(json.dumps(told))
 """
@@ -210,7 +211,7 @@ def test_a_forked_worker_is_what_a_cold_start_makes(own_bench):
     cold_code, cold = own_bench.ended(worker, LOOK, warm=False)
     assert (warm_code, cold_code) == (0, 0), (warm, cold)
     warm, cold = json.loads(warm), json.loads(cold)
-    assert warm.pop("modules") == ["orch_core.worker.fork_server"]
+    assert warm.pop("modules") == ["orch_runtime.worker.fork_server"]
     assert cold.pop("modules") == []
     assert set(warm["environ"].items()) == set(cold["environ"].items())
     assert warm == cold
@@ -274,7 +275,7 @@ def test_an_error_of_the_script_looks_the_same(bench):
     assert warm == cold
     assert warm[0] == 1
     assert "primary cause" in warm[1]
-    assert "orch_core" not in warm[1]
+    assert "orch_runtime" not in warm[1]
 
 
 def test_siblings_share_no_random_state(tmp_path):
@@ -295,7 +296,7 @@ print(np.random.rand(), uuid.uuid4(), next(tempfile._get_candidate_names()),
 
 def test_what_a_worker_forks_is_known_by_its_id(bench):
     """The agent finds and kills a dead worker's helper processes by their environment in /proc."""
-    from orch_core.agent.spawn import orphan_guardian
+    from orch_runtime.agent.spawn import orphan_guardian
 
     async def run():
         await bench.decided()

@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.agent import cluster_state_files
-from orch_core.agent import folder as folders
-from orch_core.agent.cluster.lost_leader_search import JobSearch
-from orch_core.agent.report import status_lines_for_submit_host
-from orch_core.agent.report.remote_output_reader import RemoteLogs
-from orch_core.cli.multihost.queued_agent_job_search import JobIsOver, SharedFolder
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState
-from orch_core.protocol.agent import coordinator_restart_rule
-from orch_core.protocol.job_summary import summarize
+from orch_runtime.agent import folder as folders
+from orch_runtime.agent import saved_states
+from orch_runtime.agent.cluster.job_search import JobSearch
+from orch_runtime.agent.report import status_lines
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cli.multihost.queued_agent import JobIsOver, SharedFolder
+from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.job_summary import summarize
 from tests.agent.test_fleet import Hosts
 
 PORTS, LONG_AGO = ("s:1", "s:2"), -1e9
@@ -29,7 +29,7 @@ class Job:
         spec = JobSpec("job", cluster=ClusterSpec("ssh", coordinators=3, folder=str(self.folder.path)))
         self.job = self.folder.describe(spec, 1, on="ssh")
         self.state = self.on("a0", 5)
-        cluster_state_files.save(self.folder.path, self.state)
+        saved_states.save(self.folder.path, self.state)
         self.folder.outputs.mkdir()
 
     def on(self, host, revision):
@@ -37,7 +37,7 @@ class Job:
         return ClusterState(self.job.spec, self.job.started_at, revision=revision, coordinators=replicas)
 
     def record(self, state, summary=None):
-        (self.folder.outputs / "a0.out").write_text(f"orch: {status_lines_for_submit_host.message(state, summary)}\n")
+        (self.folder.outputs / "a0.out").write_text(f"orch: {status_lines.message(state, summary)}\n")
 
     def search(self, led_at=LONG_AGO):
         outputs = RemoteLogs(self.folder.outputs, None, self.job.started_at)
@@ -48,7 +48,7 @@ class Job:
 
     def share(self, state):
         (own := self.folder.path.with_name("job@a0")).mkdir(exist_ok=True)
-        cluster_state_files.save(own, state)
+        saved_states.save(own, state)
 
 
 @pytest.fixture
@@ -79,9 +79,9 @@ def test_a_job_that_ends_during_the_search_is_not_revived(job):
 
 
 def test_the_submitting_host_follows_a_revival_even_if_its_own_coordinator_leads(job):
-    revived = coordinator_restart_rule.revived(job.state, "x", "x", ("x:1", "x:2"), 0.0)
+    revived = coordinator_restarts.revived(job.state, "x", "x", ("x:1", "x:2"), 0.0)
     assert job.search(led_at=float("inf")) is None
-    assert cluster_state_files.claim_revival(job.folder.path, revived)
+    assert saved_states.claim_revival(job.folder.path, revived)
     assert job.search(led_at=float("inf")) == revived
 
 

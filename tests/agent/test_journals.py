@@ -8,11 +8,11 @@ from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 
 from orch_core import telemetry
-from orch_core.agent.report.step_telemetry_export import Journals
 from orch_core.contracts.ids import WorkerId
-from orch_core.local.shared_memory import attach
-from orch_core.local.step_timing_ring_buffer import BACKWARD, BEGIN, DATA, FORWARD, SIZE, SYNC, WAIT, Journal
 from orch_core.telemetry import Sender
+from orch_runtime.agent.report.journals import Journals
+from orch_runtime.local.shared_memory import attach
+from orch_runtime.local.step_journal import BACKWARD, BEGIN, DATA, FORWARD, SIZE, SYNC, WAIT, Journal
 
 MS = 1_000_000
 W0, W1 = WorkerId("w0.1"), WorkerId("w1.1")

@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
-from orch_core.agent.spawn import orphan_guardian
-from orch_core.agent.spawn.process import Spawner
-from orch_core.local import syscalls
+from orch_runtime.agent.spawn import orphan_guardian
+from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.local import syscalls
 
 HANG_S = 30.0
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.agent.report import status_lines_for_submit_host
-from orch_core.agent.report.remote_output_reader import RemoteLogs
 from orch_core.contracts.cluster_state import ClusterState, Failure, Replica
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol.job_summary import summarize
+from orch_runtime.agent.report import status_lines
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.protocol.job_summary import summarize
 
 STARTED_AT = 5.0
 
@@ -68,7 +68,7 @@ def record(revision: int, started_at: float = STARTED_AT, *, traceback: str = ""
     state = ClusterState(JobSpec("job"), started_at, revision=revision, coordinators=replicas)
     failure = Failure("w0.1", "script", "é", traceback)
     summary = summarize(state.job, state, None, JobStatus.FAILED, 0, 1, failure=failure) if traceback else None
-    return f"orch: {' '.join(status_lines_for_submit_host.message(state, summary).split())}\n"
+    return f"orch: {' '.join(status_lines.message(state, summary).split())}\n"
 
 
 def test_the_newest_record_of_this_run_is_remembered(job: Job) -> None:

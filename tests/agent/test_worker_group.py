@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from orch_core.agent.spawn.process import Spawner
-from orch_core.agent.worker_group import WorkerGroup
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import local_ranks, proc
+from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.agent.worker_group import WorkerGroup
+from orch_runtime.local import local_ranks, proc
 
 PROGRAM = """
 import os, signal, sys, time

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import run_plain
+from orch_testing.live import run_plain
 
 pytestmark = pytest.mark.live
 

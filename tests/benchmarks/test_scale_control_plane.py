@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.protocol.leader.next_cluster_state import decide, progress
+from orch_runtime.protocol.leader.next_cluster_state import decide, progress
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.local.atomic import write_atomically
-from orch_core.testing.live import LiveJob, run_plain
+from orch_core.filesystem import write_atomically
+from orch_testing.live import LiveJob, run_plain
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos, pytest.mark.timeout(600)]
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing import netns
-from orch_core.testing.live import LiveJob, plain_weights
+from orch_testing import netns
+from orch_testing.live import LiveJob, plain_weights
 from tests.support.several_hosts import SeveralHosts
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "any_width.py"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_core.testing.live import Ended, LiveJob, members, plain_weights
+from orch_testing.live import Ended, LiveJob, members, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 GATE = "gate"

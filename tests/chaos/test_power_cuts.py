@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.power_cuts import FULL, KEPT, survive_power_cuts
+from tests.support.power_cuts import FULL, KEPT, survive_power_cuts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
-from orch_core.testing.live import Ended, LiveJob, Refused, members, plain_weights
+from orch_testing.live import Ended, LiveJob, Refused, members, plain_weights
 
 Row = dict[str, Any]  # of `orch status`
 Status = dict[str, Any]

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from orch_core.testing import netns
-from orch_core.testing.live import HANG_S, plain_weights
+from orch_testing import netns
+from orch_testing.live import HANG_S, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ENV = {"EPOCHS": "60", "PAUSE": "0.04", "OMP_NUM_THREADS": "1"}
@@ -31,7 +31,7 @@ ORCH = [sys.executable, "-m", "orch_core.cli.main"]
 ASK = """
 import json, sys
 from orch_core.contracts.errors import OrchError
-from orch_core.rpc.client import inspect
+from orch_runtime.rpc.client import inspect
 token = open("token").read().strip()
 for line in sys.stdin:
     try:

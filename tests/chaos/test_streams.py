@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, run_plain
+from orch_testing.live import LiveJob, run_plain
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos, pytest.mark.timeout(400)]
 

@@ -2,9 +2,9 @@ import threading
 
 import pytest
 
-from orch_core.checkpoints import manifests
-from orch_core.checkpoints.concurrent_requests import AT_ONCE, for_each
-from orch_core.testing.checkpoint import MemoryStore
+from orch_runtime.checkpoints import manifests
+from orch_runtime.checkpoints.concurrent_requests import AT_ONCE, for_each
+from orch_testing.checkpoint import MemoryStore
 
 
 def test_many_requests_are_made_at_once_and_keep_their_order():

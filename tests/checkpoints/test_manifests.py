@@ -1,7 +1,7 @@
 import pytest
 
-from orch_core.checkpoints.manifests import at_least_as_new, name_of
-from orch_core.testing.checkpoint import MemoryStore
+from orch_runtime.checkpoints.manifests import at_least_as_new, name_of
+from orch_testing.checkpoint import MemoryStore
 
 NAME = name_of(5.0, 12, 3)
 

@@ -4,7 +4,7 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.checkpoints.regions import Box, is_partition, runs
+from orch_runtime.checkpoints.regions import Box, is_partition, runs
 
 SIDE = 4
 RANGES = st.tuples(st.integers(0, SIDE), st.integers(0, SIDE)).map(sorted)

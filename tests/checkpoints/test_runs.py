@@ -4,9 +4,9 @@ from typing import Any
 
 import pytest
 
-from orch_core.checkpoints import manifests, runs
 from orch_core.contracts.cursor import Cursor
-from orch_core.testing.checkpoint import MemoryStore, write_empty
+from orch_runtime.checkpoints import manifests, runs
+from orch_testing.checkpoint import MemoryStore, write_empty
 
 SAME = {"source": "script", "args": "arguments"}  # what a manifest says of a run that has trained the same
 

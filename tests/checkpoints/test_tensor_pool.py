@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from orch_core.checkpoints import tensor_pool
-from orch_core.checkpoints.tensor_pool import MARK, POOL, REFERENCES, Reference, Sweeper
-from orch_core.testing.checkpoint import MemoryStore
+from orch_runtime.checkpoints import tensor_pool
+from orch_runtime.checkpoints.tensor_pool import MARK, POOL, REFERENCES, Reference, Sweeper
+from orch_testing.checkpoint import MemoryStore
 
 SHA256 = "a" * 64
 SEEDS = range(300)

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.agent import folder as folders
 from orch_core.cli import main
 from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder as folders
 
 
 @pytest.fixture

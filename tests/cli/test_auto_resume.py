@@ -10,15 +10,15 @@ import pytest
 
 from orch_checkpoint_local.store import LocalStore
 from orch_core import plugins
-from orch_core.agent import folder as folders
-from orch_core.checkpoints import manifests
-from orch_core.cli import old_checkpoint_cleanup
-from orch_core.cli.options.run_options import RunOptions, parse_run
-from orch_core.cli.resume import auto_resume
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
-from orch_core.testing.checkpoint import write_empty
+from orch_runtime.agent import folder as folders
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli import old_checkpoints
+from orch_runtime.cli.options.run_options import RunOptions, parse_run
+from orch_runtime.cli.resume import auto_resume
+from orch_testing.checkpoint import write_empty
 
 FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs
 
@@ -51,7 +51,7 @@ def options(*words: str) -> RunOptions:
 def test_a_job_of_which_there_is_nothing_begins(place: list[str], name: list[str]) -> None:
     begun = options(*place, *name, "train.py")
     assert begun.resumed is None
-    assert old_checkpoint_cleanup.startup_messages(begun) == ["training begins: there is nothing to continue from yet"]
+    assert old_checkpoints.startup_messages(begun) == ["training begins: there is nothing to continue from yet"]
 
 
 def test_one_that_was_cut_off_continues_and_one_that_had_saved_nothing_begins_anew(home: Path) -> None:
@@ -165,7 +165,7 @@ def test_a_store_that_does_not_answer_is_waited_for(
 def test_a_job_that_has_finished_continues_in_case_its_script_has_more_epochs_now(home: Path) -> None:
     path = start(home, saves=10)
     write_empty(LocalStore(path / "checkpoints"), FIRST, 30, header={"over": "steps"})
-    assert old_checkpoint_cleanup.startup_messages(options("--job", "mine", "train.py"))[1].startswith(
+    assert old_checkpoints.startup_messages(options("--job", "mine", "train.py"))[1].startswith(
         "this job has finished: it trains on only if"
     )
 

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from orch_checkpoint_local.store import LocalStore
-from orch_core.checkpoints import manifests
-from orch_core.cli.resume.checkpoint_choice import choose, listed
-from orch_core.cli.resume.find_checkpoints import find_in
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.testing.checkpoint import MemoryStore, write_empty
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.resume.checkpoint_choice import choose, listed
+from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_testing.checkpoint import MemoryStore, write_empty
 
 FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.local import proc
+from orch_runtime.local import proc
 
 HANG_S = 30.0
 PROGRAM = """

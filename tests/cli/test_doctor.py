@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from orch_core import plugins
-from orch_core.cli.doctor import device_checks, host_checks
-from orch_core.testing.fake_host import FakeHost
-from orch_core.testing.live import HANG_S
+from orch_runtime.cli.doctor import device_checks, host_checks
+from orch_testing.fake_host import FakeHost
+from orch_testing.live import HANG_S
 
 WITH_FAKE = """
 import torch._dynamo  # the fake device's first operation would import it, within the deadline
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 fake_device.install()
 print("a library's greeting", end="")
 """

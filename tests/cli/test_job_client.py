@@ -2,9 +2,9 @@
 
 import pytest
 
-from orch_core.agent import folder as folders
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.rpc import client
+from orch_runtime.agent import folder as folders
+from orch_runtime.rpc import client
 
 STATUS = {"version": 1, "workers": [{"id": "w0.1"}, {"id": "w1.3"}, {"id": "w10.1"}], "coordinators": [{"id": "c1"}]}
 

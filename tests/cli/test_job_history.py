@@ -4,11 +4,11 @@ import json
 
 import pytest
 
-from orch_core.agent import folder as folders
-from orch_core.cli.output import history_across_resumes
 from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.contracts.status import Note
-from orch_core.local.last_position_crash_note import NoteWriter
+from orch_runtime.agent import folder as folders
+from orch_runtime.cli.output import job_history
+from orch_runtime.local.crash_note import NoteWriter
 
 
 @pytest.fixture
@@ -31,7 +31,7 @@ def run(tmp_path):
 
 
 def words(path):
-    return [one.words() for one in history_across_resumes.read(path)]
+    return [one.words() for one in job_history.read(path)]
 
 
 def saved(step):
@@ -51,7 +51,7 @@ def test_a_night_is_told_over_all_runs_that_continue_each_other(run):
         "went on from step 300",
         "w0.1 could not write",
     ]
-    assert [one.text for one in history_across_resumes.before(path)] == words(path)[:-2]
+    assert [one.text for one in job_history.before(path)] == words(path)[:-2]
 
 
 def test_a_training_that_began_anew_has_nothing_to_do_with_what_was_there_before(run):
@@ -76,10 +76,10 @@ def test_a_run_that_has_failed_says_why(run):
 def test_what_happens_again_and_again_is_told_once(run):
     failures = [(60.0 * minute, "checkpoint-failed", f"no room at minute {minute}") for minute in range(200)]
     path = run(*failures, (99_999, "died", "w1.1 died"))
-    [began, full, died] = history_across_resumes.read(path)
+    [began, full, died] = job_history.read(path)
     assert (full.text, full.more, full.until) == ("no room at minute 0", 199, 60.0 * 199)
     assert full.words().startswith("no room at minute 0 (199 more like this until ")
-    assert (began.kind, died.kind) == (history_across_resumes.BEGAN, "died")
+    assert (began.kind, died.kind) == (job_history.BEGAN, "died")
 
 
 def test_a_late_checkpoint_does_not_hide_a_full_disk(run):

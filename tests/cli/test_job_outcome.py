@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.agent import folder as folders
-from orch_core.cli.options.run_options import parse_run
-from orch_core.cli.output import resume_command
 from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Note
-from orch_core.local.last_position_crash_note import NoteWriter
+from orch_runtime.agent import folder as folders
+from orch_runtime.cli.options.run_options import parse_run
+from orch_runtime.cli.output import resume_command
+from orch_runtime.local.crash_note import NoteWriter
 
 TYPED = ("run", "--resume", "--job", "mine", "--workers", "3", "train.py", "--lr", "0 .1")
 
@@ -159,8 +159,8 @@ def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_has_ended(t
         raise Unreachable("no leader")
 
     monkeypatch.setenv("ORCH_HOME", str(tmp_path))
-    monkeypatch.setattr("orch_core.rpc.client.inspect", nobody)
-    monkeypatch.setattr("orch_core.rpc.client.command", nobody)
+    monkeypatch.setattr("orch_runtime.rpc.client.inspect", nobody)
+    monkeypatch.setattr("orch_runtime.rpc.client.command", nobody)
     spec = JobSpec(name="mine", script="train.py")
     launcher, agent = folders.claim(tmp_path, "mine"), folders.claim_part(tmp_path, "mine", "h1")
     try:

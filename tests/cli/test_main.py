@@ -14,6 +14,7 @@ import pytest
 from orch_core import __version__, plugins
 from orch_core.cli import main as cli
 from orch_core.contracts.errors import ConfigurationError, PluginError, ScriptFailed
+from orch_runtime.cli.commands import COMMANDS
 
 HEAVY = ("torch", "numpy", "grpc", "google.protobuf", "opentelemetry", "panel", "rich", "asyncio")
 
@@ -53,9 +54,7 @@ def test_light_commands_load_nothing_heavy(argv: list[str]) -> None:
     assert not loaded_by(*argv)
 
 
-@pytest.mark.parametrize(
-    "subcommand", [subcommand for subcommand in (*cli.SUBCOMMANDS, "check") if subcommand != "plugins"]
-)
+@pytest.mark.parametrize("subcommand", [*COMMANDS, "check"])
 def test_no_subcommands_help_loads_torch(subcommand: str) -> None:
     assert "torch" not in loaded_by(subcommand, "--help")
 
@@ -72,7 +71,7 @@ def test_version() -> None:
 
 def test_help_lists_each_subcommand_and_each_subcommand_has_help() -> None:
     shown = orch("--help").stdout
-    for subcommand in cli.SUBCOMMANDS:
+    for subcommand in (*COMMANDS, "plugins"):
         assert f"  {subcommand}  " in shown
         assert orch(subcommand, "--help").returncode == 0
 
@@ -100,7 +99,6 @@ def test_a_subcommand_of_a_missing_plugin_says_how_to_install_it(
 ) -> None:
     others = plugins.Plugins(entry_points(group="orch.sync"))
     monkeypatch.setattr(plugins, "installed", lambda: others)
-    monkeypatch.setattr(cli, "_plugin_subcommands", dict)
     assert cli._run(["check", "train.py"]) == 2
     assert capsys.readouterr().err.endswith("[check]'\n")
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.cli.commands import plugins_template
+from orch_testing import template
 
 pytestmark = pytest.mark.slow
 
@@ -221,8 +221,8 @@ def test_no_folder_is_written_over(orch: Run, tmp_path: Path, monkeypatch: pytes
 
 
 def test_all_is_written_or_nothing(orch: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files = dict(plugins_template.FILES) | {"README.md/below-a-file": ""}
-    monkeypatch.setattr(plugins_template, "FILES", files)
+    files = dict(template.FILES) | {"README.md/below-a-file": ""}
+    monkeypatch.setattr(template, "FILES", files)
     code, _, err = orch("plugins", "new", "sync", "mine", "--dir", str(tmp_path / "a" / "mine"))
     assert code == 2
     assert "cannot be written" in err

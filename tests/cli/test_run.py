@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from orch_core.agent import folder as folders
-from orch_core.cli.job_dashboard import sending_to
 from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder as folders
+from orch_runtime.cli.job_dashboard import sending_to
 
 
 def shell(*args, cwd, **env):
@@ -91,9 +91,7 @@ def test_stop_of_a_job_that_is_over_says_so(orch, tmp_path, monkeypatch):
 
 
 def test_the_agent_and_its_command_never_load_torch(tmp_path):
-    modules = (
-        "orch_core.agent.agent, orch_core.cli.commands.run, orch_core.cli.output.display, orch_core.cli.commands.status"
-    )
+    modules = "orch_runtime.agent.agent, orch_runtime.cli.commands.run, orch_runtime.cli.output.display, orch_runtime.cli.commands.status"
     program = f"import sys, {modules}\nsys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     told = subprocess.run([sys.executable, "-c", program], check=False)
     assert told.returncode == 0

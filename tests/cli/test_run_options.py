@@ -7,15 +7,14 @@ from pathlib import Path
 import click
 import pytest
 
-from orch_core import plugins
-from orch_core.cli.options import run_checks, run_options
-from orch_core.cli.options.run_options import RunOptions, parse_run, split_run
-from orch_core.cli.resume.find_checkpoints import Resumed
+from orch_core import cgroups, plugins
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.options import Option
-from orch_core.local import cgroups
 from orch_core.plugins import Plugins
+from orch_runtime.cli.options import run_checks, run_options
+from orch_runtime.cli.options.run_options import RunOptions, parse_run, split_run
+from orch_runtime.cli.resume.find_checkpoints import Resumed
 
 
 class FakePlugins(Plugins):

@@ -7,13 +7,13 @@ from functools import partial
 
 import pytest
 
-from orch_core.cli.multihost import sent_folder
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import ClusterSpec, JobSpec
-from orch_core.local.folder_archive import ARCHIVE
 from orch_core.network.calls import serve
-from orch_core.rpc.folder_transfer import send_archive
-from orch_core.rpc.v1 import control_pb2_grpc
+from orch_runtime.cli.multihost import sent_folder
+from orch_runtime.local.folder_archive import ARCHIVE
+from orch_runtime.rpc.folder_transfer import send_archive
+from orch_runtime.rpc.v1 import control_pb2_grpc
 
 FILES = {"src/train.py": "first", "src/config.yaml": "lr: 1", "src/.gitignore": "data/", "src/data/x": "samples"}
 

@@ -2,12 +2,12 @@ import json
 
 import pytest
 
-from orch_core.agent import folder as folders
-from orch_core.cli.commands import status
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, Term
-from orch_core.coordinator.status_document import status_json
-from orch_core.rpc import client
+from orch_runtime.agent import folder as folders
+from orch_runtime.cli.commands import status
+from orch_runtime.coordinator.status_document import status_json
+from orch_runtime.rpc import client
 
 LIVE = {
     "version": 1,

@@ -17,15 +17,15 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, Progress
-from orch_core.coordinator import leader_loop
-from orch_core.coordinator.election_monitor import Elections
-from orch_core.coordinator.leader_loop import Leader
-from orch_core.coordinator.publish import Audience, Board
-from orch_core.protocol.leader import leader_state
-from orch_core.protocol.leader import next_cluster_state as cluster
-from orch_core.protocol.leader.next_cluster_state import NextClusterState, Observed
-from orch_core.protocol.leader.pluggable_rules import Rules
-from orch_core.testing.consensus_fake import FakeCluster
+from orch_runtime.coordinator import leader_loop
+from orch_runtime.coordinator.election_monitor import ElectionMonitor
+from orch_runtime.coordinator.leader_loop import Leader
+from orch_runtime.coordinator.publisher import Audience, Publisher
+from orch_runtime.protocol.leader import leader_state
+from orch_runtime.protocol.leader import next_cluster_state as cluster
+from orch_runtime.protocol.leader.next_cluster_state import NextClusterState, Observed
+from orch_runtime.protocol.leader.pluggable_rules import Rules
+from orch_testing.consensus_fake import FakeCluster
 from tests.support.control import until, worker_status
 
 C0, C1 = CoordinatorId("c0"), CoordinatorId("c1")
@@ -37,7 +37,7 @@ class Stage:
     """One leader on fake consensus, and a clock that the test moves."""
 
     consensus: FakeCluster = field(default_factory=lambda: FakeCluster([C0, C1]))
-    board: Board = field(default_factory=Board)
+    board: Publisher = field(default_factory=Publisher)
     seen: list[Observed] = field(default_factory=list)
     judged: list[float] = field(default_factory=list)
     rule: Any = cluster.decide
@@ -52,7 +52,7 @@ class Stage:
             replica,
             SPEC,
             self.board,
-            Elections(replica),
+            ElectionMonitor(replica),
             started_at=1000.0,
             replaces_lost_replicas=self.one_host,
             alone=self.alone,
@@ -259,7 +259,7 @@ def test_a_resumed_leader_accuses_nobody() -> None:
             await until(lambda: len(stage.judged) > judged)
             stage.leader.post(worker_status("w0.1", 2, Phase.TRAINING))
             await until(lambda: stage.seen[-1].workers[WorkerId("w0.1")].status.sequence == 2)
-            assert stage.judged[-1] <= stage.judged[judged - 1] + 2 * leader_state.JUDGE_LIMIT_S
+            assert stage.judged[-1] <= stage.judged[judged - 1] + 2 * leader_state.CLOCK_STEP_S
             assert stage.cluster_state.view is not None
             assert stage.cluster_state.view.number == 1
 
@@ -462,7 +462,7 @@ def test_a_leader_of_whom_nobody_wants_anything_still_gives_signs_of_life() -> N
     asyncio.run(scenario())
 
 
-async def _some(board: Board, count: int) -> AsyncIterator[Any]:
+async def _some(board: Publisher, count: int) -> AsyncIterator[Any]:
     async for update in board.read(Audience.USER):
         yield update
         count -= 1

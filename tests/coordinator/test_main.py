@@ -22,14 +22,14 @@ from orch_core.contracts.errors import OrchError, Unreachable
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.contracts.status import Phase
-from orch_core.coordinator import main as main_module
-from orch_core.rpc import client
-from orch_core.rpc.leader_stream import LeaderStream
-from orch_core.testing.consensus_fake import FakeCluster, FakeConsensus
+from orch_runtime.coordinator import main as main_module
+from orch_runtime.rpc import client
+from orch_runtime.rpc.leader_stream import LeaderStream
+from orch_testing.consensus_fake import FakeCluster, FakeConsensus
 from tests.support.control import HANG_S, worker_status
 
 TOKEN = "a secret"
-MODULE = "orch_core.coordinator.main"
+MODULE = "orch_runtime.coordinator.main"
 RESIDENT_LIMIT = 120 * 1024  # KiB
 
 

@@ -9,7 +9,7 @@ from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, JobName, Shard, SlotId, Step, Term, ViewNumber, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress
-from orch_core.coordinator.status_document import EVENTS_SHOWN, status_json
+from orch_runtime.coordinator.status_document import EVENTS_SHOWN, status_json
 
 NOW = 100.0
 W0 = WorkerId("w0.1")

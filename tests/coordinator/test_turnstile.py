@@ -3,7 +3,7 @@
 import asyncio
 from collections import Counter
 
-from orch_core.coordinator.turnstile import PASSES, Turnstile
+from orch_runtime.coordinator.turnstile import PASSES, Turnstile
 
 
 def test_tasks_pass_in_order_and_few_per_iteration_although_some_are_cancelled():

@@ -9,15 +9,16 @@ from contextlib import closing
 from pathlib import Path
 from unittest.mock import MagicMock
 
-from orch_core.agent.report import curve_keeper
-from orch_core.agent.report import curve_lines_for_submit_host as sending
-from orch_core.agent.report.curve_keeper import CurveKeeper
-from orch_core.agent.report.remote_output_reader import RemoteLogs
-from orch_core.cli.output.display import Display
-from orch_core.curves import compaction, open_files, reader, shared_buffer
+from orch_core.curves import reader
 from orch_core.curves.file_format import OPEN, read_file, run_folder
-from orch_core.curves.shared_buffer import CurveBuffer, CurveWriter
-from orch_core.worker.step.curve_recorder import CurveRecorder
+from orch_runtime.agent.report import curve_keeper
+from orch_runtime.agent.report import curve_sender as sending
+from orch_runtime.agent.report.curve_keeper import CurveKeeper
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cli.output.display import Display
+from orch_runtime.curves import compaction, open_files, shared_buffer
+from orch_runtime.curves.shared_buffer import CurveBuffer, CurveWriter
+from orch_runtime.worker.step.curve_recorder import CurveRecorder
 
 
 class Host:

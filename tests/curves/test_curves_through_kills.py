@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from orch_core.curves import reader
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 #: Trains until the file `enough` exists.
 SCRIPT = """

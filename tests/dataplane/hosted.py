@@ -6,13 +6,13 @@ from functools import partial
 import torch
 
 from orch_core.contracts.cursor import Cursor
-from orch_core.dataplane.device.transport_selection import TransportOptions
-from orch_core.dataplane.reduce.widening import Weight
-from orch_core.dataplane.step.barrier import MemberReport
-from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.tensors.bucket_layout import Layout
-from orch_core.testing.sync import connect, side_by_side
+from orch_runtime.dataplane.device.transport import TransportOptions
+from orch_runtime.dataplane.reduce.widening import Weight
+from orch_runtime.dataplane.step.barrier import MemberReport
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_sync_allreduce.strategy import AllReduce
+from orch_testing.sync import connect, side_by_side
 
 SIZES = (20_000, 1, 333, 17_000, 9_000, 9_001)  # in five buckets
 BUCKETS = 5

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from orch_core.contracts.cursor import Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.step import barrier
-from orch_core.dataplane.step.barrier import BarrierPart, Difference
+from orch_runtime.dataplane.step import barrier
+from orch_runtime.dataplane.step.barrier import BarrierPart, Difference
 
 
 def part(member: int, shards: list[int], loss: dict[int, float] | None = None, **rest: object) -> BarrierPart:

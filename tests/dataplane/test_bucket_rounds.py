@@ -10,12 +10,12 @@ from torch import Tensor
 from orch_core.contracts.errors import StrategyError
 from orch_core.contracts.ids import Shard, Step
 from orch_core.dataplane import Comm
-from orch_core.dataplane.device.transport_selection import Transport, TransportOptions
-from orch_core.dataplane.reduce.rounds import RoundContext
-from orch_core.dataplane.step.step_in_progress import OpenStep
-from orch_core.dataplane.strategy.bucket_rounds import BucketRounds
-from orch_core.dataplane.strategy.comm import ShardComm
-from orch_core.testing.sync import connect, side_by_side
+from orch_runtime.dataplane.device.transport import Transport, TransportOptions
+from orch_runtime.dataplane.reduce.rounds import RoundContext
+from orch_runtime.dataplane.step.open_step import OpenStep
+from orch_runtime.dataplane.strategy.bucket_rounds import BucketRounds
+from orch_runtime.dataplane.strategy.comm import ShardComm
+from orch_testing.sync import connect, side_by_side
 
 Reduce = Callable[[Comm], Coroutine[Any, Any, Tensor]]
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import torch
 
-from orch_core.dataplane.tensors.buffer_pool import BufferPool, empty_once
+from orch_runtime.dataplane.tensors.buffer_pool import BufferPool, empty_once
 
 
 def test_memory_comes_back_when_its_last_tensor_is_gone() -> None:

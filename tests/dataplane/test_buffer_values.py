@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from orch_core.dataplane.tensors.buffer_values import BufferValues
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues
 
 GROUPS = ((0, 1),)
 

@@ -3,8 +3,8 @@ import itertools
 import pytest
 import torch
 
-from orch_core.dataplane.wire import spin_wait
-from orch_core.dataplane.wire.spin_wait import MOST_SKIPPED, SPIN_NS, Spinning
+from orch_runtime.dataplane.wire import spin_wait
+from orch_runtime.dataplane.wire.spin_wait import MOST_SKIPPED, SPIN_NS, Spinning
 
 LOOKS = 10  # in one spin, by this clock
 

@@ -5,9 +5,9 @@ import torch
 
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
-from orch_core.dataplane.step.barrier import BarrierPart
-from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.dataplane.wire.peer_group import Blob
 
 
 def results() -> Results:

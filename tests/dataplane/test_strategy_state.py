@@ -5,9 +5,9 @@ import torch
 
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
-from orch_core.dataplane.strategy.strategy_state import StateKey, StrategyState
-from orch_core.dataplane.tensors.bucket_layout import Layout
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
+from orch_runtime.dataplane.strategy.strategy_state import StateKey, StrategyState
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.wire.peer_group import Blob
 
 
 def used() -> StrategyState:

@@ -8,10 +8,10 @@ import pytest
 import torch
 
 from orch_core.contracts.errors import ViewBroken
-from orch_core.dataplane.device.process_group import Collective
-from orch_core.dataplane.reduce import rounds
-from orch_core.dataplane.reduce.rounds import CursorMismatch
-from orch_core.dataplane.step.backward_overlap import checksums
+from orch_runtime.dataplane.device.collective import Collective
+from orch_runtime.dataplane.reduce import rounds
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.step.overlap import checksums
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
 VIEWS = [

@@ -10,19 +10,19 @@ import torch
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.sync import GradientSync
-from orch_core.dataplane.reduce import gather_rounds, rounds
-from orch_core.dataplane.reduce.rounds import CursorMismatch
-from orch_core.dataplane.step import updated_parameter_transfer
-from orch_core.dataplane.step.barrier import MemberReport
-from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.tensors.bucket_layout import Layout
-from orch_core.dataplane.wire.link_ends import Link
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob, Group
-from orch_core.dataplane.wire.tcp_framing import Kind
-from orch_core.dataplane.wire.tree_exchange import tell_all
-from orch_core.local.peer_memory import Window, reach
-from orch_core.protocol.sharding.member_tree import member_tree, together
-from orch_core.testing.sync import connect, side_by_side
+from orch_runtime.dataplane.reduce import gather_round, rounds
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.step import parameter_transfer
+from orch_runtime.dataplane.step.barrier import MemberReport
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.wire.link_ends import Link
+from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Kind
+from orch_runtime.dataplane.wire.tree_exchange import tell_all
+from orch_runtime.local.peer_memory import Window, reach
+from orch_runtime.protocol.sharding.member_tree import member_tree, together
+from orch_testing.sync import connect, side_by_side
 
 HOSTS = ["abcdefg", "aaaaaaaaa", "aabbbcabd"]
 SIZES = (700, 3, 400)
@@ -44,7 +44,7 @@ def tree_of(hosts, dialled=None):
         groups[me].ends.add_outgoing(peer, ends[0], is_reader=reach(window) is not None)
 
     groups = [
-        Group(me, {b: Link(pairs[me, b][0], pairs[b, me][1]) for b in tree.neighbours(me)}, tree, partial(dial, me))
+        PeerGroup(me, {b: Link(pairs[me, b][0], pairs[b, me][1]) for b in tree.neighbours(me)}, tree, partial(dial, me))
         for me in range(len(hosts))
     ]
     try:
@@ -104,7 +104,7 @@ def size(request, monkeypatch):
     if request.param == "large":
         monkeypatch.setattr(rounds, "SMALL_BYTES", 0)
         monkeypatch.setattr(rounds, "CHUNK_BYTES", 256)
-        monkeypatch.setattr(gather_rounds, "SMALL_BYTES", 400)
+        monkeypatch.setattr(gather_round, "SMALL_BYTES", 400)
     return request.param
 
 
@@ -169,9 +169,9 @@ def test_a_copy_of_a_parameter_lasts_until_a_slow_peer_has_read_it():
     sender, reader = groups = connect(2)
     each(groups, lambda group: tell_all(group, Kind.BARRIER, 0, b""))  # they learn to offer memory
     sent, received = torch.ones(128, 128).T, torch.zeros(128, 128)
-    updated_parameter_transfer.exchange(sender, 1, 0, {1: {0: sent}}, {})
+    parameter_transfer.exchange(sender, 1, 0, {1: {0: sent}}, {})
     reused = [torch.full((128, 128), 7.0) for _ in range(16)]
-    updated_parameter_transfer.exchange(reader, 1, 0, {}, {0: {0: received}})
+    parameter_transfer.exchange(reader, 1, 0, {}, {0: {0: received}})
     for group in groups:
         group.close()
     assert torch.equal(received, sent), reused[0][0, 0]

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from orch_core.testing.live import Ended, LiveJob, run_plain
+from orch_testing.live import Ended, LiveJob, run_plain
 
 pytestmark = pytest.mark.slow
 

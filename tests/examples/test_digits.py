@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from orch_core.testing.live import Ended, LiveJob, run_plain
+from orch_testing.live import Ended, LiveJob, run_plain
 
 HANGS_S = 280  # a bound on hangs, not on speed
 SCRIPT = Path(__file__).parents[2] / "examples" / "digits" / "train.py"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import Ended, LiveJob, run_plain
+from orch_testing.live import Ended, LiveJob, run_plain
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "diloco" / "train.py"
 SHORT = ("--epochs", "3")  # 9 exchanges

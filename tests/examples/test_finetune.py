@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import run_job, run_plain
+from orch_testing.live import run_job, run_plain
 
 SCRIPT = Path(__file__).parents[2] / "examples" / "finetune" / "train.py"
 

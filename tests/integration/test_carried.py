@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, plain_weights, run_job
+from orch_testing.live import LiveJob, plain_weights, run_job
 
 RECURRENT = Path(__file__).parents[1] / "scripts" / "recurrent.py"
 

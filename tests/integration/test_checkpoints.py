@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_core.checkpoints import manifests
-from orch_core.testing.live import LiveJob, plain_weights, run_job, run_plain
-from orch_core.testing.power_cuts import cut_off
-from orch_core.worker.state.capture import weights_sha256
+from orch_runtime.checkpoints import manifests
+from orch_runtime.worker.state.capture import weights_sha256
+from orch_testing.live import LiveJob, plain_weights, run_job, run_plain
+from tests.support.power_cuts import cut_off
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ROLLOUTS, COUNTED = SMALL.with_name("rollouts.py"), SMALL.with_name("counted.py")

@@ -17,7 +17,7 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, Tab, chromium
-from orch_core.testing.live import LiveJob, members, plain_weights
+from orch_testing.live import LiveJob, members, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 WAIT_S = 60.0

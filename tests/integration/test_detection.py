@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, members, plain_weights, run_job, run_plain
+from orch_testing.live import LiveJob, members, plain_weights, run_job, run_plain
 
 EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 SMALL = EPOCHS.with_name("small.py")

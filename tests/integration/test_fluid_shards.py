@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, plain_weights
+from orch_testing.live import LiveJob, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ENV = {"EPOCHS": "12", "PAUSE": "0.004"}

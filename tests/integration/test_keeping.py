@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from safetensors.torch import load_file
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 OVERFITS = Path(__file__).parents[1] / "scripts" / "overfits.py"
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import Ended, LiveJob, run_job, run_plain
+from orch_testing.live import Ended, LiveJob, run_job, run_plain
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, plain_weights
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.live import LiveJob, plain_weights
+from orch_testing.netns import Hosts, why_not
 from tests.support.several_hosts import SeveralHosts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from orch_checkpoint_local.store import LocalStore
-from orch_core.checkpoints import manifests, tensor_pool
-from orch_core.testing.live import plain_weights, run_job
+from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_testing.live import plain_weights, run_job
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "frozen_base.py"
 BASE = 400_000 * 64 * 4  # bytes

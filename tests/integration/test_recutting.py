@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, members, plain_weights, run_job
+from orch_testing.live import LiveJob, members, plain_weights, run_job
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "tight_memory.py"
 FITS = "12"  # samples: a quarter of the batch

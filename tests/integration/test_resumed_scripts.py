@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from orch_core.testing.live import run_plain
+from orch_testing.live import run_plain
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(120)]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from orch_core.testing.live import Ended, LiveJob, plain_weights
+from orch_testing.live import Ended, LiveJob, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 SHORT = {"EPOCHS": "20", "PAUSE": "0.06", "CRAWL_AT": "80"}  # of 100 steps: the last ones wait for the gate

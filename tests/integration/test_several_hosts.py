@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from orch_core.testing.live import plain_weights
+from orch_testing.live import plain_weights
 from tests.support.several_hosts import SeveralHosts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"

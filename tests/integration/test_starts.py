@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.checkpoints import manifests
-from orch_core.testing.live import LiveJob, plain_weights, run_job
-from orch_core.testing.power_cuts import cut_off
+from orch_runtime.checkpoints import manifests
+from orch_testing.live import LiveJob, plain_weights, run_job
+from tests.support.power_cuts import cut_off
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 SLOW = {"EPOCHS": "12", "PAUSE": "0.02", "CRAWL_AT": "50", "GATE": "never-opened"}  # of 60 steps; the last ones wait

@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from orch_core.network import certificate_authority, tls
 from orch_core.network.certificate_authority import Identity, identity
-from orch_core.testing.live import HANG_S, POLL_S
-from orch_core.testing.netns import Host, Hosts, why_not
+from orch_testing.live import HANG_S, POLL_S
+from orch_testing.netns import Host, Hosts, why_not
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 TOKEN, ANOTHER = "0123456789abcdef" * 2, "fedcba9876543210" * 2

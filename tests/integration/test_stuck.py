@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, plain_weights
+from orch_testing.live import LiveJob, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 CALM = {"EPOCHS": "4", "PAUSE": "0.01"}

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from orch_core import telemetry
-from orch_core.testing.live import LiveJob, plain_weights
-from orch_core.testing.otlp import Receiver, Span
+from orch_testing.live import LiveJob, plain_weights
+from orch_testing.otlp import Receiver, Span
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ALL = {"w0.1", "w1.1", "w2.1"}

@@ -15,8 +15,8 @@ from typing import Any
 
 import pytest
 
-from orch_core.testing.live import HANG_S, POLL_S, members, plain_weights
-from orch_core.testing.netns import Host, Hosts, why_not
+from orch_testing.live import HANG_S, POLL_S, members, plain_weights
+from orch_testing.netns import Host, Hosts, why_not
 
 TREE = Path(__file__).parents[2]
 PAGE = TREE / "docs" / "several-hosts.md"
@@ -45,8 +45,8 @@ NARROW = "tc qdisc replace dev eth0 root tbf rate 400mbit burst 256kb latency 50
 #: `orch status --json` for each line that it reads: without a start each time.
 ASK = """
 import json, sys
-from orch_core.agent import folder
-from orch_core.cli.commands.status import read
+from orch_runtime.agent import folder
+from orch_runtime.cli.commands.status import read
 from orch_core.contracts.errors import OrchError
 for _ in sys.stdin:
     try:

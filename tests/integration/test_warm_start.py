@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, members, plain_weights, run_job
+from orch_testing.live import LiveJob, members, plain_weights, run_job
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 
@@ -24,7 +24,7 @@ def nursery_of(job: LiveJob) -> int:
         except OSError:
             return b""
 
-    return next(pid for pid in job.processes() if b"orch_core.worker.fork_server" in command(pid))
+    return next(pid for pid in job.processes() if b"orch_runtime.worker.fork_server" in command(pid))
 
 
 @pytest.mark.cold

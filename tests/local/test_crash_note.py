@@ -4,7 +4,7 @@ import signal
 
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.status import Note
-from orch_core.local.last_position_crash_note import SAMPLES_KEPT, NoteWriter, read_note, read_view, write_view
+from orch_runtime.local.crash_note import SAMPLES_KEPT, NoteWriter, read_note, read_view, write_view
 
 
 def test_the_newest_note_is_read(tmp_path):

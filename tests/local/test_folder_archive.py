@@ -9,8 +9,8 @@ import tarfile
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import folder_archive
-from orch_core.local.folder_archive import SIZE_LIMIT, digest, pack, select, unpack
+from orch_runtime.local import folder_archive
+from orch_runtime.local.folder_archive import SIZE_LIMIT, digest, pack, select, unpack
 
 
 def make(folder, files):

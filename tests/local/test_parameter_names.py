@@ -1,4 +1,4 @@
-from orch_core.local.unwrapped_parameter_names import exported, true_names
+from orch_runtime.local.parameter_names import exported, true_names
 
 
 def test_a_name_has_no_part_of_a_wrapper():

@@ -8,14 +8,14 @@ import sys
 
 import pytest
 
-from orch_core.local import peer_memory
-from orch_core.local.peer_memory import Seal, Window, reach, size_of_offer
+from orch_runtime.local import peer_memory
+from orch_runtime.local.peer_memory import Seal, Window, reach, size_of_offer
 
 PROGRAM = """
 import json, sys
 from dataclasses import astuple
-from orch_core.local import peer_memory
-from orch_core.local.peer_memory import Seal, Window
+from orch_runtime.local import peer_memory
+from orch_runtime.local.peer_memory import Seal, Window
 one, two, seal = bytearray(b"ab" * 50000), bytearray(b"xyz"), Seal()
 offer = seal.offer([memoryview(one)[1:], memoryview(two)])
 print(json.dumps([astuple(Window.open()), offer.hex()]), flush=True)

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from orch_core.local.priority import ordinary_policy
+from orch_runtime.local.priority import ordinary_policy
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 
-from orch_core.local import proc
+from orch_runtime.local import proc
 
 
 def test_a_programs_name_may_look_like_the_fields_behind_it():

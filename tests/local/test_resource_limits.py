@@ -7,8 +7,9 @@ import sys
 
 import pytest
 
+from orch_core import cgroups
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local import cgroups, resource_limits
+from orch_runtime.local import resource_limits
 
 
 def with_file_limits(soft, hard, *words, **options):
@@ -19,7 +20,7 @@ def with_file_limits(soft, hard, *words, **options):
 
 
 def test_a_low_soft_limit_is_raised():
-    code = "import resource; from orch_core.local.resource_limits import prepare_host; prepare_host(16, 16, 3); "
+    code = "import resource; from orch_runtime.local.resource_limits import prepare_host; prepare_host(16, 16, 3); "
     assert (
         with_file_limits(64, 512, "-c", code + "print(resource.getrlimit(resource.RLIMIT_NOFILE))").stdout
         == "(512, 512)\n"

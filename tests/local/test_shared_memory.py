@@ -5,8 +5,8 @@ import os
 
 import pytest
 
-from orch_core.local import shared_memory
-from orch_core.local.shared_memory import Shared, attach
+from orch_runtime.local import shared_memory
+from orch_runtime.local.shared_memory import SharedMemory, attach
 
 SIZE = 3 << 12
 
@@ -19,7 +19,7 @@ def refuse(*_):
 def shared(request, monkeypatch):
     if request.param == "/dev/shm":
         monkeypatch.setattr(shared_memory.syscalls, "memfd_create", refuse)
-    with Shared("test", SIZE) as memory:
+    with SharedMemory("test", SIZE) as memory:
         yield memory
 
 
@@ -35,4 +35,4 @@ def test_memory_that_there_is_not_is_an_error_at_once(monkeypatch):
     monkeypatch.setattr(shared_memory.syscalls, "memfd_create", refuse)
     whole = os.statvfs("/dev/shm")
     with pytest.raises(OSError, match="No space left"):
-        Shared("test", whole.f_frsize * (whole.f_blocks + 1))
+        SharedMemory("test", whole.f_frsize * (whole.f_blocks + 1))

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from orch_core.local import syscalls
+from orch_runtime.local import syscalls
 
 HANG_S = 30.0
 

@@ -14,14 +14,14 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/dashboard_panel/orch_dashboard_panel/runs_proxy.py": {"open_unix_connection"},
     "plugins/launch_ray/orch_launch_ray/helper_client.py": {"create_connection"},  # probes the user's Ray cluster
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
-    "orch_core/testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
+    "plugins/testing/orch_testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver
     "plugins/check/orch_check/sandbox/overlay.py": {"socket"},  # brings up the loopback interface of a sandbox
-    "orch_core/worker/internals/disable_split_by_rank.py": {"bind"},  # inspect.Signature.bind
+    "plugins/runtime/orch_runtime/worker/internals/split_by_rank.py": {"bind"},  # inspect.Signature.bind
     "plugins/integration_lightning/orch_integration_lightning/log_replay.py": {"bind"},  # inspect.Signature.bind
     # the processes of one worker, through a Unix socket that checks the user, and PyTorch's store on loopback
-    "orch_core/local/local_ranks.py": {"create_server", "socket"},
-    "orch_core/worker/local_mesh.py": {"create_server"},
-    "orch_core/testing/netns.py": {"socket"},  # asks the kernel for its interfaces
+    "plugins/runtime/orch_runtime/local/local_ranks.py": {"create_server", "socket"},
+    "plugins/runtime/orch_runtime/worker/sharded/local_mesh.py": {"create_server"},
+    "plugins/testing/orch_testing/netns.py": {"socket"},  # asks the kernel for its interfaces
 }
 OPENS = {
     *("create_connection", "open_connection", "open_unix_connection", "sock_connect", "connect_ex"),

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import Ended, LiveJob, members, run_plain
+from orch_testing.live import Ended, LiveJob, members, run_plain
 
 HERE = Path(__file__).parent
 CHANGED = re.compile(r"( *)\S.*  # (?:new|was: (.+))")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 DOC = Path(__file__).parents[2] / "docs" / "from-ddp.md"
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob
-from orch_core.worker import run
+from orch_runtime.worker import run
+from orch_testing.live import LiveJob
 
 HERE = Path(__file__).parent
 SCRIPTS = {  # how far the numbers that they print may be apart, if the batch is cut

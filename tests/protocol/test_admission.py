@@ -5,9 +5,9 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, recent_removals
-from orch_core.protocol.worker.probe_targets import ProbeTargets
-from orch_core.protocol.worker.view_plan import ViewTree
+from orch_runtime.protocol.leader.admission import FLAPS_FORGOTTEN_S, LONGEST_HOLD_S, hold_s, recent_removals
+from orch_runtime.protocol.worker.probe_targets import ProbeTargets
+from orch_runtime.protocol.worker.view_plan import ViewTree
 
 PLACE = SlotId("w1")
 BOTH, ALONE = (WorkerId("w0.1"), WorkerId("w1.1")), (WorkerId("w0.1"),)

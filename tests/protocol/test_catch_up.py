@@ -4,8 +4,8 @@ import pytest
 
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.protocol.worker import catch_up
-from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, feeder_for, need
+from orch_runtime.protocol.worker import catch_up
+from orch_runtime.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, feeder_for, need
 
 ME = WorkerId("w4.1")
 MEMBERS = [WorkerId(name) for name in ("w0.1", "w1.1", "w2.1")]

@@ -9,8 +9,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.protocol.leader import checkpoint_schedule
-from orch_core.protocol.leader.failure_detector import Heard, Observed
+from orch_runtime.protocol.leader import checkpoint_schedule
+from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 
 A, B = WorkerId("w0.1"), WorkerId("w1.1")
 START = 1000.0

@@ -18,7 +18,7 @@ from orch_core.contracts.cluster_state import (
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.protocol.leader.next_cluster_state import Observed, command, progress
+from orch_runtime.protocol.leader.next_cluster_state import Observed, command, progress
 
 
 def job(*workers, low=1, high=5):

@@ -7,8 +7,8 @@ import pytest
 
 from orch_core.contracts.cluster_state import IncarnationState, Slot
 from orch_core.contracts.job import JobStatus
-from orch_core.protocol.agent import coordinator_restart_rule
-from orch_core.protocol.leader.coordinator_placement import CATCH_UP_S, EVEN_S
+from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.leader.coordinator_placement import CATCH_UP_S, EVEN_S
 from tests.simulator.mutants import Edit, Mutant
 from tests.simulator.placement import GRACE_S, HEAL_S, TICK_S, World, anything, require, single_losses
 from tests.simulator.world import Violation
@@ -216,7 +216,7 @@ def successors_arrive_after_all_hosts_have_ended():
             world.kill(host)
         for _ in range(3):
             world.add()
-        world.settle(coordinator_restart_rule.LEADERLESS_S + HEAL_S)
+        world.settle(coordinator_restarts.LEADERLESS_S + HEAL_S)
     world.start(world.submitter)
     require(len(world.settle().groups) == 3, "the job was not revived once after each end")
 
@@ -306,8 +306,8 @@ def test_only_a_job_without_live_workers_that_has_not_ended_is_abandoned():
     state = replace(state, places=(Slot("w0", "w0.1", IncarnationState.MEMBER, "n03"),))
 
     def is_abandoned(state, is_dead):
-        return coordinator_restart_rule.is_abandoned(
-            state, is_dead, coordinator_restart_rule.LEADERLESS_S, submitter_runs=False
+        return coordinator_restarts.is_abandoned(
+            state, is_dead, coordinator_restarts.LEADERLESS_S, submitter_runs=False
         )
 
     assert is_abandoned(state, lambda _: True)
@@ -316,12 +316,12 @@ def test_only_a_job_without_live_workers_that_has_not_ended_is_abandoned():
 
 
 def test_a_lock_that_looks_free_does_not_let_the_first_agent_revive_a_new_job():
-    assert not coordinator_restart_rule.is_abandoned(World().group.state, lambda _: True, 1.0, submitter_runs=False)
+    assert not coordinator_restarts.is_abandoned(World().group.state, lambda _: True, 1.0, submitter_runs=False)
 
 
 def test_all_states_of_a_group_are_revived_with_one_revision_above_all_of_them():
     def revived(state, revision):
-        return coordinator_restart_rule.revived(replace(state, revision=revision), "n", "n", ("n:1", "n:2"), 0.0)
+        return coordinator_restarts.revived(replace(state, revision=revision), "n", "n", ("n:1", "n:2"), 0.0)
 
     first = revived(World().group.state, 50)
     assert first.revision == revived(World().group.state, 5_000_000).revision > 5_000_000

@@ -11,10 +11,10 @@ from orch_core.contracts.dashboard_messages import DashboardPlacement, Dashboard
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.status import AgentStatus
-from orch_core.coordinator.publish import for_workers
-from orch_core.coordinator.status_document import status_json
-from orch_core.protocol.leader.dashboard_placement import choose
-from orch_core.protocol.leader.failure_detector import Heard, Observed
+from orch_runtime.coordinator.publisher import for_workers
+from orch_runtime.coordinator.status_document import status_json
+from orch_runtime.protocol.leader.dashboard_placement import choose
+from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 
 NOW = 100.0
 NEW = ClusterState(JobSpec("demo", cluster=ClusterSpec("ssh", coordinators=3)), 0.0)

@@ -9,14 +9,14 @@ from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, I
 from orch_core.contracts.device_messages import Device, DeviceReport, DeviceState, OutOfService
 from orch_core.contracts.job import NEWEST, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, AgentStatus, Offer, Phase, WorkerStatus
-from orch_core.protocol.agent import device_assignment
-from orch_core.protocol.agent.agent_count_rules import with_lost_room
-from orch_core.protocol.agent.device_assignment import DevicePool, free_device_for_main, reduced
-from orch_core.protocol.agent.worker_restart_rules import Kill, Process, Signal, Start, reconcile
-from orch_core.protocol.leader import admission, device_faults, views
-from orch_core.protocol.leader.failure_detector import Observed, hear
-from orch_core.protocol.leader.next_cluster_state import decide
-from orch_core.protocol.leader.slot_assignment import assign
+from orch_runtime.protocol.agent import device_pool
+from orch_runtime.protocol.agent.device_pool import DevicePool, free_device_for_main, reduced
+from orch_runtime.protocol.agent.fleet_size import with_lost_room
+from orch_runtime.protocol.agent.worker_restarts import Kill, Process, Signal, Start, reconcile
+from orch_runtime.protocol.leader import admission, device_faults, views
+from orch_runtime.protocol.leader.failure_detector import Observed, hear
+from orch_runtime.protocol.leader.next_cluster_state import decide
+from orch_runtime.protocol.leader.slot_assignment import assign
 
 SPEC = JobSpec(name="job", script="train.py", workers=4, shards=4, max_restarts=0)
 OUT = OutOfService("a", "one", "1", "w1.2", "it burns")
@@ -64,10 +64,10 @@ def test_a_replacement_gets_a_spare_device_or_none(count, workers, index, room):
     assert made.brief("", joins=True).troubled
 
 
-@pytest.mark.parametrize(("apart_s", "room"), [(1.0, 1), (device_assignment.FAULTS_WINDOW_S / 2, None)])
+@pytest.mark.parametrize(("apart_s", "room"), [(1.0, 1), (device_pool.FAULTS_WINDOW_S / 2, None)])
 def test_a_device_on_which_workers_keep_failing_goes_out_of_service(apart_s, room):
     made = pool(2, 2)
-    for life in range(1, device_assignment.FAULTS + 1):
+    for life in range(1, device_pool.FAULTS + 1):
         assert made.room is None
         for _ in range(3):  # the agent reads each report several times
             made.hear(f"w1.{life}", DeviceReport(DeviceState.FAILED, "it burns"), life * apart_s)
@@ -134,7 +134,7 @@ def test_the_last_member_saves_its_state_and_ends_if_the_main_worker_needs_its_d
     assert free_device_for_main("w0.2", state, [last], 0.0) == (Signal(7, signal.SIGTERM),)
     asked = [replace(last, asked_at=0.0)]
     assert free_device_for_main("w0.2", state, asked, 1.0) == ()
-    assert free_device_for_main("w0.2", state, asked, device_assignment.HAND_OVER_S) == (Kill(7),)
+    assert free_device_for_main("w0.2", state, asked, device_pool.HAND_OVER_S) == (Kill(7),)
 
 
 def on_one_agent(gone):

@@ -7,10 +7,10 @@ import pytest
 from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
-from orch_core.protocol.leader.device_hangs import Outcome
-from orch_core.protocol.leader.hang_detector import STACKS_S
-from orch_core.protocol.worker.device_stall_clock import Sample, Stall, StallClock
-from tests.protocol.test_decision import B2, A, B, C, running
+from orch_runtime.protocol.leader.device_hangs import Outcome
+from orch_runtime.protocol.leader.hang_detector import STACKS_S
+from orch_runtime.protocol.worker.stall_clock import Sample, Stall, StallClock
+from tests.protocol.test_next_cluster_state import B2, A, B, C, running
 
 D = "w3.1"
 LIMIT_S = 600.0

@@ -3,7 +3,7 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import AgentId, Step, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
-from orch_core.protocol.leader.failure_detector import (
+from orch_runtime.protocol.leader.failure_detector import (
     SILENCE_S,
     STALL_S,
     Observed,
@@ -15,7 +15,7 @@ from orch_core.protocol.leader.failure_detector import (
     is_stale,
     silent_at,
 )
-from orch_core.protocol.sharding.optimizer_state_holders import pack
+from orch_runtime.protocol.sharding.optimizer_holders import pack
 
 A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")
 AGENT = AgentId("agent")

@@ -9,9 +9,9 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import TRIAL, Note, Phase, ProcessState, Stacks
-from orch_core.protocol.leader import hang_detector
-from orch_core.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
-from tests.protocol.test_decision import A, B, C, running
+from orch_runtime.protocol.leader import hang_detector
+from orch_runtime.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
+from tests.protocol.test_next_cluster_state import A, B, C, running
 
 FRAME = Stacks(Step(4), Shard(1), Note(Step(4), Shard(1)), "train.py:33 in loss", "Thread 1 ...")
 

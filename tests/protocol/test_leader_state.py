@@ -1,11 +1,11 @@
 import pytest
 
-from orch_core.protocol.leader.leader_state import JudgeClock
+from orch_runtime.protocol.leader.leader_state import LeaderClock
 
 
 def test_a_stalled_judge_advances_its_clock_by_a_tenth_of_a_second() -> None:
     now = [10.0]
-    judge = JudgeClock(lambda: now[0])
+    judge = LeaderClock(lambda: now[0])
     now[0] += 0.03
     assert judge.wake() == pytest.approx(0.03)
     now[0] += 3600.0

@@ -8,9 +8,9 @@ from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, I
 from orch_core.contracts.ids import AgentId, Step, Term, ViewNumber, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
-from orch_core.protocol.leader import log_recovery
-from orch_core.protocol.leader.log_recovery import COLLECT_S, LATE_S, LISTEN_S, Memory, knows, mark
-from orch_core.protocol.leader.next_cluster_state import (
+from orch_runtime.protocol.leader import log_recovery
+from orch_runtime.protocol.leader.log_recovery import COLLECT_S, LATE_S, LISTEN_S, Memory, knows, mark
+from orch_runtime.protocol.leader.next_cluster_state import (
     Heard,
     Observed,
     decide,

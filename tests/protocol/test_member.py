@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from orch_core.contracts.cluster_state import Cause, ClusterState, Ending, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.hello_exchange import Hello, Introduction, Wave
-from orch_core.protocol.worker.link_deadlines import FORMING_DEADLINE_S, ON_DEMAND_DEADLINE_S, SLOW_PEER_S
-from orch_core.protocol.worker.member import CATCHING_DEADLINE_S, EVICTED, Member
-from orch_core.protocol.worker.member_events import (
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.hello_exchange import Hello, Introduction, Wave
+from orch_runtime.protocol.worker.link_deadlines import FORMING_DEADLINE_S, ON_DEMAND_DEADLINE_S, SLOW_PEER_S
+from orch_runtime.protocol.worker.member import CATCHING_DEADLINE_S, EVICTED, Member
+from orch_runtime.protocol.worker.member_events import (
     CloseGroup,
     ClusterStateSeen,
     Dial,
@@ -38,7 +38,7 @@ from orch_core.protocol.worker.member_events import (
     Tick,
     ViewSeen,
 )
-from orch_core.protocol.worker.view_plan import Standing, make_plan, stand
+from orch_runtime.protocol.worker.view_plan import Standing, make_plan, stand
 
 A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")
 SHARDS = 4

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.protocol.sharding.member_tree import RADIX, member_tree, together
+from orch_runtime.protocol.sharding.member_tree import RADIX, member_tree, together
 
 placements = st.lists(st.sampled_from("abcdefghi"), min_size=1, max_size=40)
 

@@ -8,11 +8,11 @@ from orch_core.contracts.cluster_state import Cause, IncarnationState, Slot, Tra
 from orch_core.contracts.cursor import Fallback, Resharding, parse_reshardings, shown, with_resharding
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.protocol.leader.next_cluster_state import Observed, command, hear, initial_cluster_state
-from orch_core.protocol.leader.recutting import STRANDED, end_if_stranded, even_shards, fall_back, recut
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.stepper import Instructions, Stepper
-from orch_core.protocol.worker.view_plan import make_plan, stand
+from orch_runtime.protocol.leader.next_cluster_state import Observed, command, hear, initial_cluster_state
+from orch_runtime.protocol.leader.recutting import STRANDED, end_if_stranded, even_shards, fall_back, recut
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.stepper import Instructions, Stepper
+from orch_runtime.protocol.worker.view_plan import make_plan, stand
 
 SPEC = JobSpec("job", workers=8, max_workers=16, shards=8, fixed_shards=False, recut_after_s=60.0)
 NOBODY = Observed({}, {})

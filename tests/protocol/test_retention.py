@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_core.contracts.checkpoint import Checkpoint
-from orch_core.contracts.keep_best_metric import Metric
-from orch_core.protocol.checkpoint.retention import Rule, best, keep, resume_candidates
+from orch_runtime.protocol.checkpoint.retention import Rule, best, keep, resume_candidates
+from orch_runtime.protocol.keep_best import Metric
 
 LOSS = Metric("loss", highest=False)
 DAY = 24 * 60  # checkpoints, one a minute

@@ -6,8 +6,8 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.protocol.sharding.sample_order import batches_in, check_batch, cut, epoch_order
-from orch_core.worker.data.sampling import Sampling
+from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut, epoch_order
+from orch_runtime.worker.data.sampling import Sampling
 
 sizes = st.tuples(st.integers(1, 40), st.integers(1, 50), st.booleans())
 

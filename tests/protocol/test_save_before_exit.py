@@ -3,8 +3,8 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.protocol.worker.member import Member
-from orch_core.protocol.worker.save_before_exit import (
+from orch_runtime.protocol.worker.member import Member
+from orch_runtime.protocol.worker.save_before_exit import (
     LEADERLESS_S,
     STAGGER_S,
     SUCCESSOR_S,

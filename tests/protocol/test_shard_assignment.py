@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_core.contracts.ids import Shard, Step, WorkerId
-from orch_core.protocol.sharding.member_tree import together
-from orch_core.protocol.sharding.shard_assignment import (
+from orch_runtime.protocol.sharding.member_tree import together
+from orch_runtime.protocol.sharding.shard_assignment import (
     SETTLED,
     SETTLED_MAX,
     Move,
@@ -22,7 +22,7 @@ from orch_core.protocol.sharding.shard_assignment import (
     start_of,
     weighted,
 )
-from orch_core.protocol.sharding.summation_tree import maximal
+from orch_runtime.protocol.sharding.summation_tree import maximal
 
 A, B, C = WorkerId("w0.1"), WorkerId("w1.1"), WorkerId("w2.1")
 

@@ -7,9 +7,9 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training, View, ViewMember
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.status import Progress
-from orch_core.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Closing
-from orch_core.protocol.agent.worker_restart_rules import Intent, Process
-from orch_core.protocol.worker.leaderless_timeouts import GIVE_UP_S, LeaderlessEnd
+from orch_runtime.protocol.agent.shutdown import COORDINATORLESS_S, FINAL_S, LEADERLESS_S, Shutdown
+from orch_runtime.protocol.agent.worker_restarts import Intent, Process
+from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
 GRACE_S = 9.0
 BROKEN = Failure("w0.1", "script", "it broke", at=100.0, exit_code=1)
@@ -19,7 +19,7 @@ FINISHED = replace(TRAINS, finished=Finished(5, "0", "0", {}, Training(1, 5, 1))
 
 
 def closing(**more):
-    return Closing(GRACE_S, ["c0", "c1", "c2"], **more)
+    return Shutdown(GRACE_S, ["c0", "c1", "c2"], **more)
 
 
 def test_a_job_that_is_asked_to_end_finishes_its_step_while_there_is_time():

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.protocol.leader import views
+from orch_runtime.protocol.leader import views
 from tests.simulator import Simulation
 from tests.simulator.__main__ import main
 from tests.simulator.mutants import MUTANTS, Edit, Mutant

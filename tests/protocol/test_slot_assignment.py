@@ -8,8 +8,8 @@ from orch_core.contracts.cluster_state import Assignment, Cause, ClusterState, I
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import AgentStatus, Offer, Phase, WorkerStatus
-from orch_core.protocol.leader.failure_detector import STALL_S, Heard, Observed
-from orch_core.protocol.leader.slot_assignment import (
+from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed
+from orch_runtime.protocol.leader.slot_assignment import (
     LOST_S,
     MAIN_S,
     assign,

@@ -6,8 +6,8 @@ import pytest
 
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.stepper import (
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.stepper import (
     APPROACH_S,
     FORMING_US,
     ApplyBeside,
@@ -25,7 +25,7 @@ from orch_core.protocol.worker.stepper import (
     TakeBeside,
     Wait,
 )
-from orch_core.protocol.worker.view_plan import make_plan
+from orch_runtime.protocol.worker.view_plan import make_plan
 
 ME, OTHER = WorkerId("w0.1"), WorkerId("w1.1")
 SHARDS = 8

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core.protocol.sharding.summation_tree import Subtree, combine, joined, leaf, maximal, parent, root, split
+from orch_runtime.protocol.sharding.summation_tree import Subtree, combine, joined, leaf, maximal, parent, root, split
 
 
 def written_out(values: list[str]) -> str:

@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, Tra
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Progress
-from orch_core.protocol.time_estimate import remaining_s
+from orch_runtime.protocol.time_estimate import remaining_s
 
 SPEC = JobSpec(name="job")
 TRAINING = Training(epochs=10, samples=1000, batch_size=10)  # 1000 steps

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError, Unreachable
-from orch_core.rpc import client
+from orch_runtime.rpc import client
 from tests.support.control import ControlPlane, until
 
 

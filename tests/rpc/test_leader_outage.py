@@ -1,4 +1,4 @@
-from orch_core.rpc.leader_outage import PATIENCE_S, Absence, Back, Missed
+from orch_runtime.rpc.leader_outage import PATIENCE_S, Absence, Back, Missed
 
 
 def test_an_absence_is_said_once_and_so_is_its_end_with_its_duration():

@@ -18,10 +18,10 @@ from orch_core.contracts.ids import JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_core.network.calls import serve
-from orch_core.rpc import leader_stream as stream_module
-from orch_core.rpc import wire
-from orch_core.rpc.leader_stream import LeaderStream
-from orch_core.rpc.v1 import control_pb2_grpc
+from orch_runtime.rpc import leader_stream as stream_module
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.leader_stream import LeaderStream
+from orch_runtime.rpc.v1 import control_pb2_grpc
 from tests.support.control import HANG_S, ControlPlane, until, worker_status
 
 TOKEN = "a token"

@@ -12,9 +12,9 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.calls import serve
-from orch_core.rpc import wire
-from orch_core.rpc.tls_mismatch import check_tls_mode
-from orch_core.rpc.v1 import control_pb2_grpc
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.tls_mismatch import check_tls_mode
+from orch_runtime.rpc.v1 import control_pb2_grpc
 
 TOKEN = "0123456789abcdef" * 2
 

@@ -8,8 +8,8 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import AgentId, JobName, Term, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import AgentStatus, Phase, WorkerStatus
-from orch_core.rpc import wire
-from orch_core.rpc.v1 import control_pb2 as pb
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.v1 import control_pb2 as pb
 
 WORKER = WorkerStatus(WorkerId("w1.2"), 7, 42, "here", "127.0.0.1:1", Phase.READY)
 AGENT = AgentStatus(AgentId("a0"), 3, "here", stop="stopped")

@@ -15,9 +15,9 @@ import torch
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.dataplane.device.process_group import Collective
-from orch_core.dataplane.tensors.bucket_layout import Layout
-from orch_core.testing import fake_device
+from orch_runtime.dataplane.device.collective import Collective
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_testing import fake_device
 
 if sys.argv[2] != "cpu" and not torch.accelerator.is_available():
     fake_device.install()

@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 
 me = os.environ.get("ORCH_WORKER", "nobody")
 fake_device.install()

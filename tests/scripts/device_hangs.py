@@ -13,7 +13,7 @@ import torch.nn.functional as F
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.testing import fake_device, fake_host
+from orch_testing import fake_device, fake_host
 
 fake_device.install()
 torch.use_deterministic_algorithms(True)
@@ -22,7 +22,7 @@ torch.utils.deterministic.fill_uninitialized_memory = False
 run = orch.init()
 hangs = os.environ.get("HANGS") == os.environ.get("ORCH_WORKER", "nobody")
 logged = []
-transport = logging.getLogger("orch_core.dataplane.device.transport_selection")
+transport = logging.getLogger("orch_runtime.dataplane.device.transport")
 transport.setLevel(logging.INFO)
 transport.addFilter(lambda record: logged.append(record.getMessage()))
 g = torch.Generator().manual_seed(5)

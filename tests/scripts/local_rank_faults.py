@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.local import local_ranks
+from orch_runtime.local import local_ranks
 
 
 def hang():

@@ -14,7 +14,7 @@ import torch.nn.functional as F
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.testing import fake_device
+from orch_testing import fake_device
 
 if not torch.accelerator.is_available():
     fake_device.install()

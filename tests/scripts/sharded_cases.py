@@ -26,13 +26,13 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import IterableDataset, TensorDataset
 
 import orch_core as orch
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.local import local_ranks
-from orch_core.worker.run import attach
-from orch_core.worker.session import Session
-from orch_core.worker.settings import read_settings
-from orch_core.worker.state import local_shards
-from orch_core.worker.state.capture import Start, capture, install, weights_sha256
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.local import local_ranks
+from orch_runtime.worker.run import attach
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import read_settings
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.capture import Start, capture, install, weights_sha256
 
 SAMPLES, BATCH = 23, 10  # with 2 shards, the last batch has shards of 2 and 1 samples
 X = torch.randn(SAMPLES, 6, generator=torch.Generator().manual_seed(0))
@@ -500,9 +500,9 @@ def other_strategy(run):
 
 
 def framework(run):
-    from orch_core import adapters
+    import orch_adapters
 
-    adapters.start()
+    orch_adapters.start()
 
 
 def run_rank(case, rank, size, address):

@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import IterableDataset, TensorDataset, get_worker_info
 
 import orch_core as orch
-from orch_core.testing import fake_sharding
+from orch_testing import fake_sharding
 
 WORDS = 101  # not a multiple of the number of processes
 

@@ -14,7 +14,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.testing import fake_host, fake_sharding
+from orch_testing import fake_host, fake_sharding
 
 WORDS, WIDTH = 11, 6
 

@@ -14,7 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
-from orch_core.worker.checkpoint.writer import Checkpoints
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 
 where, culprit = sys.argv[1], int(sys.argv[2])
 run = orch.init()
@@ -27,7 +27,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 run.prepare(model, optimizer)
 
 
-def copy_late(*args, copy=Checkpoints._copy_and_queue):
+def copy_late(*args, copy=CheckpointWriter._copy_and_queue):
     while not any(Path().glob("home/*/failures/*.json")):
         time.sleep(0.01)
     time.sleep(1)  # longer than a process that waits for nobody takes to exit
@@ -35,7 +35,7 @@ def copy_late(*args, copy=Checkpoints._copy_and_queue):
 
 
 if where == "epoch" and not is_culprit:
-    Checkpoints._copy_and_queue = copy_late
+    CheckpointWriter._copy_and_queue = copy_late
 
 for _ in run.epochs(3):
     for x, y in run.loader(data, batch_size=12, shuffle=True) if where == "loader" else ():

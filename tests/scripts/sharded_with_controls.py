@@ -21,8 +21,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 import orch_core as orch
 from orch_core import failpoints
-from orch_core.protocol.worker import catch_up
-from orch_core.testing import fake_sharding
+from orch_runtime.protocol.worker import catch_up
+from orch_testing import fake_sharding
 
 if "ORCH_FAKE_DEVICES" in os.environ:
     fake_sharding.install()

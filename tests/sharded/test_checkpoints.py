@@ -11,10 +11,10 @@ import safetensors.torch
 import torch
 from click.testing import CliRunner
 
-from orch_core.checkpoints import manifests
-from orch_core.cli.commands.checkpoint import command
-from orch_core.testing.live import HANG_S, LiveJob, members
-from orch_core.worker.state.capture import weights_sha256
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.commands.checkpoint import command
+from orch_runtime.worker.state.capture import weights_sha256
+from orch_testing.live import HANG_S, LiveJob, members
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 SCRIPT = SCRIPTS / "sharded_odd_shapes.py"

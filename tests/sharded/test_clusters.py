@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from tests.sharded import test_lockstep
 from tests.sharded.test_lockstep import SHARDS, UNDER_TEST, Job, check_summary

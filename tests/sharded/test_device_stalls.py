@@ -2,9 +2,9 @@
 
 from types import SimpleNamespace
 
-from orch_core.protocol.worker.device_stall_clock import Sample
-from orch_core.worker.view import local_rank_thread
-from orch_core.worker.view.local_rank_messages import DeviceStalled
+from orch_runtime.protocol.worker.stall_clock import Sample
+from orch_runtime.worker.sharded import local_rank_thread
+from orch_runtime.worker.sharded.local_rank_messages import DeviceStalled
 
 
 def test_a_stall_is_reported_while_it_grows_and_once_when_it_is_over(monkeypatch):

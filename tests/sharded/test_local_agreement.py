@@ -9,15 +9,15 @@ import pytest
 
 from orch_core.contracts.errors import LoopError, ViewBroken
 from orch_core.contracts.job import JobSpec
-from orch_core.dataplane.reduce.rounds import CursorMismatch
-from orch_core.dataplane.step.barrier import BarrierPart
-from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.wire.peer_links_poll_loop import LinkLost
-from orch_core.local import local_ranks
-from orch_core.local.local_ranks import LocalRanks
-from orch_core.worker.step.local_agreement import LocalAgreement, merged
-from orch_core.worker.view.lockstep_bridges import OtherRankBridge
-from orch_core.worker.view.shared_thread_state import ARRIVED_BYTES
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.wire.peer_group import LinkLost
+from orch_runtime.local import local_ranks
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.worker.sharded.local_agreement import LocalAgreement, merged
+from orch_runtime.worker.sharded.lockstep_bridges import OtherRankBridge
+from orch_runtime.worker.view.control_bridge import ARRIVED_BYTES
 
 PART = BarrierPart(0, (0,))
 

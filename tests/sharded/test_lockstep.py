@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.protocol.worker.catch_up import feeder_for
-from orch_core.testing import netns
-from orch_core.testing.live import HANG_S, LiveJob, members, run_job
+from orch_runtime.protocol.worker.catch_up import feeder_for
+from orch_testing import netns
+from orch_testing.live import HANG_S, LiveJob, members, run_job
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 MODEL, UNDER_TEST = SCRIPTS / "sharded_language_model.py", SCRIPTS / "sharded_with_controls.py"

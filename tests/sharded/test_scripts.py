@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import HANG_S, run_job, run_plain
-from orch_core.worker.data.slicing import Slice
+from orch_runtime.worker.sharded.slicing import Slice
+from orch_testing.live import HANG_S, run_job, run_plain
 
 CASES = Path(__file__).parents[1] / "scripts" / "sharded_cases.py"
 SCRIPT = CASES.with_name("sharded_language_model.py")

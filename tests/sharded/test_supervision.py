@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, members
+from orch_testing.live import LiveJob, members
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "local_rank_faults.py"
 thorough = pytest.mark.thorough

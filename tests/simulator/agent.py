@@ -4,13 +4,13 @@ import signal
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from orch_core.agent.report.status_and_summary import ExitRecord, Reporter, first_failure
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Offer
-from orch_core.protocol.agent import worker_restart_rules
-from orch_core.protocol.agent.shutdown import Closing
-from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.agent.report.reporter import ExitRecord, Reporter, first_failure
+from orch_runtime.protocol.agent import worker_restarts
+from orch_runtime.protocol.agent.shutdown import Shutdown
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from tests.simulator.coordinator import Client
 from tests.simulator.worker import Worker
 from tests.simulator.world import Connection, Violation
@@ -27,7 +27,7 @@ class Agent(Client):
     def __init__(self, simulation: "Simulation", name: str = NAME, offer: Offer | None = None) -> None:
         super().__init__(simulation, name, name)
         self.reporter = Reporter(name, AgentId(name), offer)
-        self.processes: dict[WorkerId, worker_restart_rules.Process] = {}
+        self.processes: dict[WorkerId, worker_restarts.Process] = {}
         self.stop = ""
         self.heard_at: float | None = None
         self.closing = self._begin()
@@ -35,8 +35,8 @@ class Agent(Client):
         self._due: float | None = None
         self._outcome: JobStatus | None = None
 
-    def _begin(self) -> Closing:
-        return Closing(self.simulation.spec.grace_s, leaves=self.reporter.offer is not None, led_at=self.world.now)
+    def _begin(self) -> Shutdown:
+        return Shutdown(self.simulation.spec.grace_s, leaves=self.reporter.offer is not None, led_at=self.world.now)
 
     @property
     def is_over(self) -> bool:
@@ -109,13 +109,11 @@ class Agent(Client):
     def _look(self) -> None:
         now = self.world.now
         known = [replace(p, leaderless=self._by_pid[p.pid].exit_report) for p in self.processes.values()]
-        self.processes = {
-            p.worker: p for p in worker_restart_rules.observe(known, self.cluster_state, GlobalStep(0), now)
-        }
+        self.processes = {p.worker: p for p in worker_restarts.observe(known, self.cluster_state, GlobalStep(0), now)}
         if self.uplink is not None:
             self.closing.led_at = now
         self.closing.watch_workers(list(self.processes.values()), self.cluster_state, self.simulation.spec, now)
-        verdict = worker_restart_rules.reconcile(
+        verdict = worker_restarts.reconcile(
             self.cluster_state,
             self.simulation.spec,
             list(self.processes.values()),
@@ -149,18 +147,18 @@ class Agent(Client):
             self._due = None
             self._look()
 
-    def _do(self, action: worker_restart_rules.Action) -> None:
+    def _do(self, action: worker_restarts.Action) -> None:
         match action:
-            case worker_restart_rules.Start(worker):
+            case worker_restarts.Start(worker):
                 self._start(worker)
-            case worker_restart_rules.Signal(pid, signal.SIGTERM):
+            case worker_restarts.Signal(pid, signal.SIGTERM):
                 process = self._by_pid[pid]
                 self.processes[process.id] = replace(self.processes[process.id], asked_at=self.world.now)
                 process.later(0.0, process.sigterm)
-            case worker_restart_rules.Kill(pid):
+            case worker_restarts.Kill(pid):
                 self.simulation.kill(self._by_pid[pid])
 
     def _start(self, worker: WorkerId) -> None:
         child = self.simulation.spawn(worker, self)
         self._by_pid[child.pid] = child
-        self.processes[worker] = worker_restart_rules.Process(worker, child.pid, self.world.now)
+        self.processes[worker] = worker_restarts.Process(worker, child.pid, self.world.now)

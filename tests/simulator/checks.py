@@ -11,10 +11,10 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, Inc
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
-from orch_core.protocol.leader.recutting import STRANDED
-from orch_core.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
-from orch_core.protocol.worker.hello_exchange import Hello
-from orch_core.protocol.worker.view_plan import Plan
+from orch_runtime.protocol.leader.recutting import STRANDED
+from orch_runtime.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
+from orch_runtime.protocol.worker.hello_exchange import Hello
+from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.bits import Results
 from tests.simulator.course import STEP
 from tests.simulator.weights import Digest

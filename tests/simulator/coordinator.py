@@ -2,7 +2,7 @@
 
 The register is abstract (Raft has a simulation of its own). A commit takes a while. If a leader dies, freezes or is cut
 off while a commit is under way, the commit may or may not have happened. A stalled leader still believes that it leads.
-The leader drives the real `Judge`, as `coordinator/leader_loop.py` does.
+The leader drives the real `LeaderState`, as `coordinator/leader_loop.py` does.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -11,10 +11,10 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Term, WorkerId
 from orch_core.contracts.status import WorkerStatus
-from orch_core.protocol.leader import next_cluster_state
-from orch_core.protocol.leader.leader_state import Judge
-from orch_core.protocol.leader.log_recovery import knows, mark
-from orch_core.rpc.leader_stream import SILENCE_S as LEADER_SILENCE_S
+from orch_runtime.protocol.leader import next_cluster_state
+from orch_runtime.protocol.leader.leader_state import LeaderState
+from orch_runtime.protocol.leader.log_recovery import knows, mark
+from orch_runtime.rpc.leader_stream import SILENCE_S as LEADER_SILENCE_S
 from tests.simulator.world import Connection, Process
 
 if TYPE_CHECKING:
@@ -227,7 +227,7 @@ class Coordinator(Process):
 
     def _begin(self) -> None:
         """Forget what was heard: it belongs to one term as a leader."""
-        self._judge = Judge(lambda: self.world.now, next_cluster_state.decide, alone=self._is_alone)
+        self._judge = LeaderState(lambda: self.world.now, next_cluster_state.decide, alone=self._is_alone)
         self._commands: list[tuple[str, dict[str, str]]] = []
         self._in_flight = self._hinted = False
         self._timer = 0

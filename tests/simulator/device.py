@@ -2,7 +2,7 @@
 
 import itertools
 
-from orch_core.protocol.worker.device_stall_clock import Sample, Stall, StallClock
+from orch_runtime.protocol.worker.stall_clock import Sample, Stall, StallClock
 
 ABORT_S = 3.0  # how long an aborted collective still holds up the device
 

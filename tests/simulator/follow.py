@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, need
+from orch_runtime.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, need
 from tests.simulator.bits import Results, Snapshot
 from tests.simulator.world import Connection
 

@@ -3,8 +3,8 @@
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orch_core.contracts.ids import ViewNumber, WorkerId
-from orch_core.protocol.worker import member_events as machine
-from orch_core.protocol.worker.hello_exchange import Introduction, Wave
+from orch_runtime.protocol.worker import member_events as machine
+from orch_runtime.protocol.worker.hello_exchange import Introduction, Wave
 from tests.simulator.world import Connection
 
 if TYPE_CHECKING:

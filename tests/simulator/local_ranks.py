@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.protocol.worker import member_events as machine
-from orch_core.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S
+from orch_runtime.protocol.worker import member_events as machine
+from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S
 from tests.simulator.world import Connection, Violation
 
 if TYPE_CHECKING:

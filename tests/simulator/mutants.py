@@ -1,9 +1,9 @@
 """Mutants of the protocol, each of which breaks one rule. The simulator must detect every one of them.
 
-A mutant has a name, the rule that it breaks, and one or more edits. An edit names a function of `orch_core.protocol`, a
-piece of its source and the replacement. An edit whose text is missing is an error, so that a mutant cannot become a
-harmless no-op when the code changes. The few rules that a driver keeps by the order of its calls are broken in the
-simulator's own driver.
+A mutant has a name, the rule that it breaks, and one or more edits. An edit names a function of
+`orch_runtime.protocol`, a piece of its source and the replacement. An edit whose text is missing is an error, so that a
+mutant cannot become a harmless no-op when the code changes. The few rules that a driver keeps by the order of its calls
+are broken in the simulator's own driver.
 """
 
 import inspect
@@ -22,9 +22,9 @@ from unittest import mock
 _EDITS = """
 # how a job ends on a host
 ends-without-time-to-save: if a step outlasts half of the grace period, workers save the state from before it
-    agent.shutdown.Closing.intent: self.grace_s / 2 => self.grace_s
+    agent.shutdown.Shutdown.intent: self.grace_s / 2 => self.grace_s
 interrupted-trains-on: an interrupted job starts no worker and ends after its current step
-    agent.shutdown.Closing.intent: if not self._signals: => if True:
+    agent.shutdown.Shutdown.intent: if not self._signals: => if True:
 
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished
@@ -228,7 +228,7 @@ new-leader-evicts-at-once: a new leader waits one full period first
     leader.failure_detector._last_status_at: max(heard.at, observed.leading_since) if heard else observed.leading_since
         => heard.at if heard else float('-inf')
 stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
-    leader.leader_state.JudgeClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
+    leader.leader_state.LeaderClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: an agent reports a death until the cluster state shows the worker as gone
@@ -350,20 +350,20 @@ last-state-has-no-heir: a worker that joined after the last step writes the fina
 
 # parameters with owners
 state-before-the-first-step: before the first step is applied, no optimizer state can be lost
-    worker.optimizer_ownership.Ownership.enter: at_once = plan.step == 0
+    worker.optimizer_ownership.OptimizerOwnership.enter: at_once = plan.step == 0
         => at_once = plan.step == 0 and not plan.without_state
 dropped-while-it-moves: members drop optimizer state one step after the new owners have got it
     sharding.optimizer_state_holders.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
 disowned-while-frozen: what a hello may have promised is not dropped
     worker.stepper.Stepper.disown: if not self._is_open(): => if False:
 moves-where-a-view-begins: optimizer state moves before steps that all members begin in the same view
-    worker.optimizer_ownership.Ownership.begin_step: max(plan.step, self._begun) => self._begun
+    worker.optimizer_ownership.OptimizerOwnership.begin_step: max(plan.step, self._begun) => self._begun
 values-from-anybody: a parameter's new value comes from a member that has its optimizer state
     sharding.optimizer_state_holders.value_senders: min(holders[index], key= => min(range(9), key=
 leaves-with-a-copy: a leaving member waits until the others have the full number of copies of its optimizer state
     leader.failure_detector.can_be_spared: worker in view.leaving or mine.owned == nothing(mine.owned) => True
 leaver-drops-at-once: a leaving member keeps its optimizer state until it is gone
-    worker.optimizer_ownership.Ownership.enter: {*owners, *holders & leaving} => {*owners}
+    worker.optimizer_ownership.OptimizerOwnership.enter: {*owners, *holders & leaving} => {*owners}
 leaver-with-the-only-copy-stays-away: a leaving worker returns if the others lack optimizer state that it has
     leader.views.next_view: (change.restart or lacking) => change.restart
 goes-on-with-less: if no member has the optimizer state of some parameter, training returns to a checkpoint
@@ -444,7 +444,7 @@ stop-of-one-counts: run.stop() ends training with its step only if all members c
 stop-of-a-follower-counts: a stop that a worker requested before it was a member does not set the members' last step
     leader.next_cluster_state._stop: s.opened == view.number => True
 moves-in-silence: a member waiting for optimizer state reports that it continues, because the holder may wait for that
-    worker.optimizer_ownership.Ownership.begin_step: machine.exchange(step) => pass
+    worker.optimizer_ownership.OptimizerOwnership.begin_step: machine.exchange(step) => pass
 wants-a-step-in-silence: a member waiting for strategy state reports that it continues, as the holder may wait for that
     worker.stepper.Stepper.begun: self._exchanges if => None if
 end-not-taken-back: if all holders of the final state die, the job trains again
@@ -466,7 +466,7 @@ class Edit:
 
     def patches(self) -> list[AbstractContextManager[Any]]:
         """Return a patch that installs the edited function for each class or module that refers to it."""
-        path = self.target if self.target.startswith("tests.") else f"orch_core.protocol.{self.target}"
+        path = self.target if self.target.startswith("tests.") else f"orch_runtime.protocol.{self.target}"
         owner, _, name = path.rpartition(".")
         namespace = pkgutil.resolve_name(owner)
         original: Any = inspect.getattr_static(namespace, name)

@@ -1,8 +1,9 @@
 """A seeded simulation of where the coordinators and the fleet manager of an `orch run --on` job run.
 
-The real `Membership`, `Placement`, `fleet_manager.choose` and revival rule drive small models of a consensus backend,
-of agents and of a shared folder. There are no workers. The backend commits atomically, because Raft has a simulator of
-its own, but a leader can be deposed immediately before or after each of its writes. Broken promises raise `Violation`.
+The real `ConsensusMembership`, `Placement`, `fleet_manager.choose` and revival rule drive small models of a consensus
+backend, of agents and of a shared folder. There are no workers. The backend commits atomically, because Raft has a
+simulator of its own, but a leader can be deposed immediately before or after each of its writes. Broken promises raise
+`Violation`.
 """
 
 import random
@@ -14,10 +15,10 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus
-from orch_core.coordinator.consensus_membership import Membership
-from orch_core.protocol.agent import coordinator_restart_rule
-from orch_core.protocol.leader import fleet_manager_choice
-from orch_core.protocol.leader.failure_detector import HEARTBEAT_S, Observed, hear
+from orch_runtime.coordinator.consensus_membership import ConsensusMembership
+from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.leader import fleet_placement
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, Observed, hear
 from tests.simulator.world import Violation
 
 TICK_S = HEARTBEAT_S
@@ -87,7 +88,7 @@ class Group(ReplicaMembership):
         if candidates:
             self.leader = self.successor if self.successor in candidates else self.world.random.choice(candidates)
             self.successor, self.since, self.agents, self.heard = None, self.world.now, {}, {}
-            self.membership = Membership(self, self.state.job.cluster.coordinators)
+            self.membership = ConsensusMembership(self, self.state.job.cluster.coordinators)
 
     def lead(self):
         """Run the leader loop for one tick."""
@@ -95,7 +96,7 @@ class Group(ReplicaMembership):
         for _ in range(WAKEUPS):
             before = self.world.writes
             observed = Observed(agents=self.agents)
-            if (chosen := fleet_manager_choice.choose(self.state, observed, now, now)) is not self.state:
+            if (chosen := fleet_placement.choose(self.state, observed, now, now)) is not self.state:
                 self.commit(replace(chosen, revision=self.state.revision + 1))
             try:
                 self.membership.step(self.state, observed, now, now).send(None)
@@ -299,10 +300,10 @@ class World:
 
     def _try_revival(self, host):
         saved = self._newest()
-        if coordinator_restart_rule.is_abandoned(
+        if coordinator_restarts.is_abandoned(
             saved, self.is_dead, self.waited_s(host, saved), submitter_runs=self.submitter.alive
         ):
-            state = coordinator_restart_rule.revived(saved, host.name, host.name, host.ports, self.now)
+            state = coordinator_restarts.revived(saved, host.name, host.name, host.ports, self.now)
             if self.claims.setdefault(state.revision, state) is state:
                 self._found(host, state)
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
-from orch_core.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, are_gone, left_to, why_given_up
+from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, are_gone, left_to, why_given_up
 from tests.simulator.bits import Snapshot
 
 if TYPE_CHECKING:

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_core.contracts.status import Phase
-from orch_core.protocol.worker import stepper
-from orch_core.protocol.worker.optimizer_ownership import Ownership
-from orch_core.protocol.worker.stepper import Stepper, Task
-from orch_core.protocol.worker.tree_gather import TreeGather
-from orch_core.protocol.worker.view_plan import Plan
+from orch_runtime.protocol.worker import stepper
+from orch_runtime.protocol.worker.optimizer_ownership import OptimizerOwnership
+from orch_runtime.protocol.worker.stepper import Stepper, Task
+from orch_runtime.protocol.worker.tree_gather import TreeGather
+from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.bits import Contribution, Losses, Results, Snapshot, Sum
 from tests.simulator.course import STEP
 from tests.simulator.weights import SIZES, Digest, choose
@@ -64,7 +64,7 @@ class Script:
         self.steps = Stepper(self.swarm.shards, stateful=self.swarm.stateful)
         sizes = SIZES if self.swarm.owners else ()
         self.weights = self.bits.weights(len(sizes))  # of parameters that have owners
-        self.ownership = Ownership(sizes)
+        self.ownership = OptimizerOwnership(sizes)
         self.steps.owned = self.ownership.all
         self.phase = Phase.STARTING
         self.paused = False  # it waits for more members

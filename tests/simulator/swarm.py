@@ -8,7 +8,7 @@ import random
 from dataclasses import dataclass, field, fields
 
 from orch_core.contracts.ids import GlobalStep, SlotId
-from orch_core.protocol.sharding.member_tree import RADIX
+from orch_runtime.protocol.sharding.member_tree import RADIX
 from tests.simulator.course import Course
 
 MOST_WORKERS = 12

@@ -4,8 +4,8 @@ and the next value of that. So whatever was made with a state that is old or mis
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from orch_core.contracts.ids import is_server
-from orch_core.protocol.sharding.optimizer_state_holders import STEP_BYTES
-from orch_core.protocol.worker.view_plan import Plan
+from orch_runtime.protocol.sharding.optimizer_holders import STEP_BYTES
+from orch_runtime.protocol.worker.view_plan import Plan
 
 SIZES = (STEP_BYTES, STEP_BYTES // 2, STEP_BYTES // 2, STEP_BYTES)  # of each parameter: they move in several portions
 

@@ -7,19 +7,19 @@ from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 from orch_core.contracts.cluster_state import ClusterState, Finished, Training, ViewMember
 from orch_core.contracts.ids import SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.coordinator.publish import for_workers
-from orch_core.protocol.checkpoint.part_writers import News
-from orch_core.protocol.leader.failure_detector import HEARTBEAT_S
-from orch_core.protocol.worker import leaderless_timeouts
-from orch_core.protocol.worker import member_events as machine
-from orch_core.protocol.worker.leaderless_timeouts import Leaderless, LeaderlessEnd, Vote
-from orch_core.protocol.worker.member import EVICTED, Member
-from orch_core.protocol.worker.member_events import Effect, Event
-from orch_core.protocol.worker.probe_targets import ProbeTargets
-from orch_core.protocol.worker.save_before_exit import ExitTimers, has_successor
-from orch_core.protocol.worker.status_report import phase_of, status_of
-from orch_core.protocol.worker.stepper import Instructions
-from orch_core.protocol.worker.view_plan import Plan
+from orch_runtime.coordinator.publisher import for_workers
+from orch_runtime.protocol.checkpoint.part_writers import News
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.protocol.worker import leaderless
+from orch_runtime.protocol.worker import member_events as machine
+from orch_runtime.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
+from orch_runtime.protocol.worker.member import EVICTED, Member
+from orch_runtime.protocol.worker.member_events import Effect, Event
+from orch_runtime.protocol.worker.probe_targets import ProbeTargets
+from orch_runtime.protocol.worker.save_before_exit import ExitTimers, has_successor
+from orch_runtime.protocol.worker.status_report import phase_of, status_of
+from orch_runtime.protocol.worker.stepper import Instructions
+from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.coordinator import Client
 from tests.simulator.device import Device
 from tests.simulator.follow import Feeds, Following, Label, Wish
@@ -157,27 +157,25 @@ class Worker(Client):
             paused=script.paused,
             saved=bool(self._goes_with),
         ):
-            case leaderless_timeouts.SendVote(vote, peers):
+            case leaderless.SendVote(vote, peers):
                 for peer in (self.simulation.workers[w] for w in peers):
                     if (connection := self.world.connect(self, peer, "vote")) is not None:
                         connection.send(self, vote)
-            case leaderless_timeouts.Stop(end_at):
+            case leaderless.Stop(end_at):
                 script.steps.end_at = end_at
                 self.wake()
-            case leaderless_timeouts.Complete():
+            case leaderless.Complete():
                 self.world.say(f"{self.name} ends training without a leader")
                 self.exit_report = LeaderlessEnd(result, members=members)
                 self.simulation.checks.agreed(self)
                 self.feed(machine.Ended())
-            case leaderless_timeouts.Drifted(other) if result is not None:
-                self.exit_report = LeaderlessEnd(failure=leaderless_timeouts.drift_failure(self.id, other, result, 0.0))
+            case leaderless.Drifted(other) if result is not None:
+                self.exit_report = LeaderlessEnd(failure=leaderless.drift_failure(self.id, other, result, 0.0))
                 self.exit(1)
-            case leaderless_timeouts.Save():
+            case leaderless.Save():
                 self._demand_save()
-            case leaderless_timeouts.GiveUp():
-                self.exit_report = LeaderlessEnd(
-                    gave_up=leaderless_timeouts.give_up_message(self.id, result, self._goes_with)
-                )
+            case leaderless.GiveUp():
+                self.exit_report = LeaderlessEnd(gave_up=leaderless.give_up_message(self.id, result, self._goes_with))
                 self.exit(EVICTED)
 
     def _status(self) -> WorkerStatus:

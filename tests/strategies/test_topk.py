@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from orch_core.plugins import Plugins
-from orch_core.testing.sync import SyncSuite, even
+from orch_testing.sync import SyncSuite, even
 
 sys.path.insert(0, str(Path(__file__).parent))
 from orch_sync_residual.strategy import TopK

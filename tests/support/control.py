@@ -18,16 +18,16 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.ids import CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.coordinator.election_monitor import Elections
-from orch_core.coordinator.leader_loop import Leader
-from orch_core.coordinator.main import start_server
-from orch_core.coordinator.publish import Board
-from orch_core.coordinator.service import Service
 from orch_core.network import links
-from orch_core.protocol.leader import next_cluster_state
-from orch_core.protocol.leader.leader_state import Decide
-from orch_core.protocol.leader.pluggable_rules import Rules
-from orch_core.testing.consensus_fake import FakeCluster
+from orch_runtime.coordinator.election_monitor import ElectionMonitor
+from orch_runtime.coordinator.leader_loop import Leader
+from orch_runtime.coordinator.main import start_server
+from orch_runtime.coordinator.publisher import Publisher
+from orch_runtime.coordinator.service import Service
+from orch_runtime.protocol.leader import next_cluster_state
+from orch_runtime.protocol.leader.leader_state import Decide
+from orch_runtime.protocol.leader.pluggable_rules import Rules
+from orch_testing.consensus_fake import FakeCluster
 
 HANG_S = 30.0
 TOKEN = "a secret of 32 bytes, or nearly so"
@@ -37,7 +37,7 @@ TOKEN = "a secret of 32 bytes, or nearly so"
 class Coordinator:
     """The parts of one running coordinator that a test may inspect."""
 
-    board: Board
+    board: Publisher
     leader: Leader
     service: Service
     stack: contextlib.AsyncExitStack
@@ -81,13 +81,13 @@ class ControlPlane:
             reserved.close()
 
     async def start(self, name: str) -> None:
-        me, board = CoordinatorId(name), Board()
+        me, board = CoordinatorId(name), Publisher()
         consensus = self.consensus.replicas[me]
         leader = Leader(
             consensus,
             self.job.spec,
             board,
-            Elections(consensus),
+            ElectionMonitor(consensus),
             started_at=self.job.started_at,
             rules=Rules(decide=self._decide),
         )

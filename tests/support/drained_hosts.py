@@ -14,7 +14,7 @@ import signal
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_core.testing.live import Ended
+from orch_testing.live import Ended
 from tests.support.polite_ends import CHECKPOINTS, ENDLESS, INTERRUPTED, WORKERS, Training
 from tests.support.several_hosts import JOB, SeveralHosts
 

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from orch_core.testing.live import Ended, LiveJob
+from orch_testing.live import Ended, LiveJob
 from tests.support.scenarios import HANG_S, numbers
 
 DEATHS = "DEATHS"  # rank@step, separated by commas

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from orch_core.agent.report.display_interface import JobSnapshot
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import (
@@ -25,8 +24,9 @@ from orch_core.contracts.ids import (
 )
 from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress
-from orch_core.coordinator.status_document import status_json
-from orch_core.testing.checkpoint import MemoryStore
+from orch_runtime.agent.report.display_interface import JobSnapshot
+from orch_runtime.coordinator.status_document import status_json
+from orch_testing.checkpoint import MemoryStore
 
 PER_HOST, DEAD_HOST, SLOW, RESTARTED, JOINING = 8, 3, 42, 50, 57
 STEP, KILLED = GlobalStep(1200), "was killed by signal 9"

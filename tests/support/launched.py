@@ -1,4 +1,4 @@
-"""A test driver for `orch run --on ENGINE` on hosts that are network namespaces (:mod:`orch_core.testing.netns`).
+"""A test driver for `orch run --on ENGINE` on hosts that are network namespaces (:mod:`orch_testing.netns`).
 
 All hosts share the file system. The command runs on the first host, and the launcher backend reaches the others.
 """
@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from orch_core.testing.live import HANG_S, POLL_S
-from orch_core.testing.netns import Host
+from orch_testing.live import HANG_S, POLL_S
+from orch_testing.netns import Host
 
 ORCH = [sys.executable, "-m", "orch_core.cli.main"]
 JOB = "far"
@@ -45,8 +45,8 @@ for epoch in run.epochs(int(sys.argv[1]) // 100):
 #: `orch status --json` for each line that it reads: without a start each time.
 ASK = f"""
 import json, sys
-from orch_core.agent import folder
-from orch_core.cli.commands.status import read
+from orch_runtime.agent import folder
+from orch_runtime.cli.commands.status import read
 from orch_core.contracts.errors import OrchError
 for _ in sys.stdin:
     try:

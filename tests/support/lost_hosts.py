@@ -12,8 +12,8 @@ from contextlib import suppress
 from itertools import pairwise
 
 import orch_jobs
-from orch_core.testing.netns import Host, Hosts
 from orch_jobs.job import read_curves
+from orch_testing.netns import Host, Hosts
 from tests.support.launched import JOB, Launched, Status, members
 
 WORKERS, LONGEST_PAUSE_S = 3, 5.0

@@ -22,8 +22,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from orch_core import plugins
-from orch_core.testing.live import Ended, LiveJob, run_plain
-from orch_core.testing.power_cuts import newest
+from orch_testing.live import Ended, LiveJob, run_plain
+from tests.support.power_cuts import newest
 
 BATCHES = 5  # of the script in a loop
 SHAPES = ((1, 1), (1, 2), (2, 1))  # of its epochs: loops over batches, and steps with each batch

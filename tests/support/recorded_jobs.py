@@ -9,10 +9,10 @@ from orch_core.contracts import codec
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.curves import file_format
-from orch_core.curves.compaction import STEPS_PER_FILE
 from orch_core.curves.file_format import STEP, VERSION, Block
-from orch_core.curves.open_files import OpenFiles
-from orch_core.curves.shared_buffer import CurveBuffer, CurveWriter
+from orch_runtime.curves.compaction import STEPS_PER_FILE
+from orch_runtime.curves.open_files import OpenFiles
+from orch_runtime.curves.shared_buffer import CurveBuffer, CurveWriter
 
 STARTED_AT = 1_800_000_000.0
 STEP_S = 0.25

@@ -7,7 +7,7 @@
         job.start("a", "agent", *join, "--name", "a", "--workers", "2")
         job.wait_for("a", join[1], lambda status: status["step"] > 2)
 
-Everything runs on loopback. For network partitions, use :mod:`orch_core.testing.netns`.
+Everything runs on loopback. For network partitions, use :mod:`orch_testing.netns`.
 """
 
 import json
@@ -26,8 +26,8 @@ from typing import Any, Self, TypeVar
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import Unreachable
 from orch_core.network import links
-from orch_core.rpc import client
-from orch_core.testing.live import HANG_S, MARKER, POLL_S, kill_marked, workers_of
+from orch_runtime.rpc import client
+from orch_testing.live import HANG_S, MARKER, POLL_S, kill_marked, workers_of
 
 JOB = "far"
 GRACE_S = 10.0  # from SIGTERM to SIGKILL, at the end of a test

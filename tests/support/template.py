@@ -1,7 +1,7 @@
 """The template process, from which :mod:`tests.support.warm` forks new processes.
 
-Like a job's fork server (:mod:`orch_core.worker.fork_server`), the template has one thread and no network connection.
-It forks in the same way, so that the new process is a child of the requester.
+Like a job's fork server (:mod:`orch_runtime.worker.fork_server`), the template has one thread and no network
+connection. It forks in the same way, so that the new process is a child of the requester.
 """
 
 import atexit
@@ -22,20 +22,20 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
 
-from orch_core.local import proc
-from orch_core.testing import netns
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.worker import fork_server, forking, script_loader
-from orch_core.worker.internals.fork_as_sibling import clone
+from orch_runtime.local import proc
+from orch_runtime.worker import fork_server, forking, script_loader
+from orch_runtime.worker.internals.fork_as_sibling import clone
+from orch_testing import netns
+from orch_testing.die_with_parent import end_with_parent
 from tests.support import warm
 
 #: What orch's processes and most scripts import, if it is there.
 IMPORTED = (
     *(
-        "orch_core.agent.agent",
-        "orch_core.cli.commands.run",
-        "orch_core.cli.output.display",
-        "orch_core.coordinator.main",
+        "orch_runtime.agent.agent",
+        "orch_runtime.cli.commands.run",
+        "orch_runtime.cli.output.display",
+        "orch_runtime.coordinator.main",
     ),
     *("orch_consensus_raft", "orch_sync_allreduce", "orch_checkpoint_local"),
 )

@@ -18,15 +18,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from orch_core.agent.spawn import die_with_parent_wrapper
-from orch_core.agent.spawn.environment import LARGE_MODELS
-from orch_core.local.shared_memory import memory_file
-from orch_core.testing.die_with_parent import end_with_parent
+from orch_runtime.agent.spawn import exec_wrapper
+from orch_runtime.agent.spawn.environment import LARGE_MODELS
+from orch_runtime.local.shared_memory import memory_file
+from orch_testing.die_with_parent import end_with_parent
 
 NAME = "tests.support.template"
 ROOM = 16384  # bytes for the environment of any process, and a quarter of it for its arguments
 COMMAND = "orch_core.cli.main"
-MODULES = (COMMAND, "orch_core.coordinator.main", "orch_core.worker.main", "orch_core.worker.fork_server_start")
+MODULES = (
+    COMMAND,
+    "orch_runtime.coordinator.main",
+    "orch_runtime.worker.main",
+    "orch_runtime.worker.fork_server_start",
+)
 STARTS_JOBS = ("run", "agent", "worker")  # subcommands
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
@@ -172,7 +177,7 @@ def _unwrapped(command: list[str]) -> tuple[list[str], bool]:
     The wrapper only prepares the process, which the template does too.
     """
     match command:
-        case [sys.executable, "-I", "-S", die_with_parent_wrapper.__file__, _, _, _, *program]:
+        case [sys.executable, "-I", "-S", exec_wrapper.__file__, _, _, _, *program]:
             return program, True
     return command, False
 

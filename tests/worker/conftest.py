@@ -9,10 +9,10 @@ import torch
 from orch_core.contracts import codec
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
-from orch_core.worker.run import Run
-from orch_core.worker.session import Session
-from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.standalone import standalone_bridge
+from orch_runtime.worker.run import Run
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.standalone import standalone_bridge
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def start(tmp_path):
         target = ["-m", module] if module else [str(path)]
         started.append(
             subprocess.Popen(
-                [sys.executable, "-P", "-m", "orch_core.worker.main", *target, *args],
+                [sys.executable, "-P", "-m", "orch_runtime.worker.main", *target, *args],
                 cwd=tmp_path,
                 env={**os.environ, "ORCH_WORKER": "w1.2", "ORCH_JOB_FOLDER": str(folder), **(env or {})},
                 stdout=subprocess.PIPE,

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from orch_core.contracts.device_messages import DeviceBrief, DeviceState
-from orch_core.worker import device_check
-from orch_core.worker.device_errors import device_fault, is_out_of_memory
-from orch_core.worker.device_lifecycle import DeviceGuard
+from orch_runtime.worker import device_check
+from orch_runtime.worker.device_errors import device_fault, is_out_of_memory
+from orch_runtime.worker.device_guard import DeviceGuard
 from tests.scripts import cuda_errors
 
 OF_LIBRARIES = [

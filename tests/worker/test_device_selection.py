@@ -7,8 +7,8 @@ import pytest
 import torch
 
 from orch_core.contracts.device_messages import Device, DeviceBrief
-from orch_core.worker import accelerator, device_selection
-from orch_core.worker.device_lifecycle import DeviceGuard
+from orch_runtime.worker import accelerator, device_selection
+from orch_runtime.worker.device_guard import DeviceGuard
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 

@@ -8,10 +8,10 @@ import textwrap
 
 import pytest
 
-from orch_core.agent.spawn.environment import worker_environment
 from orch_core.contracts.ids import JobName, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_core.worker import fork_server
+from orch_runtime.agent.spawn.environment import worker_environment
+from orch_runtime.worker import fork_server
 
 
 @pytest.fixture

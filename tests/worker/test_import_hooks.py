@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from orch_core.worker.internals.import_hooks import Imports
+from orch_runtime.worker.internals.import_hooks import ImportHooks
 
 HANG_S = 120
 
@@ -18,7 +18,7 @@ def imports(tmp_path, monkeypatch):
     (tmp_path / "frame" / "__init__.py").write_text("made = True")
     (tmp_path / "frame" / "work.py").write_text("import frame, frame.work\nfrom frame import made\nvalue = 3")
     monkeypatch.syspath_prepend(tmp_path)
-    made = Imports()
+    made = ImportHooks()
     monkeypatch.setattr(sys, "meta_path", [made, *sys.meta_path])
     yield made
     for name in ("frame", "frame.work"):

@@ -9,7 +9,7 @@ import pytest
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.plugins import FLUSH_S
-from orch_core.testing.otlp import Receiver
+from orch_testing.otlp import Receiver
 
 HANG_S = 120
 EVICTED = 75
@@ -62,7 +62,7 @@ def test_the_root_logger_is_the_scripts(ended, tmp_path):
         assert not logging.getLogger().handlers
         logging.basicConfig(level=logging.INFO, format="mine %(message)s")
         logging.getLogger("trainer").info("hello")
-        logging.getLogger("orch_core.worker").warning("event=ours")
+        logging.getLogger("orch_runtime.worker").warning("event=ours")
         """
     )
     assert code == 0, err
@@ -127,7 +127,7 @@ def test_an_exception_is_reported_with_the_scripts_own_lines(ended):
     assert failure.at > 0
     for text in (err, failure.traceback):
         assert 'train.py", line 5, in broken' in text
-        assert "orch_core" not in text
+        assert "orch_runtime" not in text
 
 
 def test_a_mistake_in_the_use_of_orch_is_one_sentence_and_exit_code_2(ended):

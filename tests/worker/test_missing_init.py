@@ -10,10 +10,10 @@ from orch_core import extras
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
-from orch_core.worker import missing_init
-from orch_core.worker.session import Session
-from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.standalone import standalone_bridge
+from orch_runtime.worker import missing_init
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.standalone import standalone_bridge
 
 STEP = """
 import torch

@@ -14,8 +14,8 @@ from torch.utils.data import TensorDataset
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import NEWEST
-from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker import session
+from orch_runtime.worker import session
+from orch_testing.checkpoint import MemoryStore
 
 TESTS = Path(__file__).parents[1]
 

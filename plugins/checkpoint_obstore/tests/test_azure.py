@@ -19,7 +19,7 @@ import pytest
 
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
-from orch_core.testing.die_with_parent import end_with_parent
+from orch_testing.die_with_parent import end_with_parent
 
 PROGRAM = "azurite-blob"
 ACCOUNT = "devstoreaccount1"

@@ -19,8 +19,8 @@ import pytest
 from orch_checkpoint_obstore import clouds
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.power_cuts import FULL, survive_power_cuts
+from orch_testing.die_with_parent import end_with_parent
+from tests.support.power_cuts import FULL, survive_power_cuts
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 PROGRAMS = ("radosgw", "radosgw-admin", "ceph", "ceph-mon", "ceph-osd")

@@ -10,9 +10,9 @@ import pytest
 from click.testing import CliRunner
 
 from orch_checkpoint_obstore.store import BucketStore
-from orch_core.checkpoints import manifests, tensor_pool
-from orch_core.cli.commands.checkpoint import command
 from orch_core.testing.live import HANG_S, LiveJob, plain_weights, run_job
+from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.cli.commands.checkpoint import command
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 SHARDS = 6

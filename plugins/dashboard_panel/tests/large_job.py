@@ -29,15 +29,15 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader, MetricsData
 from opentelemetry.sdk.metrics.view import ExponentialBucketHistogramAggregation
 
 from orch_core import telemetry, telemetry_sampling
-from orch_core.agent.report.step_telemetry_export import Journals, _Journal
 from orch_core.contracts.exporter import ProcessResource
-from orch_core.local.step_timing_ring_buffer import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, StepRecord
 from orch_dashboard_panel import receiver
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
 from orch_dashboard_panel.store import Event
+from orch_runtime.agent.report.journals import Journals, _Journal
+from orch_runtime.local.step_journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, StepRecord
 from orch_telemetry_otlp import gpu_metrics, system_metrics
 from orch_telemetry_otlp.encoding import SpanEncoder
 from orch_telemetry_otlp.exporter import resource_of

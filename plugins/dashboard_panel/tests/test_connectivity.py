@@ -8,11 +8,11 @@ from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Pa
 from orch_core.contracts.ids import CoordinatorId, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobName, JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.protocol.leader import partitions as protocol
-from orch_core.protocol.leader.failure_detector import Heard, Observed
 from orch_dashboard_panel.connectivity import NetworkPartition, lasting, partitions, reach
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.store import Event, Store
+from orch_runtime.protocol.leader import partitions as protocol
+from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 
 NOW = 1_800_000_000.0
 A, B, C = "w0.1", "w1.1", "w2.1"
@@ -136,7 +136,7 @@ def test_an_old_status_does_not_know_what_lasts() -> None:
     assert lasting({"partitions": [{"ends": ["w1", "w3"], "since": 1.0}]}) == frozenset({("w1", "w3")})
 
 
-# ---- events from orch_core/protocol/leader/partitions.py
+# ---- events from plugins/runtime/orch_runtime/protocol/leader/partitions.py
 
 
 def cluster_state(*ends: str) -> ClusterState:

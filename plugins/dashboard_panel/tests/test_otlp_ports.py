@@ -11,12 +11,12 @@ import grpc
 import pytest
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metrics_pb
 
-from orch_core.cli.multihost.dashboard_telemetry import variables
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.receiver import SIGNALS
 from orch_dashboard_panel.store import Store
+from orch_runtime.cli.multihost.dashboard_telemetry import variables
 
 Run = Callable[..., Any]
 TOKEN = "0123456789abcdef0123456789abcdef"

@@ -70,9 +70,9 @@ def listing(scenarios: "Mapping[str, Scenario]") -> str:
 
 def play(scenario: "Scenario", stage: "Stage") -> int:
     """Run a scenario, write its report, and return the exit code: 0 if all claims hold, else 1."""
-    from orch_core.testing.live import Hung, Refused
     from orch_demo import report
     from orch_demo.claims import Claim
+    from orch_testing.live import Hung, Refused
 
     click.echo(f"{scenario.about}.\n\n{report.wrapped(scenario.plan)}\nThis takes about {scenario.lasts_s} s.\n")
     try:

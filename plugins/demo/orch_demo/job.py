@@ -11,9 +11,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.live import Hung, LiveJob, kill_marked, members
 from orch_demo import step_log
+from orch_testing.die_with_parent import end_with_parent
+from orch_testing.live import Hung, LiveJob, kill_marked, members
 
 SCRIPT = Path(__file__).parent / "script" / "train.py"
 SEED = 7

@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
 
 from orch_core.network import PROXY, links
-from orch_core.testing import netns
-from orch_core.testing.live import Hung
 from orch_demo import step_log
 from orch_demo.job import ENDLESS, SCRIPT, SEED, START_S, Status, events_of, of_the_user
 from orch_demo.network_relays import Relays
+from orch_testing import netns
+from orch_testing.live import Hung
 
 HOSTS = ("a", "b", "c")
 JOB, DESK = "split", "desk"

@@ -1,6 +1,6 @@
 """Simulated hosts that need no privileges: their traffic passes through relays that can hold it back.
 
-The interface is that of :class:`orch_core.testing.netns.Hosts`, which needs root. Each host has its own loopback
+The interface is that of :class:`orch_testing.netns.Hosts`, which needs root. Each host has its own loopback
 address, and its processes connect through its relay (ORCH_PROXY). A partition is silent, like an unplugged cable: data
 stays in the relay and arrives when the partition heals, as after a TCP retransmission.
 """
@@ -16,8 +16,8 @@ from typing import Any, Self
 
 from orch_core.contracts.address import split
 from orch_core.network import PROXY, links
-from orch_core.testing.die_with_parent import end_with_parent
-from orch_core.testing.live import MARKER, kill_marked
+from orch_testing.die_with_parent import end_with_parent
+from orch_testing.live import MARKER, kill_marked
 
 CHUNK = 1 << 18
 DIAL_S = 5.0

@@ -14,7 +14,7 @@ from string import Template
 from typing import Any
 
 from orch_core import __version__
-from orch_core.local.atomic import write_atomically
+from orch_core.filesystem import write_atomically
 from orch_demo.charts import Chart
 from orch_demo.claims import Claim
 from orch_demo.narration import width

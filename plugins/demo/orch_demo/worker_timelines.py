@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Any
 
-from orch_core.testing.live import members
 from orch_demo.charts import Span
 from orch_demo.step_log import Entry
+from orch_testing.live import members
 
 Lane = tuple[str, Sequence[Span]]
 

@@ -7,9 +7,9 @@ import click
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.testing.live import Hung
 from orch_demo.command import NAMES, claim_folder, command, listing, load, play
 from orch_demo.scenario_context import Scenario, Stage
+from orch_testing.live import Hung
 
 
 def test_the_list_names_every_demo():

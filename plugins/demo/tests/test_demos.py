@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing import netns
 from orch_demo.command import NAMES, load, play
 from orch_demo.scenario_context import Stage
+from orch_testing import netns
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 TIMED = ("faults", "scaling", "storm")  # they claim that pauses are short

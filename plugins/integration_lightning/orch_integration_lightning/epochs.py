@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from orch_core.adapters import Training
+from orch_adapters import Training
 from orch_integration_lightning.training_data import TrainBatches
 
 MOST = 2**31 - 1  # where the script sets no limit

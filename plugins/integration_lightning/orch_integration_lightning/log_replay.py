@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torchmetrics import Metric
 
-from orch_core.adapters import Outcome
+from orch_adapters import Outcome
 
 BATCH_SIZE = "the batch size for self.log()"
 LOCAL = ("sync_dist_group", "enable_graph")  # arguments that mean nothing on another worker

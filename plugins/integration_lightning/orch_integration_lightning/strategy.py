@@ -21,8 +21,8 @@ from typing import Any
 
 import torch
 
-from orch_core import adapters
-from orch_core.adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
+import orch_adapters
+from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import log_replay, unsupported_settings
 from orch_integration_lightning.epochs import JobEpochs
@@ -62,7 +62,7 @@ class OnOrch:
     def __init__(self, accelerator: Any = None, checkpoint_io: Any = None, precision_plugin: Any = None) -> None:
         options = {"checkpoint_io": checkpoint_io, "precision_plugin": precision_plugin}
         super().__init__(accelerator=accelerator, **options)  # type: ignore[call-arg]
-        self.run = adapters.start()
+        self.run = orch_adapters.start()
         self.global_rank = int(os.environ.get("RANK", "0"))
         self.cluster_environment = self._part("plugins.environments").LightningEnvironment()
         self.batches: TrainBatches | None = None

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, SequentialSampler
 from torch.utils.data.distributed import DistributedSampler
 
-from orch_core.adapters import Training, as_data_loader
+from orch_adapters import Training, as_data_loader
 from orch_core.contracts.errors import ConfigurationError
 
 ENDLESS = 2**48  # batches

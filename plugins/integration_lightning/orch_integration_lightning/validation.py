@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
-from orch_core import adapters
-from orch_core.adapters import Outcome
+import orch_adapters
+from orch_adapters import Outcome
 from orch_integration_lightning import log_replay
 
 if TYPE_CHECKING:
@@ -47,10 +47,10 @@ class SharedBatches:
             yield from self._loader
             return
         first, *others = islice(self._loader.batch_sampler, self._limit())
-        yield from adapters.load(self._loader, [first])
-        outcomes = adapters.share(self._strategy.training, self._loader, others, self._validate)
+        yield from orch_adapters.load(self._loader, [first])
+        outcomes = orch_adapters.share(self._strategy.training, self._loader, others, self._validate)
         if outcomes is None:
-            yield from adapters.load(self._loader, others)
+            yield from orch_adapters.load(self._loader, others)
         else:
             yield from (Row(len(batch), outcome) for batch, outcome in zip(others, outcomes, strict=True))
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 from tests.support.scenarios import HANG_S
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]

@@ -21,11 +21,12 @@ from accelerate.scheduler import AcceleratedScheduler
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
-from orch_core import Run, adapters
-from orch_core.adapters import is_own_module, say
+import orch_adapters
+from orch_adapters import is_own_module, say
+from orch_core import Run
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, unsupported_accelerate
-from orch_integration_transformers.accelerate_loop_steps import OwnLoops, check_readers
+from orch_integration_transformers.accelerate_loop_steps import CustomLoops, check_readers
 from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 
@@ -44,7 +45,7 @@ def adopt() -> None:
             _plain_init(self, *args, **options)
             return
         unsupported_accelerate.check_accelerator(options, os.environ)
-        run = adapters.start()
+        run = orch_adapters.start()
         _plain_init(self, *args, **options)
         unsupported_accelerate.check_device(self.device, run.device)
         mix_in(self, OnOrch)
@@ -135,7 +136,7 @@ class OnOrch(CountsRanks, Accelerator):
     run: Run
 
     def _attach(self, run: Run) -> None:
-        self.run, self.ranks, self.loops = run, adapters.ranks_of(run), OwnLoops(self, run)
+        self.run, self.ranks, self.loops = run, orch_adapters.ranks_of(run), CustomLoops(self, run)
         self._is_writing, self._began_late = False, run.step > 0
         self._warned: set[str] = set()
 
@@ -236,7 +237,7 @@ class OnOrch(CountsRanks, Accelerator):
 
     def wait_for_everyone(self) -> None:
         if not (self.loops.counted is not None or self._is_writing or process_identity.runs_for_main):
-            adapters.wait_for_main()
+            orch_adapters.wait_for_main()
             self.run.once(lambda: None)
 
     def end_training(self) -> None:

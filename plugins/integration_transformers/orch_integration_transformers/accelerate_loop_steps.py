@@ -16,8 +16,8 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
+from orch_adapters import CustomLoop, EarlierVariables, Generators, MicroBatchLoader, Training, readers, say
 from orch_core import Run
-from orch_core.adapters import EarlierVariables, Generators, MicroBatchLoader, OwnLoop, Training, readers, say
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_integration_transformers import training_loop_detection, unsupported_accelerate
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
@@ -31,7 +31,7 @@ LEAVES_LOOP = (
 )  # the instructions of `break` and `return` that drop an iterator; they cannot raise
 
 
-class OwnLoops:
+class CustomLoops:
     """The link between an Accelerate script's own loops and the orch job's epochs and steps.
 
     Its `state_dict` holds Accelerate's counters and the positions of the script's loops.
@@ -43,7 +43,7 @@ class OwnLoops:
         self._accelerator, self._run = accelerator, run
         self.watch = Watch(self._take)
         self.training: Training | None = None
-        self.loop: OwnLoop | None = None  # over the training data, while it runs
+        self.loop: CustomLoop | None = None  # over the training data, while it runs
         self.was_loaded = False  # the script has called load_state()
         self.counted: int | None = None  # Accelerate's step when the present batch began, until its backward pass
         self._in_epochs = False  # of the script's own `for` loop
@@ -161,7 +161,7 @@ class OwnLoops:
         known = [id(one) for one in self._first_loaders]
         name = str(known.index(id(loader))) if id(loader) in known else "later"
         factor = accelerator.gradient_accumulation_steps
-        loop = self.loop = OwnLoop(
+        loop = self.loop = CustomLoop(
             self.training, ours, name, joins_within=reader.reads_one_iterator, loss_factor=factor
         )
         loader.begin()

@@ -14,8 +14,8 @@ from accelerate.utils import send_to_device
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 from transformers import Trainer
 
-from orch_core import adapters
-from orch_core.adapters import Outcome, Training
+import orch_adapters
+from orch_adapters import Outcome, Training
 from orch_integration_transformers import trl_token_count
 
 ROWS = "orch's row numbers"
@@ -61,9 +61,9 @@ class Evaluates(Trainer):
         loader, rows = evaluation.loader, inputs[ROWS].tolist()
         if not rows[0]:  # the Trainer has made everything ready for its first batch
             lists = [trl_token_count.lists_of("eval")]
-            evaluation.outcomes = adapters.share(training, loader, [*loader.batch_sampler], predict, lists)
+            evaluation.outcomes = orch_adapters.share(training, loader, [*loader.batch_sampler], predict, lists)
         if evaluation.outcomes is None:
-            results = predict(next(adapters.load(loader, [rows])), 0)
+            results = predict(next(orch_adapters.load(loader, [rows])), 0)
         else:
             outcome = evaluation.outcomes[rows[0] // loader.batch_sampler.batch_size]
             training.apply(outcome)

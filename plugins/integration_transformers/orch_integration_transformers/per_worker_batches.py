@@ -5,7 +5,7 @@ from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard
 
-from orch_core.adapters import Interleaved
+from orch_adapters import Interleaved
 
 
 def batches_of_ranks(loader: Any, ranks: int, accelerator: Any) -> Interleaved | None:

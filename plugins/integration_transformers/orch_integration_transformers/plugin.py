@@ -35,7 +35,7 @@ def _adopt_trainers() -> None:
 def _adopt_arguments() -> None:
     from transformers.training_args import TrainingArguments
 
-    from orch_core.adapters import main_first
+    from orch_adapters import main_first
 
     TrainingArguments.main_process_first = lambda self, *args, **options: main_first()
     # These may ask for local process 0, but the local index names a device: see `process_identity`.

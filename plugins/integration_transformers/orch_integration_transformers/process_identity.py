@@ -16,7 +16,7 @@ import accelerate.utils
 from accelerate.state import AcceleratorState, PartialState, do_nothing
 from torch import Tensor
 
-from orch_core.adapters import from_main, main_first, wait_for_main
+from orch_adapters import from_main, main_first, wait_for_main
 
 HIDDEN = "LOCAL_RANK"
 INDEX = "process_index"

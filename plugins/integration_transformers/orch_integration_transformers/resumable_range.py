@@ -12,7 +12,7 @@ from itertools import pairwise
 from types import FrameType
 from typing import Any
 
-from orch_core.adapters import script_frames
+from orch_adapters import script_frames
 from orch_integration_transformers import training_loop_detection
 
 NAME = "range"

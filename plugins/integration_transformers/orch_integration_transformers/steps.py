@@ -13,7 +13,7 @@ import torch
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_core.adapters import Outcome, Piece, Training, as_data_loader, count_tokens
+from orch_adapters import Outcome, Piece, Training, as_data_loader, count_tokens
 from orch_integration_transformers import trl_token_count
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
 

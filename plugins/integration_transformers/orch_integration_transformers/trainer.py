@@ -18,8 +18,8 @@ import torch
 from transformers import Trainer
 from transformers.trainer_callback import CallbackHandler
 
-from orch_core import adapters
-from orch_core.adapters import EarlierState, Training, say
+import orch_adapters
+from orch_adapters import EarlierState, Training, say
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, trl_token_count, unsupported_settings
 from orch_integration_transformers.evaluation import CLOCKED, Evaluates
@@ -91,7 +91,7 @@ class Job:
         state = copy.copy(trainer.state)
         state.global_step = step
         for callback in trainer.callback_handler.callbacks:
-            if not adapters.is_own(type(callback)):  # the script's own have run, and their state has arrived
+            if not orch_adapters.is_own(type(callback)):  # the script's own have run, and their state has arrived
                 callback.on_log(trainer.args, state, trainer.control, logs=dict(logs), model=trainer.model)
 
     def move_to(self, epoch: int) -> bool:
@@ -185,7 +185,7 @@ class OnOrch(Evaluates):
         self, frame: FrameType, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **options: Any
     ) -> Any:
         unsupported_settings.check(self, trial)
-        run = adapters.start()
+        run = orch_adapters.start()
         training = Training(run, frame)
         steps = Steps(self, super(), training)
         self._orch = job = Job(self, training, steps, continues_other=bool(resume_from_checkpoint))

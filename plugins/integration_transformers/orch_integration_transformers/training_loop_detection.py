@@ -15,7 +15,7 @@ from itertools import islice
 from types import FrameType
 from typing import TypeGuard
 
-from orch_core.adapters import is_own_module, parsed, script_frames
+from orch_adapters import is_own_module, parsed, script_frames
 
 Loop = ast.For | ast.While
 MAIN_TEST = re.compile(r"main_process|process_index|is_main|rank\b", re.IGNORECASE)

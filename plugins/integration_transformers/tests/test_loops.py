@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob, members
+from orch_testing.live import LiveJob, members
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.live import LiveJob
+from orch_testing.live import LiveJob
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 

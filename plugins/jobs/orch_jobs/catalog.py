@@ -8,13 +8,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from orch_core.agent import folder
-from orch_core.cli import submit_host_state
-from orch_core.cli.output import job_outcome
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves.file_format import FOLDER
 from orch_jobs import job
 from orch_jobs.job import Job
+from orch_runtime.api.jobs import folder, job_outcome, submit_host_state
 
 if TYPE_CHECKING:
     import pandas as pd

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 import click
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.local.atomic import write_atomically
+from orch_core.filesystem import write_atomically
 from orch_jobs import catalog, export, listing, tensorboard
 from orch_jobs.curve_table import Table
 from orch_jobs.job import UNREADABLE

@@ -10,14 +10,13 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 
 import numpy as np
 
-from orch_core.agent import folder
-from orch_core.cli.output import history_across_resumes, job_outcome
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobStatus
 from orch_core.curves import reader
 from orch_core.curves.reader import Curve, Curves
 from orch_jobs import settings
 from orch_jobs.curve_table import EVALUATED, Table, columns
+from orch_runtime.api.jobs import folder, job_history, job_outcome
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -97,7 +96,7 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
     state = end.how
     if summary is None or summary.get("left"):
         state = RUNNING if any(map(folder.is_living, (path, *parts))) else DETACHED if described.on else state
-    earlier = [*history_across_resumes.continued(path)]
+    earlier = [*job_history.continued(path)]
     runs = [*(_Run.of(run) for run in reversed(earlier)), _Run.of(path, is_over=state not in (RUNNING, DETACHED))]
     longest = max(recorded.steps.values(), key=lambda curve: len(curve.step), default=None)
     steps = end.step or 0

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from rich.cells import cell_len
 
-from orch_core.cli.output.display import lasted
 from orch_jobs.curve_table import order
 from orch_jobs.job import Job, Metric
+from orch_runtime.api.jobs import lasted
 
 TEXT_COLUMNS = 3  # the others are numbers
 

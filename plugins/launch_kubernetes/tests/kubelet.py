@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
-from orch_core.testing.netns import Host, enter
+from orch_testing.netns import Host, enter
 
 LOOK_S, BEAT_S, ANSWER_S = 0.2, 2.0, 5.0
 PORT = 10250

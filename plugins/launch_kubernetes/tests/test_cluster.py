@@ -14,8 +14,8 @@ import yaml
 
 from control_plane import PROGRAMS, ControlPlane, readme
 from kubelet import NO_IMAGE
-from orch_core.testing.live import HANG_S
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.live import HANG_S
+from orch_testing.netns import Hosts, why_not
 from tests.support import lost_hosts
 from tests.support.launched import Launched, members
 

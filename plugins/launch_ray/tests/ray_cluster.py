@@ -6,7 +6,7 @@ import sys
 from collections.abc import Collection, Mapping
 from pathlib import Path
 
-from orch_core.testing.netns import Host, Hosts
+from orch_testing.netns import Host, Hosts
 
 RAY = str(Path(sys.executable).with_name("ray"))
 PORT = 6379

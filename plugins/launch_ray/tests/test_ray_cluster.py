@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from ray_cluster import RayCluster, runs_an_agent
 from tests.support import lost_hosts
 from tests.support.launched import Launched, members

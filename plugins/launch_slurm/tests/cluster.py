@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from orch_core.testing.netns import Host
+from orch_testing.netns import Host
 
 CONFIGURATION = """\
 ClusterName=lab

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from tests.support import lost_hosts
 from tests.support.launched import Launched, Status, members
 

@@ -7,8 +7,8 @@ import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
-from orch_core.testing.live import HANG_S, POLL_S
-from orch_core.testing.netns import Host
+from orch_testing.live import HANG_S, POLL_S
+from orch_testing.netns import Host
 
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 

@@ -12,8 +12,8 @@ from threading import Thread
 
 import pytest
 
-from orch_core.testing.live import HANG_S, POLL_S
-from orch_core.testing.netns import Host, Hosts, why_not
+from orch_testing.live import HANG_S, POLL_S
+from orch_testing.netns import Host, Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from tests.support import lost_hosts
 from tests.support.launched import JOB, Launched

@@ -13,9 +13,9 @@ from urllib.parse import quote, urlsplit
 
 import pytest
 
-from orch_core.agent.folder import is_living
-from orch_core.testing.live import HANG_S, POLL_S
-from orch_core.testing.netns import Host, Hosts, why_not
+from orch_runtime.agent.folder import is_living
+from orch_testing.live import HANG_S, POLL_S
+from orch_testing.netns import Host, Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from tests.support.launched import JOB, Launched, members
 

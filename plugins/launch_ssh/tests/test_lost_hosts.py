@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from tests.support import lost_hosts
 from tests.support.launched import JOB, Launched, members

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.local.folder_archive import ARCHIVE
-from orch_core.testing.netns import Hosts, why_not
+from orch_runtime.local.folder_archive import ARCHIVE
+from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from tests.support.launched import JOB, ORCH, SCRIPT, Launched, members
 

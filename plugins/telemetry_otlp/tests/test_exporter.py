@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from orch_core.testing.otlp import Receiver
+from orch_testing.otlp import Receiver
 
 PROGRAM = """
 import json, logging, os, random, sys, time
@@ -260,7 +260,7 @@ deadline = time.monotonic() + 30
 while exporter._loop.failures < 1:
     assert time.monotonic() < deadline
     time.sleep(0.01)
-from orch_core.testing.otlp import Receiver
+from orch_testing.otlp import Receiver
 with Receiver(grpc_port={free_port}) as receiver:
     while not (receiver.spans and receiver.events):
         assert time.monotonic() < deadline

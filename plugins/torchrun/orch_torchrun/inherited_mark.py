@@ -13,7 +13,7 @@ import secrets
 from pathlib import Path
 from typing import NamedTuple
 
-from orch_core.local import proc
+from orch_runtime.api.host import proc
 
 RLIMIT_LOCKS = 10  # Python has no name for it
 THREADS = 17  # the field of /proc/PID/stat, counted from the state

@@ -9,9 +9,9 @@ from orch_torchrun import error_file
 if TYPE_CHECKING:
     import click
 
-    from orch_core.agent.worker_interface import Host, LocalWorkers
     from orch_core.contracts.summary import Summary
-    from orch_core.protocol.leader.pluggable_rules import Rules
+    from orch_runtime.api.agent import Host, LocalWorkers
+    from orch_runtime.api.rules import Rules
 
 
 @hookimpl
@@ -23,7 +23,7 @@ def orch_make_command() -> "click.Command":
 
 @hookimpl
 def orch_make_leader_rules() -> "Rules":
-    from orch_core.protocol.leader.pluggable_rules import Rules
+    from orch_runtime.api.rules import Rules
     from orch_torchrun.leader import commands, generations, progress
 
     return Rules(generations.decide, commands.command, progress.progress)

@@ -7,8 +7,8 @@ from itertools import count
 from orch_core.contracts.ids import AgentId, JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer
-from orch_core.protocol.leader.failure_detector import Observed, hear
-from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.protocol.leader.failure_detector import Observed, hear
+from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.leader import commands, generations
 from orch_torchrun.reports import Exit, HostReport, RankReport, StartEvidence
 from orch_torchrun.settings import MODE, Settings

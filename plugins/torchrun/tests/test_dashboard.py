@@ -9,7 +9,7 @@ import urllib.request
 
 import pytest
 
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, Here
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from torchrun_jobs import IN_NAMESPACES, OURS, PATIENCE_S, SCRIPTS, THEIRS, run
 
 pytestmark = [pytest.mark.live, pytest.mark.cold, pytest.mark.timeout(2 * PATIENCE_S)]

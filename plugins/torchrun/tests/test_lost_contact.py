@@ -7,9 +7,9 @@ import pytest
 from orch_core.contracts.cluster_state import Failure, Replica
 from orch_core.contracts.job import ClusterSpec, JobStatus
 from orch_core.contracts.status import AgentStatus
-from orch_core.protocol.leader import log_recovery
-from orch_core.protocol.leader.failure_detector import Observed, hear
-from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.protocol.leader import log_recovery
+from orch_runtime.protocol.leader.failure_detector import Observed, hear
+from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.agent.cut_off import CutOff
 from orch_torchrun.leader.decision_draft import Draft
 from orch_torchrun.reports import Exit, HostReport, RankReport

@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from orch_core.testing.otlp import Receiver
+from orch_testing.otlp import Receiver
 from torchrun_jobs import DDP, OURS, PATIENCE_S, THEIRS, Command, Here, events, run, summary
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]

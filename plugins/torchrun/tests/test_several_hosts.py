@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from cluster import Cluster
-from orch_core.testing.netns import Hosts, why_not
+from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command
 

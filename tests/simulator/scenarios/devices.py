@@ -1,7 +1,7 @@
 """Devices and collectives that hang. Simulated workers report no speed, so a device hangs after LIMIT_S."""
 
 from orch_core.contracts.cluster_state import Cause
-from orch_core.protocol.leader.device_hangs import FIRST_STEPS_FACTOR
+from orch_runtime.protocol.leader.device_hangs import FIRST_STEPS_FACTOR
 from tests.simulator.play import Action, Play, scenario
 
 PATIENCE_S = 2.0

@@ -4,7 +4,7 @@ from functools import partial
 
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Phase
-from orch_core.protocol.worker.leaderless_timeouts import GIVE_UP_S, OUTAGE_S
+from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, OUTAGE_S
 from tests.simulator.play import Action, Play, scenario
 
 _job = partial(scenario, workers=2, coordinators=1, steps=6, until_s=2 * GIVE_UP_S)

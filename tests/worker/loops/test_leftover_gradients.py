@@ -9,9 +9,9 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from orch_core.worker.state.capture import Start, capture, install
-from orch_core.worker.state.leftover_gradients import CLEARED, MISSED, USED
-from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_runtime.worker.state.capture import Start, capture, install
+from orch_runtime.worker.state.leftover_gradients import CLEARED, MISSED, USED
+from orch_runtime.worker.state.prepared import Prepared
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, joins, same, strategy
 
 __all__ = ["door", "strategy"]  # fixtures

@@ -10,10 +10,10 @@ import torch
 from torch.utils.data import Dataset, Subset, TensorDataset, get_worker_info
 
 from orch_core.contracts.ids import Shard
-from orch_core.protocol.sharding.sample_order import epoch_order
-from orch_core.worker.data.loader import Loader, draws_nothing
-from orch_core.worker.data.loader_process import LoaderDied
-from orch_core.worker.seeds import Generators, seed_all
+from orch_runtime.protocol.sharding.sample_order import epoch_order
+from orch_runtime.worker.data.loader import Loader, draws_nothing
+from orch_runtime.worker.data.loader_process import LoaderDied
+from orch_runtime.worker.seeds import Generators, seed_all
 
 Sample = namedtuple("Sample", "index noise")
 

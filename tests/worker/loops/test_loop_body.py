@@ -9,7 +9,7 @@ import threading
 import pytest
 
 from orch_core.contracts.errors import LoopError
-from orch_core.worker.internals.loop_body_replay import Body
+from orch_runtime.worker.internals.loop_body import Body
 
 
 class Source:

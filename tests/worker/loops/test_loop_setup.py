@@ -16,11 +16,11 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, TensorDataset
 
-from orch_core import telemetry
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.local.step_timing_ring_buffer import BACKWARD, FORWARD, OPTIMIZER, SIZE, Journal, Reader
-from orch_core.worker.script_errors import add_hints
-from orch_core.worker.state.capture import weights_sha256
+from orch_runtime.local.step_journal import BACKWARD, FORWARD, OPTIMIZER, SIZE, Journal, Reader
+from orch_runtime.worker import journal as worker_journal
+from orch_runtime.worker.script_errors import add_hints
+from orch_runtime.worker.state.capture import weights_sha256
 
 SAMPLES = 24
 
@@ -272,7 +272,7 @@ def test_a_model_is_saved_after_the_loops_as_before_them(alone):
     loop(run, model, optimizer)
     assert set(vars(model)) == attributes
     assert pickle.dumps(model) == before
-    assert b"orch_core" not in pickle.dumps(optimizer)
+    assert b"orch_" not in pickle.dumps(optimizer)
     file = io.BytesIO()
     torch.save(model, file)
     file.seek(0)
@@ -454,7 +454,7 @@ def noted(monkeypatch):
     memory, journal = mmap.mmap(-1, SIZE), Journal()
     journal.share(memory)
     journal.open()
-    monkeypatch.setattr(telemetry, "STEPS_TOLD", journal)
+    monkeypatch.setattr(worker_journal, "STEPS", journal)
     return lambda: Reader(memory).take_rest(perf_counter_ns())
 
 

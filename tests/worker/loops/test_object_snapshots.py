@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_core.worker.internals.object_snapshots import ReachableObjects
+from orch_runtime.worker.internals.object_snapshots import ReachableObjects
 
 
 @pytest.mark.parametrize("where", ["root", "inner"])

@@ -4,12 +4,12 @@ import torch
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.ids import Step
-from orch_core.dataplane.step.step_results import Decision, Results
-from orch_core.local.local_ranks import LocalRanks
-from orch_core.protocol.worker.stepper import Fetch
-from orch_core.worker.step.current_step_record import Work
-from orch_core.worker.step.local_agreement import LocalAgreement
-from orch_core.worker.step.step_end import VALUES, StepEnd
+from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.protocol.worker.stepper import Fetch
+from orch_runtime.worker.sharded.local_agreement import LocalAgreement
+from orch_runtime.worker.step.step_end import VALUES, StepEnd
+from orch_runtime.worker.step.step_work import StepWork
 
 
 def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_follower():
@@ -29,5 +29,5 @@ def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_followe
         reducer=SimpleNamespace(finish_by=lambda decision: Results.of(decision, (), {})),
         owners=SimpleNamespace(values=lambda: (value,)),
     )
-    end.apply_fetched(Fetch(Step(5), donor=0, on_to=(2,)), Work())
+    end.apply_fetched(Fetch(Step(5), donor=0, on_to=(2,)), StepWork())
     assert Results.decode(sent[2]).rounds[VALUES] == (value,)

@@ -16,8 +16,8 @@ from torch.utils.data import BatchSampler, RandomSampler, SequentialSampler, Sub
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.job import NEWEST
-from orch_core.worker.data.sampling import Sampling
-from orch_core.worker.resume.partial_epoch import PartialEpoch, next_start
+from orch_runtime.worker.data.sampling import Sampling
+from orch_runtime.worker.resume.partial_epoch import PartialEpoch, next_start
 
 NUMBERS = TensorDataset(torch.arange(20))
 WITHIN = Path(__file__).parents[2] / "stored" / "aa0622f" / "within-an-epoch"

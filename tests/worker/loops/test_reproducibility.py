@@ -9,7 +9,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
-from orch_core.worker.diagnostics.reproducibility import is_watched
+from orch_runtime.worker.diagnostics.reproducibility import is_watched
 
 WIDTH, BATCH = 4, 6
 

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 
 from orch_core.contracts.ids import Shard, Step
-from orch_core.worker.seeds import Generators, pass_seed, sample_seed, seed_all, seed_of, step_seed
+from orch_runtime.worker.seeds import Generators, pass_seed, sample_seed, seed_all, seed_of, step_seed
 
 
 def test_a_pass_a_step_and_a_sample_have_the_seeds_they_always_had():

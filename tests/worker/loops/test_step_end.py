@@ -9,9 +9,9 @@ import torch
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import Step, WorkerId
 from orch_core.dataplane import GradientSync
-from orch_core.dataplane.reduce import rounds
-from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.strategy import bucket_rounds
+from orch_runtime.dataplane.reduce import rounds
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.strategy import bucket_rounds
 from tests.worker.loops.threaded_job import (
     HANG_S,
     STEPS,

@@ -5,11 +5,11 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orch_core import telemetry
 from orch_core.contracts.ids import Step
-from orch_core.local.step_timing_ring_buffer import SYNC, Journal, Reader, StepRecord
-from orch_core.step_spans import NAMES, cut
-from orch_core.worker.step.stopwatch import Stopwatch
+from orch_runtime.agent.report.step_spans import NAMES, cut
+from orch_runtime.local.step_journal import SYNC, Journal, Reader, StepRecord
+from orch_runtime.worker import journal
+from orch_runtime.worker.step.stopwatch import Stopwatch
 
 
 def told(marks, waits=(), ended=100):
@@ -70,14 +70,14 @@ def test_without_an_exporter_a_step_leaves_nothing():
     watch.begin(Step(0))
     watch.enter(SYNC)
     watch.end_step(leads=True, logged={"loss": 1.0}, samples=4, bytes_sent=0, pass_s=0.0, waits=())
-    assert not telemetry.STEPS_TOLD.is_open
-    assert telemetry.STEPS_TOLD._written == 0
+    assert not journal.STEPS.is_open
+    assert journal.STEPS._written == 0
 
 
 def test_who_leads_tells_everything_that_was_logged_and_the_others_the_loss(monkeypatch):
     ring = Journal()
     ring.open()
-    monkeypatch.setattr(telemetry, "STEPS_TOLD", ring)
+    monkeypatch.setattr(journal, "STEPS", ring)
     watch = Stopwatch()
     for step, leads in enumerate((True, False)):
         watch.begin(Step(step))

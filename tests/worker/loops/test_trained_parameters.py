@@ -5,10 +5,10 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
-from orch_core.dataplane.step import trained_parameters
-from orch_core.dataplane.step.reducer import GradientReducer
-from orch_core.dataplane.step.trained_parameters import TrainedParameters
-from orch_core.dataplane.tensors import bucket_layout
+from orch_runtime.dataplane.step import trained_parameters
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.step.trained_parameters import TrainedParameters
+from orch_runtime.dataplane.tensors import bucket_layout
 from orch_sync_topk.strategy import TopK
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, joins, same, strategy
 

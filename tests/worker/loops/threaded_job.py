@@ -20,19 +20,19 @@ from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import JobName, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.status import Phase, WorkerStatus
-from orch_core.dataplane.wire.link_ends import Link
-from orch_core.dataplane.wire.peer_links_poll_loop import Group
-from orch_core.protocol.leader.next_cluster_state import latest_newcomer
-from orch_core.protocol.worker.link_deadlines import FORMING_DEADLINE_S
-from orch_core.protocol.worker.stepper import Instructions
-from orch_core.protocol.worker.view_plan import make_plan, stand
-from orch_core.worker.run import Run
-from orch_core.worker.session import Session
-from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.standalone import standalone_bridge
-from orch_core.worker.view.peers import Listener, Peers
-from orch_core.worker.view.shared_thread_state import ControlBridge, Ended
-from orch_core.worker.view.state_receiver import Following
+from orch_runtime.dataplane.wire.link_ends import Link
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.protocol.leader.next_cluster_state import latest_newcomer
+from orch_runtime.protocol.worker.link_deadlines import FORMING_DEADLINE_S
+from orch_runtime.protocol.worker.stepper import Instructions
+from orch_runtime.protocol.worker.view_plan import make_plan, stand
+from orch_runtime.worker.run import Run
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.standalone import standalone_bridge
+from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
+from orch_runtime.worker.view.peers import Listener, Peers
+from orch_runtime.worker.view.state_receiver import StateReceiver
 
 HANG_S = 120.0
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40
@@ -201,7 +201,7 @@ class Job:
                 return
             self.add(name, late=True)
             joiner = self.workers[WorkerId(name)]
-            joiner.following = Following(joiner.id, "token", self.to_follow, joiner.bridge, self.look.set)
+            joiner.following = StateReceiver(joiner.id, "token", self.to_follow, joiner.bridge, self.look.set)
             joiner.following.start()
 
     def to_follow(self):
@@ -342,7 +342,7 @@ class Job:
                 for peer, other in enumerate(members)
                 if other != worker
             }
-            group = Group(me, links) if links else None
+            group = PeerGroup(me, links) if links else None
             self._groups += [group] if links else []
             self.workers[worker].bridge.offer(plan, group)
         self.view = members

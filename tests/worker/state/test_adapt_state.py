@@ -12,14 +12,14 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Step
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.worker.checkpoint.storage_format import Stored
-from orch_core.worker.resume.adapt_state import fitted
-from orch_core.worker.resume.initial_hyperparameters import options_of
-from orch_core.worker.state.capture import Start, capture, install
-from orch_core.worker.state.prepared_object_registry import Prepared
-from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.state.training_progress import History
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.checkpoint.storage_format import Stored
+from orch_runtime.worker.resume.adapt_state import fitted
+from orch_runtime.worker.resume.initial_hyperparameters import options_of
+from orch_runtime.worker.state.capture import Start, capture, install
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.state.snapshot import Snapshot
 
 
 def net():

@@ -7,10 +7,10 @@ import torch
 from torch import nn
 
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.worker.state.capture import Start, capture, install, weights_sha256
-from orch_core.worker.state.packing import SMALL_BYTES, Frozen
-from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.state.capture import Start, capture, install, weights_sha256
+from orch_runtime.worker.state.packing import SMALL_BYTES, Frozen
+from orch_runtime.worker.state.prepared import Prepared
 
 
 def net():

@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from orch_core.worker.checkpoint import cost_metrics
+from orch_runtime.worker.checkpoint import cost_metrics
 
 
 @pytest.mark.parametrize(

@@ -8,21 +8,21 @@ import safetensors.torch
 import torch
 from torch import nn
 
-from orch_core.checkpoints.tensor_pool import references
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.dataplane.tensors import model_buffers
-from orch_core.dataplane.tensors.dtypes import DTYPES
-from orch_core.dataplane.tensors.model_buffers import BufferLayout
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob, pack_blob, read_specs
-from orch_core.dataplane.wire.tcp_framing import bytes_of
-from orch_core.protocol.checkpoint.part_writers import alone
-from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker.checkpoint.pool_writer import PoolWriter
-from orch_core.worker.checkpoint.storage_format import Part
-from orch_core.worker.state.capture import Start, capture, install
-from orch_core.worker.state.digests import raw
-from orch_core.worker.state.prepared_object_registry import Prepared
-from orch_core.worker.state.tensorfile import meant, parse, pieces
+from orch_runtime.checkpoints.tensor_pool import references
+from orch_runtime.dataplane.tensors import model_buffers
+from orch_runtime.dataplane.tensors.dtypes import DTYPES
+from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
+from orch_runtime.dataplane.wire.peer_group import Blob, pack_blob, read_specs
+from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+from orch_runtime.protocol.checkpoint.part_writers import alone
+from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
+from orch_runtime.worker.checkpoint.storage_format import Part
+from orch_runtime.worker.state.capture import Start, capture, install
+from orch_runtime.worker.state.digests import raw
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.state.tensorfile import meant, parse, pieces
+from orch_testing.checkpoint import MemoryStore
 
 pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf support is experimental")
 

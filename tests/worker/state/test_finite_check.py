@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from orch_core.worker.checkpoint.finite_check import is_non_finite, weights
+from orch_runtime.worker.checkpoint.finite_check import is_non_finite, weights
 
 DTYPES = [torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.complex64, torch.float8_e5m2]
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.worker.state.packing import Packer, unpack
+from orch_runtime.worker.state.packing import Packer, unpack
 
 SCALARS = st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=5) | st.binary(max_size=5)
 KEYS = st.text(max_size=5) | st.integers() | st.tuples(st.integers(), st.text(max_size=3))

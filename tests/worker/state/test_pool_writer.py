@@ -12,20 +12,20 @@ import torch
 from torch import nn
 
 from orch_checkpoint_local.store import LocalStore
-from orch_core.checkpoints import manifests, runs, tensor_pool, tensors
-from orch_core.checkpoints.tensor_pool import POOL, REFERENCES
 from orch_core.cli.main import main
-from orch_core.cli.resume import auto_resume
-from orch_core.cli.resume.find_checkpoints import find_in
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.keep_best_metric import Metric
-from orch_core.protocol.checkpoint.part_writers import alone
-from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker.checkpoint import part_writer, pool_writer, storage_format
-from orch_core.worker.checkpoint.cleanup import RESERVE
-from orch_core.worker.checkpoint.storage_format import load
-from orch_core.worker.state.capture import Start, capture
-from orch_core.worker.state.prepared_object_registry import Prepared
+from orch_runtime.checkpoints import manifests, runs, tensor_pool, tensors
+from orch_runtime.checkpoints.tensor_pool import POOL, REFERENCES
+from orch_runtime.cli.resume import auto_resume
+from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_runtime.protocol.checkpoint.part_writers import alone
+from orch_runtime.protocol.keep_best import Metric
+from orch_runtime.worker.checkpoint import part_writer, pool_writer, storage_format
+from orch_runtime.worker.checkpoint.cleanup import RESERVE
+from orch_runtime.worker.checkpoint.storage_format import load
+from orch_runtime.worker.state.capture import Start, capture
+from orch_runtime.worker.state.prepared import Prepared
+from orch_testing.checkpoint import MemoryStore
 from tests.worker.state.test_writer import HANG_S, WORKERS, Member, snapshot, wait_until
 
 LAYER = 64 * 64 * 4  # bytes

@@ -14,24 +14,24 @@ import pytest
 import safetensors.torch
 import torch
 
-from orch_core.checkpoints import exports, manifests, self_contained_copy, tensors
 from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.local import local_ranks
-from orch_core.protocol.checkpoint.part_writers import News, alone
-from orch_core.protocol.checkpoint.retention import Rule
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.view_plan import make_plan
-from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker.checkpoint import part_writer, storage_format, whole_tensors
-from orch_core.worker.checkpoint.save_file_once import FileSaver
-from orch_core.worker.checkpoint.storage_format import load
-from orch_core.worker.checkpoint.writer import Checkpoints, Policy
-from orch_core.worker.state import local_shards
-from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.state.training_progress import History
+from orch_runtime.checkpoints import checkpoint_copy, exports, manifests, tensors
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.checkpoint.part_writers import News, alone
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.view_plan import make_plan
+from orch_runtime.worker.checkpoint import part_writer, storage_format
+from orch_runtime.worker.checkpoint.save_once import FileSaver
+from orch_runtime.worker.checkpoint.storage_format import load
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter, Policy
+from orch_runtime.worker.sharded import local_shards, whole_tensors
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_testing.checkpoint import MemoryStore
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 WORKERS = ("w0.1", "w1.1")
@@ -93,7 +93,7 @@ class Process:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(local_ranks, "_current", ranks)
             given = lambda: store, Policy(FACTS, Rule(2)), self.tell, lambda: self.news
-            self.checkpoints = Checkpoints(*given, read_unwritten=lambda: self.unwritten)
+            self.checkpoints = CheckpointWriter(*given, read_unwritten=lambda: self.unwritten)
 
     def tell(self, *, saved=None, unsaved=None, warnings=(), unwritten=None):
         self.first.unwritten = unwritten or self.first.unwritten
@@ -204,7 +204,7 @@ def test_frozen_local_shards_are_stored_once_and_load_with_any_sharding(job, sto
     assert manifests.added_bytes(first) == manifests.pooled_bytes(second) == WHOLE["rows"].nbytes
     assert manifests.added_bytes(second) == 0
     name, elsewhere = manifests.found(store)[-1], MemoryStore()
-    self_contained_copy.copy(store, name, elsewhere, lambda _: None)
+    checkpoint_copy.copy(store, name, elsewhere, lambda _: None)
     assert manifests.read(elsewhere, name)["format"] == (1 if writers == 1 else 2)
     assert_same(load(elsewhere, name).model, WHOLE)
     processes = job(1, readers)

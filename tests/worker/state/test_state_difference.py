@@ -7,10 +7,10 @@ import pytest
 import torch
 
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.worker.state import state_difference
-from orch_core.worker.state.digests import raw
-from orch_core.worker.state.state_difference import OutgoingState, OwnCopies, OwnTensors
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.state import state_difference
+from orch_runtime.worker.state.digests import raw
+from orch_runtime.worker.state.state_difference import OutgoingState, OwnCopies, OwnTensors
 
 
 def random(*shape, seed=0):

@@ -11,22 +11,22 @@ from torch.distributed import checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 
 from orch_checkpoint_local.store import LocalStore
-from orch_core.checkpoints import exports as weights
-from orch_core.checkpoints import manifests, tensors
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.dataplane.tensors.dtypes import DTYPES
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.protocol.checkpoint.part_writers import Writers
-from orch_core.testing.checkpoint import MemoryStore
-from orch_core.worker.checkpoint import torch_exports
-from orch_core.worker.checkpoint.storage_format import complete, part_of, write
-from orch_core.worker.state.capture import Start, capture, raw
-from orch_core.worker.state.prepared_object_registry import Prepared
-from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.state.training_progress import History
+from orch_runtime.checkpoints import exports as weights
+from orch_runtime.checkpoints import manifests, tensors
+from orch_runtime.dataplane.tensors.dtypes import DTYPES
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.checkpoint.part_writers import Writers
+from orch_runtime.worker.checkpoint import torch_exports
+from orch_runtime.worker.checkpoint.storage_format import complete, part_of, write
+from orch_runtime.worker.state.capture import Start, capture, raw
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_testing.checkpoint import MemoryStore
 
 NAME = "00000000001-step-000000003-1"
 X = torch.arange(12).view(4, 3)

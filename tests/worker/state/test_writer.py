@@ -11,27 +11,27 @@ import pytest
 import safetensors.torch
 import torch
 
-from orch_core.checkpoints import manifests
 from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
-from orch_core.contracts.keep_best_metric import Metric
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.protocol.checkpoint import part_writers
-from orch_core.protocol.checkpoint.part_writers import News, alone
-from orch_core.protocol.checkpoint.retention import Rule
-from orch_core.protocol.sharding.shard_assignment import Position
-from orch_core.protocol.worker.view_plan import make_plan
-from orch_core.testing.checkpoint import MemoryStore, write_empty
-from orch_core.worker.checkpoint import part_writer, store_connection, write_queue
-from orch_core.worker.checkpoint.cleanup import RESERVE
-from orch_core.worker.checkpoint.storage_format import load, share
-from orch_core.worker.checkpoint.writer import Checkpoints, Policy
-from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.state.tensorfile import parse, pieces
-from orch_core.worker.state.training_progress import History
+from orch_runtime.checkpoints import manifests
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.checkpoint import part_writers
+from orch_runtime.protocol.checkpoint.part_writers import News, alone
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.protocol.keep_best import Metric
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.view_plan import make_plan
+from orch_runtime.worker.checkpoint import part_writer, store_connection, write_queue
+from orch_runtime.worker.checkpoint.cleanup import RESERVE
+from orch_runtime.worker.checkpoint.storage_format import load, share
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter, Policy
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.state.tensorfile import parse, pieces
+from orch_testing.checkpoint import MemoryStore, write_empty
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 TENSORS = [torch.arange(12.0).view(3, 4), torch.tensor(5), torch.zeros(0), torch.full((7,), 1.5, dtype=torch.bfloat16)]
@@ -51,13 +51,13 @@ def snapshot(step):
 
 
 class Member:
-    """A worker's `Checkpoints`, with a record of what it reports to the leader."""
+    """A worker's `CheckpointWriter`, with a record of what it reports to the leader."""
 
     def __init__(self, place, workers, store, **options):
         self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
         job = Policy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
         self.polls, self.on_poll = 0, lambda: None
-        self.checkpoints = Checkpoints(lambda: store, job, self.tell, self.poll)
+        self.checkpoints = CheckpointWriter(lambda: store, job, self.tell, self.poll)
         self.number = self.checkpoints.open()
         self.checkpoints.start(["weight", "bias"])
         self.me = workers[place]
@@ -127,10 +127,12 @@ def test_members_find_a_shared_store_that_cannot_tell_who_is_first(monkeypatch):
 
     monkeypatch.setattr(store_connection, "SETTLED_S", 0.2)
     stores = [Plain(), Plain()]
-    members = [Checkpoints(lambda store=store: store, Policy(FACTS, Rule(), one_host=False)) for store in 4 * stores]
+    members = [
+        CheckpointWriter(lambda store=store: store, Policy(FACTS, Rule(), one_host=False)) for store in 4 * stores
+    ]
     with ThreadPoolExecutor(len(members)) as pool:
-        numbers = list(pool.map(Checkpoints.open, members))
-    late = Checkpoints(lambda: stores[0], Policy(FACTS, Rule(), one_host=False))
+        numbers = list(pool.map(CheckpointWriter.open, members))
+    late = CheckpointWriter(lambda: stores[0], Policy(FACTS, Rule(), one_host=False))
     assert {late.open()} == {*numbers[::2]} != {*numbers[1::2]}
     assert len({*numbers}) == 2
     for member in (late, *members):
@@ -777,7 +779,7 @@ def test_a_disk_that_hangs_keeps_no_other_host_from_its_checkpoints(job, monkeyp
     [member], _ = job(1, Hangs())
     member.save(12, 1)
     assert member.checkpoints.willing(2) == 1
-    monkeypatch.setattr("orch_core.worker.checkpoint.write_queue.HANGS_S", 0.0)
+    monkeypatch.setattr("orch_runtime.worker.checkpoint.write_queue.HANGS_S", 0.0)
     wait_until(lambda: member.checkpoints.willing(2) == 2)
     member.save(13, 2)
     assert [order for order, _ in member.unsaved] == [2]
@@ -792,7 +794,7 @@ def test_a_store_that_cannot_be_opened_is_told_when_a_checkpoint_is_ordered():
         raise ConfigurationError("there is no such bucket")
 
     told = []
-    checkpoints = Checkpoints(refuse, Policy(FACTS, Rule()), lambda **news: told.append(news))
+    checkpoints = CheckpointWriter(refuse, Policy(FACTS, Rule()), lambda **news: told.append(news))
     assert checkpoints.open() == 0
     checkpoints.decide(1, ViewNumber(1))
     checkpoints.close()
@@ -813,8 +815,8 @@ def test_a_store_that_is_back_later_than_the_workers_is_waited_for_unless_others
             raise OSError("connection refused")
         return store
 
-    monkeypatch.setattr("orch_core.worker.checkpoint.reader.AGAIN_S", 0.001)
-    late = Checkpoints(slow, Policy(FACTS, Rule()), news=lambda: News(0, others))
+    monkeypatch.setattr("orch_runtime.worker.checkpoint.reader.AGAIN_S", 0.001)
+    late = CheckpointWriter(slow, Policy(FACTS, Rule()), news=lambda: News(0, others))
     assert late.open() == 0
     found = late.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})
     assert (found and found.name, len(tries)) == ((None, 2) if others else (name, 4))

@@ -10,11 +10,11 @@ import torch
 
 import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.protocol.sharding import stream_sample_assignment
-from orch_core.protocol.sharding.stream_sample_assignment import Batching, Lane
-from orch_core.worker.streams.isolated_stream import Stream
-from orch_core.worker.streams.reader import MARK_EVERY, PROOF, Reader, Request
-from orch_core.worker.streams.stream_copy_per_lane import copy_of
+from orch_runtime.protocol.sharding import stream_assignment
+from orch_runtime.protocol.sharding.stream_assignment import Batching, Lane
+from orch_runtime.worker.streams.isolated_stream import Stream
+from orch_runtime.worker.streams.lane_copies import copy_of
+from orch_runtime.worker.streams.reader import MARK_EVERY, PROOF, Reader, Request
 from tests.worker.streams.sources import Augmented, Numbers, Resumable, Unrepeatable, Whole
 
 ROWS = 2400
@@ -33,9 +33,7 @@ def taken_over(dataset, at):
     """The rest of a lane from its first reader, the answer of another one, and what that has begun with."""
     first = Reader(stream_of(dataset), 0, Lane())
     report = first.answer(Request(0, at, at, at + 1)).report
-    [lane] = stream_sample_assignment.informed(
-        stream_sample_assignment.beginning(0, 0, 1, Batching(1, 1)), [report]
-    ).lanes
+    [lane] = stream_assignment.informed(stream_assignment.beginning(0, 0, 1, Batching(1, 1)), [report]).lanes
     expected, Numbers.given = rest(first, at).data, 0
     return expected, rest(Reader(stream_of(dataset), 0, lane._replace(read=at)), at), lane
 

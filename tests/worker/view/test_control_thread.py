@@ -11,14 +11,14 @@ from orch_core.contracts.cluster_state import Cause, Finished, Training
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import AgentId, WorkerId
 from orch_core.contracts.status import AgentStatus, ProcessReport, ProcessState
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.dataplane.wire.tcp_framing import Kind
-from orch_core.protocol.worker.member import EVICTED
-from orch_core.protocol.worker.stepper import EnterView, Give, Open, Take
-from orch_core.worker.settings import WorkerSettings
-from orch_core.worker.view.control_thread import ControlThread, steps_per_s
-from orch_core.worker.view.recovery_clock import RecoveryClock
-from orch_core.worker.view.shared_thread_state import Announcement, ControlBridge
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.dataplane.wire.tcp_framing import Kind
+from orch_runtime.protocol.worker.member import EVICTED
+from orch_runtime.protocol.worker.stepper import EnterView, Give, Open, Take
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
+from orch_runtime.worker.view.control_thread import ControlThread, steps_per_s
+from orch_runtime.worker.view.recovery_clock import RecoveryClock
 from tests.support.control import ControlPlane, until
 
 HANG_S = 60.0

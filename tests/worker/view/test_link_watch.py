@@ -4,7 +4,7 @@ import os
 import socket
 from contextlib import ExitStack
 
-from orch_core.worker.view.link_watch import LinkWatch
+from orch_runtime.worker.view.link_watch import LinkWatch
 
 
 def test_the_end_of_an_old_link_is_not_taken_for_that_of_a_new_one_with_its_descriptor():

@@ -6,9 +6,9 @@ import pytest
 
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_core.protocol.worker.hello_exchange import Introduction
-from orch_core.worker.view.peers import Listener, Peers
-from orch_core.worker.view.state_sender import Feeds
+from orch_runtime.protocol.worker.hello_exchange import Introduction
+from orch_runtime.worker.view.peers import Listener, Peers
+from orch_runtime.worker.view.state_sender import StateSender
 
 HANG_S = 60.0
 A, B = WorkerId("w0.1"), WorkerId("w1.1")
@@ -25,8 +25,8 @@ def test_an_error_of_our_own_behind_a_hello_is_told():
         def breaks(_):
             raise RuntimeError("a bug")
 
-        listener = Peers("127.0.0.1", "token", Listener(breaks, ignore, ignore, failed.set_result), Feeds())
-        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore), Feeds())
+        listener = Peers("127.0.0.1", "token", Listener(breaks, ignore, ignore, failed.set_result), StateSender())
+        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore), StateSender())
         members = (ViewMember(A, listener.address), ViewMember(B, caller.address))
         view = View(ViewNumber(1), members, Cause.START, "a test's", Step(0), 0.0)
         listener.start()
@@ -49,7 +49,7 @@ def test_an_address_that_is_none_is_a_peer_that_does_not_answer(nonsense):
 
     async def scenario():
         failed = asyncio.get_running_loop().create_future()
-        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, failed.set_result), Feeds())
+        caller = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, failed.set_result), StateSender())
         members = (ViewMember(A, nonsense), ViewMember(B, caller.address))
         caller.start()
         try:

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from orch_core.contracts.ids import WorkerId
-from orch_core.worker.view.peers import Listener, Peers
-from orch_core.worker.view.state_sender import Feeds
+from orch_runtime.worker.view.peers import Listener, Peers
+from orch_runtime.worker.view.state_sender import StateSender
 
 HANG_S = 60.0
 OTHER = WorkerId("w1.1")
@@ -17,7 +17,7 @@ def ignore(*_):
 
 
 def peers(token, reached=ignore):
-    return Peers("127.0.0.1", token, Listener(ignore, ignore, reached, ignore), Feeds())
+    return Peers("127.0.0.1", token, Listener(ignore, ignore, reached, ignore), StateSender())
 
 
 def probing(scenario, *, token="token"):

@@ -10,15 +10,15 @@ import torch
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ViewMember
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.dataplane.step.barrier import BarrierPart
-from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob, pack_blob
-from orch_core.dataplane.wire.tcp_framing import Header, Kind
-from orch_core.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBeside
-from orch_core.worker.view import shared_thread_state as module
-from orch_core.worker.view.greetings import LENGTH, Greeting
-from orch_core.worker.view.shared_thread_state import ControlBridge
-from orch_core.worker.view.state_receiver import Following
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.wire.peer_group import Blob, pack_blob
+from orch_runtime.dataplane.wire.tcp_framing import Header, Kind
+from orch_runtime.protocol.worker.stepper import ApplyBeside, Open, Pass, TakeBeside
+from orch_runtime.worker.view import control_bridge as module
+from orch_runtime.worker.view.control_bridge import ControlBridge
+from orch_runtime.worker.view.greetings import LENGTH, Greeting
+from orch_runtime.worker.view.state_receiver import StateReceiver
 from tests.worker.view.test_state_sender import snapshot
 
 HANG_S = 20.0
@@ -85,7 +85,9 @@ def follow():
     started = []
 
     def make(view):
-        following = Following(WorkerId("w9.1"), "token", lambda: [m.row for m in view], ControlBridge(4), lambda: None)
+        following = StateReceiver(
+            WorkerId("w9.1"), "token", lambda: [m.row for m in view], ControlBridge(4), lambda: None
+        )
         started.append(following)
         following.start()
         return following
@@ -185,7 +187,7 @@ def test_who_stops_while_it_dials_leaves_no_connection(members):
         started[0].stop()
         return [members[0].row]
 
-    started.append(Following(WorkerId("w9.1"), "token", stops_in_between, ControlBridge(4), lambda: None))
+    started.append(StateReceiver(WorkerId("w9.1"), "token", stops_in_between, ControlBridge(4), lambda: None))
     started[0].start()
     started[0]._thread.join(HANG_S)
     assert not started[0]._thread.is_alive()

@@ -10,15 +10,15 @@ import torch
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Step, WorkerId
-from orch_core.dataplane.step.barrier import BarrierPart
-from orch_core.dataplane.step.step_results import Results
-from orch_core.dataplane.wire.peer_links_poll_loop import Blob
-from orch_core.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind
-from orch_core.protocol.worker import catch_up
-from orch_core.worker.state.snapshot import Snapshot
-from orch_core.worker.state.training_progress import History
-from orch_core.worker.view import state_sender as module
-from orch_core.worker.view.state_sender import Feeds
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind
+from orch_runtime.protocol.worker import catch_up
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.view import state_sender as module
+from orch_runtime.worker.view.state_sender import StateSender
 
 HANG_S = 60.0
 FOLLOWER = WorkerId("w2.2")
@@ -51,7 +51,7 @@ def begin(feeds, step, kept=None):
 
 @pytest.fixture
 def feeds():
-    made = Feeds()
+    made = StateSender()
     yield made
     made.close()
 

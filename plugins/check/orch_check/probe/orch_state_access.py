@@ -12,7 +12,7 @@ from orch_check.probe.patching import after_import, wrap
 if TYPE_CHECKING:
     from orch_check.probe.recorder import Recorder
 
-SEEDS = "orch_core.worker.seeds"
+SEEDS = "orch_runtime.worker.seeds"
 PER_SHARD = ("pass", "collate")  # the kinds of seeds that depend on the shard
 
 
@@ -32,7 +32,7 @@ def observe(recorder: "Recorder") -> None:
         wrap(module.Run, "log", log)
         wrap(module.Evaluation, "__iter__", iterate)
 
-    after_import("orch_core.worker.run", patch)
+    after_import("orch_runtime.worker.run", patch)
 
 
 def vary_seeds() -> None:
@@ -81,5 +81,5 @@ def has_batch_norm() -> bool:
 
 
 def _session() -> Any:
-    run = getattr(sys.modules.get("orch_core.worker.run"), "_run", None)
+    run = getattr(sys.modules.get("orch_runtime.worker.run"), "_run", None)
     return None if run is None else run._session

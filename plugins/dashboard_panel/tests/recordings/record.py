@@ -17,10 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
-from orch_core.testing.live import LiveJob, members
 from orch_dashboard_panel.replay import load
 from orch_demo import multi_host_job
 from orch_demo.network_relays import Relays
+from orch_testing.live import LiveJob, members
 from recordings import stored
 
 HERE = Path(__file__).parent

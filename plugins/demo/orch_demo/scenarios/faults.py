@@ -5,13 +5,13 @@ import signal
 import time
 from typing import Any
 
-from orch_core.testing.live import members
 from orch_demo.charts import Bar, Bars, Lanes, Lines, Series
 from orch_demo.claims import Claim
 from orch_demo.job import Job
 from orch_demo.scenario_context import Scenario, Stage
 from orch_demo.step_log import longest_pause, speeds
 from orch_demo.worker_timelines import lives
+from orch_testing.live import members
 
 WORKERS = 3
 CALM_S = 6.0

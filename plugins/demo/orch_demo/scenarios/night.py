@@ -17,7 +17,6 @@ from typing import Self
 import click
 
 from orch_core import plugins
-from orch_core.testing.live import LiveJob, members
 from orch_demo import fillable_disk
 from orch_demo.charts import Lines, Series
 from orch_demo.claims import Claim
@@ -25,6 +24,7 @@ from orch_demo.corruptible_dataset import Samples
 from orch_demo.fillable_disk import SmallDisk
 from orch_demo.job import SCRIPT, SEED, Job, of_the_user
 from orch_demo.scenario_context import Scenario, Stage
+from orch_testing.live import LiveJob, members
 
 NAME, WORKERS = "night", 3
 CALM_S = 75.0  # between two failures

@@ -8,13 +8,13 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-from orch_core.testing.live import leader, members
 from orch_demo.charts import Lanes, Lines, Series
 from orch_demo.claims import Claim
 from orch_demo.job import Job
 from orch_demo.scenario_context import Scenario, Stage
 from orch_demo.step_log import longest_pause, speed, speeds
 from orch_demo.worker_timelines import lives
+from orch_testing.live import leader, members
 
 WORKERS = 5
 CALM_S, STORM_S = 6.0, 15.0

@@ -9,7 +9,7 @@ from torch.utils._python_dispatch import _get_current_dispatch_mode
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler
 from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainerCallback, TrainingArguments
 
-from orch_core.adapters.disable_randomness import ConstantRandomness
+from orch_adapters.constant_randomness import ConstantRandomness
 from orch_integration_transformers import plugin
 from tests.support import scenarios
 from tests.support.scenarios import note_size

@@ -11,8 +11,7 @@ import signal
 import time
 from collections.abc import Callable
 
-from orch_core.agent.spawn.process import Child
-from orch_core.agent.worker_interface import Host
+from orch_runtime.api.agent import Child, Host
 from orch_torchrun import inherited_mark
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.005, 0.25  # between two searches

@@ -4,13 +4,11 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from orch_core.agent.spawn import orphan_guardian
-from orch_core.agent.spawn.environment import COLD_START
-from orch_core.agent.spawn.process_group import World
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
-from orch_core.local import script_location
+from orch_runtime.api.agent import COLD_START, World, orphan_guardian
+from orch_runtime.api.host import script_location
 from orch_torchrun import preloading
 from orch_torchrun.process.start_instructions import VARIABLE, Order
 from orch_torchrun.settings import settings_of

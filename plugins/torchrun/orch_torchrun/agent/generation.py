@@ -4,15 +4,11 @@ import os
 import time
 from collections.abc import Mapping
 
-from orch_core.agent.report.step_telemetry_export import Journals
-from orch_core.agent.spawn.fork_client import ForkServer
-from orch_core.agent.spawn.process import Child
-from orch_core.agent.spawn.process_group import ProcessGroup
-from orch_core.agent.worker_interface import Host
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_core.protocol.agent.worker_restart_rules import Process
+from orch_runtime.api.agent import Child, ForkClient, Host, Journals, ProcessGroup
+from orch_runtime.api.rules import Process
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.descendants import Descendants
 from orch_torchrun.agent.log_files import ERROR_FILE, LogFolder
@@ -31,7 +27,7 @@ class LocalGeneration:
         host: Host,
         generation: Generation,
         member: Member,
-        fork_server: ForkServer | None,
+        fork_server: ForkClient | None,
         journals: Journals,
         history: WeightHistory,
     ) -> None:

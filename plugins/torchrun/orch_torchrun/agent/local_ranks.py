@@ -11,16 +11,20 @@ import signal
 import time
 from dataclasses import replace
 
-from orch_core import recovery_spans, telemetry
-from orch_core.agent.report.step_telemetry_export import Journals
-from orch_core.agent.spawn import orphan_guardian
-from orch_core.agent.spawn.environment import FORK_SERVER
-from orch_core.agent.spawn.fork_client import NAME, ForkServer
-from orch_core.agent.worker_interface import Host, Situation
+from orch_core import telemetry
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.protocol.agent.worker_restart_rules import WINDOW_S, Intent, Process
-from orch_core.protocol.leader.failure_detector import STALE_S
+from orch_runtime.api.agent import (
+    FORK_SERVER,
+    NAME,
+    ForkClient,
+    Host,
+    Journals,
+    Situation,
+    orphan_guardian,
+    recovery_spans,
+)
+from orch_runtime.api.rules import STALE_S, WINDOW_S, Intent, Process
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.cut_off import CutOff
 from orch_torchrun.agent.generation import LocalGeneration
@@ -37,7 +41,7 @@ AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itsel
 
 
 class LocalRanks:
-    """The :class:`orch_core.agent.worker_interface.LocalWorkers` of an `orch torchrun` job."""
+    """The :class:`orch_runtime.agent.worker_interface.LocalWorkers` of an `orch torchrun` job."""
 
     def __init__(self, host: Host) -> None:
         self._host, self._settings = host, settings_of(host.job.spec)
@@ -134,12 +138,12 @@ class LocalRanks:
             )
             local.kill()
 
-    def _make_fork_server(self) -> ForkServer | None:
+    def _make_fork_server(self) -> ForkClient | None:
         host = self._host
         if why := environment.why_cold(host.job.spec, self._variables):
             host.supervisor.announce(f"each restart imports torch again, which takes seconds, because {why}")
             return None
-        return ForkServer(
+        return ForkClient(
             host.spawner,
             host.pump,
             host.folder.log_of(NAME),

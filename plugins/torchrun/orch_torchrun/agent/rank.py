@@ -8,11 +8,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from orch_core.agent.spawn.process import Child
-from orch_core.agent.worker_interface import Host
 from orch_core.contracts.ids import WorkerId
-from orch_core.local import stack_dump_signal
-from orch_core.local.shared_memory import Shared
+from orch_runtime.api.agent import Child, Host
+from orch_runtime.api.host import SharedMemory, stack_dumps
 from orch_torchrun import step_counters as counters
 from orch_torchrun.agent import log_files
 from orch_torchrun.agent.stall_probe import StallProbe
@@ -33,7 +31,7 @@ class Rank:
         self.folder: Path | None = None  # in torchrun's log folder
         self.pipes: dict[int, int] = {}  # redirected descriptor of the process -> the agent's end of its pipe
         self.child: Child | None = None
-        self._shared: Shared | None = None
+        self._shared: SharedMemory | None = None
         self._probe: StallProbe | None = None
         self._recent: deque[tuple[int, float]] = deque(maxlen=RATE_SAMPLES)  # steps, and the time of the last one
 
@@ -46,7 +44,7 @@ class Rank:
         """Create the process's files, and return the descriptor for its output. A full disk does not prevent that."""
         host, log = self._host, self._host.folder.log_of(self.worker)
         try:
-            self._shared = Shared("orch-steps", counters.SIZE)
+            self._shared = SharedMemory("orch-steps", counters.SIZE)
         except OSError as error:
             logger.warning("event=no-step-counters why=%r", str(error))
         try:
@@ -65,7 +63,7 @@ class Rank:
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def started(self, child: Child) -> None:
-        spec, dump = self._host.job.spec, stack_dump_signal.path_of(self._host.folder.path, self.worker)
+        spec, dump = self._host.job.spec, stack_dumps.path_of(self._host.folder.path, self.worker)
         self.child, self.report = child, RankReport(self.rank, child.pid, time.time())
         self._probe = StallProbe(child, dump, settings_of(spec).patience_s, spec.step_timeout_s)
 

@@ -10,8 +10,8 @@ import os
 import re
 from pathlib import Path
 
-from orch_core.agent.spawn.process import Child
-from orch_core.local import proc, stack_dump_signal
+from orch_runtime.api.agent import Child
+from orch_runtime.api.host import proc, stack_dumps
 from orch_torchrun.reports import Stack
 
 BUSY_CPU = 0.05  # of one core; gloo's threads and the telemetry exporter use less while they wait
@@ -60,16 +60,16 @@ class StallProbe:
         stack = read_stack(self._dump) if self._is_asked and is_wanted else None
         self.quiet_s = self.quiet_s + passed_s if is_idle and stack == self.stack else 0.0
         self.stack = stack
-        self._is_asked = is_wanted and not self.stopped_s and stack_dump_signal.answers(self._child.pid)
+        self._is_asked = is_wanted and not self.stopped_s and stack_dumps.answers(self._child.pid)
         if self._is_asked:
             with contextlib.suppress(OSError):
                 os.truncate(self._dump, 0)
-            self._child.signal(stack_dump_signal.SIGNAL)
+            self._child.signal(stack_dumps.SIGNAL)
 
 
 def read_stack(dump: Path) -> Stack | None:
     """Return the main thread's stack in a dump, or None if the process has not written one."""
-    frame, text = stack_dump_signal.read(dump, 0)
+    frame, text = stack_dumps.read(dump, 0)
     main = text.partition("\n\n")[0].partition("\n")[2]  # without the line that names the thread
     if (innermost := INNERMOST.search(main)) is None:
         return None

@@ -7,14 +7,11 @@ can read what a dead one has left in it.
 import os
 from collections.abc import Mapping
 
-from orch_core.agent.spawn.fork_client import ForkServer
-from orch_core.agent.spawn.process import Child
-from orch_core.agent.spawn.process_group import ProcessGroup
-from orch_core.agent.worker_interface import Host
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_core.local.exit_report import ExitReport
+from orch_runtime.api.agent import Child, ForkClient, Host, ProcessGroup
+from orch_runtime.api.host import ExitReport
 from orch_torchrun.agent import environment
 from orch_torchrun.process.start_instructions import Order, StoreOrder
 
@@ -27,7 +24,7 @@ class Stores:
     """The stores that listen on `address`. With a fixed `port`, the spare starts only when the used one has exited."""
 
     def __init__(
-        self, host: Host, fork_server: ForkServer | None, variables: Mapping[str, str], address: str, port: int
+        self, host: Host, fork_server: ForkClient | None, variables: Mapping[str, str], address: str, port: int
     ) -> None:
         self._host, self._fork_server, self._variables = host, fork_server, variables
         self._address, self._fixed_port = address, port

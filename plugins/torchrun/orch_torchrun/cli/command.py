@@ -14,14 +14,19 @@ from typing import Any
 import click
 
 from orch_core import plugins
-from orch_core.cli.commands import run
-from orch_core.cli.options import launcher_options
-from orch_core.cli.options import run_checks as checks
-from orch_core.cli.options.run_flags import is_default
-from orch_core.cli.options.run_options import DASHBOARD_TELEMETRY, RunOptions, dashboard_port
-from orch_core.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
+from orch_runtime.api.cli import (
+    DASHBOARD_HOST,
+    DASHBOARD_PLUGIN,
+    DASHBOARD_TELEMETRY,
+    RunOptions,
+    dashboard_port,
+    is_default,
+    launcher_options,
+    run,
+)
+from orch_runtime.api.cli import run_checks as checks
 from orch_torchrun.cli import flag_value_parsers, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
 

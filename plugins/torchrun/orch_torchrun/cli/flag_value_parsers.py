@@ -7,8 +7,8 @@ import signal
 import subprocess
 import sys
 
-from orch_core.cli.options.run_checks import MOST_WORKERS, refuse
 from orch_core.contracts.address import joined
+from orch_runtime.api.cli import MOST_WORKERS, refuse
 
 CONF_WITHOUT_EFFECT = (  # they tune torchrun's own rendezvous, which orch's coordinators replace
     *("read_timeout", "close_timeout", "heartbeat_timeout", "keep_alive_interval", "keep_alive_max_attempt"),

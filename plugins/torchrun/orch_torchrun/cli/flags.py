@@ -4,9 +4,9 @@ from typing import Any
 
 import click
 
-from orch_core.cli.multihost.token_and_address_options import token_options
-from orch_core.cli.options import run_checks as checks
-from orch_core.cli.options.run_flags import declared as declared_for_run
+from orch_runtime.api.cli import declared as declared_for_run
+from orch_runtime.api.cli import run_checks as checks
+from orch_runtime.api.cli import token_options
 from orch_torchrun.settings import SIGNALS
 
 OF_RUN = (

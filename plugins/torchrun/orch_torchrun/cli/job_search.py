@@ -20,7 +20,7 @@ async def find_job(
 
     Raises ConfigurationError if that is not the job which `spec` describes.
     """
-    from orch_core.rpc.tls_mismatch import check_tls_mode
+    from orch_runtime.api.connections import check_tls_mode
 
     search = asyncio.ensure_future(_first_open_state(addresses, secret, tls_token))
     try:
@@ -38,7 +38,7 @@ async def find_job(
 
 async def _first_open_state(addresses: Sequence[str], secret: str, tls_token: str) -> ClusterState:
     """Wait for a job that is not ending. In a script with several commands, the previous job may still answer."""
-    from orch_core.rpc.leader_stream import LeaderStream
+    from orch_runtime.api.connections import LeaderStream
 
     while True:
         async with LeaderStream(addresses, secret, socket.gethostname(), tls_token) as stream:

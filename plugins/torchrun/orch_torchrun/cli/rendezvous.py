@@ -17,14 +17,6 @@ from pathlib import Path
 
 import click
 
-from orch_core.agent import cluster_state_files, folder
-from orch_core.agent.cluster.launcher_factory import RECEIVER
-from orch_core.cli.agent_runner import log_to, run_agent
-from orch_core.cli.job_dashboard import show_dashboard
-from orch_core.cli.multihost.token_and_address_options import TOKEN, check_addresses, token
-from orch_core.cli.options.run_checks import visible_processes
-from orch_core.cli.options.run_options import RunOptions
-from orch_core.cli.output import resume_command
 from orch_core.contracts.address import host_of, split
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.dashboard_messages import DashboardPlacement
@@ -35,7 +27,21 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Offer
 from orch_core.network import links
 from orch_core.network.hosts import own_address
-from orch_core.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.api.cli import (
+    RECEIVER,
+    TOKEN,
+    RunOptions,
+    check_addresses,
+    folder,
+    log_to,
+    resume_command,
+    run_agent,
+    saved_states,
+    show_dashboard,
+    token,
+    visible_processes,
+)
+from orch_runtime.api.rules import initial_cluster_state
 from orch_torchrun.cli.job_search import find_job
 from orch_torchrun.settings import settings_of
 
@@ -116,9 +122,7 @@ def _run(
     stack: contextlib.ExitStack,
     runner: asyncio.Runner,
 ) -> int:
-    from orch_core.agent.agent import Part
-    from orch_core.agent.cluster.leader_assigned_roles import ClusterHost
-    from orch_core.cli.multihost.dashboard_telemetry import send_to_dashboard
+    from orch_runtime.api.agent import ClusterHost, Part, send_to_dashboard
 
     claimed, agent = seat.folder, AgentId(f"{seat.name}-{seat.folder.identity()}")
     address = meeting.local_address or (host_of(meeting.endpoint) if seat.has_endpoint else _own_address(meeting))
@@ -170,7 +174,7 @@ def _earlier_jobs(job: str, endpoint: str) -> tuple[list[str], float]:
     for path in folder.home().glob(f"{glob.escape(job)}@*"):
         with contextlib.suppress(ConfigurationError):
             described = folder.read_description(path)
-            saved = None if described.spec.cluster is None else cluster_state_files.newest(path, described)
+            saved = None if described.spec.cluster is None else saved_states.newest(path, described)
             if saved is None or not saved.status.final:
                 found += [one.address for one in described.coordinators]
             else:
@@ -220,7 +224,7 @@ def _description(spec: JobSpec, meeting: Meeting, state: ClusterState, *, founds
         os.getcwd(),
         founder=FOUNDER if founds else "",
     )
-    return cluster_state_files.moved(job, state.coordinators, state.revision)
+    return saved_states.moved(job, state.coordinators, state.revision)
 
 
 def _no_launcher() -> Launcher:

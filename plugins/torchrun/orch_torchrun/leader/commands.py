@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.protocol.leader import next_cluster_state
+from orch_runtime.api.rules import next_cluster_state
 from orch_torchrun.settings import settings_of
 
 REFUSED = {

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from orch_core.contracts.cluster_state import Failure
-from orch_core.protocol.exit_code_descriptions import how_it_ended
+from orch_runtime.api.rules import how_it_ended
 from orch_torchrun.reports import RankReport
 from orch_torchrun.state import Generation
 

@@ -21,9 +21,7 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
-from orch_core.protocol.leader import dashboard_placement, fleet_manager_choice
-from orch_core.protocol.leader.failure_detector import STALE_S, Observed
-from orch_core.protocol.leader.next_cluster_state import NextClusterState
+from orch_runtime.api.rules import STALE_S, NextClusterState, Observed, dashboard_placement, fleet_placement
 from orch_torchrun.leader import commands, first_failure, hangs, placement, progress, repeated_steps, restart_limit
 from orch_torchrun.leader.decision_draft import Draft, Presence
 from orch_torchrun.state import Ending, Interruption, Member
@@ -50,7 +48,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         draft.change_cluster(places=progress.slots(draft))
     new, cluster = draft.result(), cluster_state.job.cluster
     if cluster is not None and cluster.backend:
-        new = dashboard_placement.choose(fleet_manager_choice.choose(new, observed, now, wall), observed, now, wall)
+        new = dashboard_placement.choose(fleet_placement.choose(new, observed, now, wall), observed, now, wall)
     return NextClusterState(None if new == cluster_state else replace(new, revision=cluster_state.revision + 1))
 
 

@@ -6,9 +6,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Slot
 from orch_core.contracts.ids import GlobalStep, SlotId
 from orch_core.contracts.status import Progress, WorkerProgress
-from orch_core.protocol.exit_code_descriptions import how_it_ended
-from orch_core.protocol.leader.failure_detector import Observed
-from orch_core.protocol.leader.slot_assignment import heard_agents
+from orch_runtime.api.rules import Observed, heard_agents, how_it_ended
 from orch_torchrun.leader.decision_draft import Draft
 from orch_torchrun.reports import RankReport
 

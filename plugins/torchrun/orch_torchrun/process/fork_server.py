@@ -1,6 +1,6 @@
 """The fork server of an `orch torchrun` job: ``python -m orch_torchrun.process.fork_server AGENT CONTROL``.
 
-It speaks the protocol of :mod:`orch_core.worker.fork_server`, but imports only torch. The script's other imports may
+It speaks the protocol of :mod:`orch_runtime.worker.fork_server`, but imports only torch. The script's other imports may
 read the rank from the environment, as Lightning's do.
 """
 
@@ -23,7 +23,7 @@ def enter() -> None:
     for name in MODULES:
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
-    from orch_core.worker import forking
+    from orch_runtime.api.fork_server import forking
     from orch_torchrun.process import main, step_hooks, store  # noqa: F401 - imported once for all processes
 
     _end_blas_threads()

@@ -16,9 +16,8 @@ from pathlib import Path
 from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.job import JobFile
-from orch_core.local import script_location, stack_dump_signal
-from orch_core.worker import script_loader
-from orch_core.worker.internals import import_hooks
+from orch_runtime.api.host import script_location, stack_dumps
+from orch_runtime.api.process import import_hooks, script_loader
 from orch_torchrun import error_file, inherited_mark, preloading
 from orch_torchrun.process.start_instructions import VARIABLE, Order, RankOrder
 
@@ -45,7 +44,7 @@ def _run_rank(order: RankOrder) -> None:
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
     spec = codec.decode(JobFile, (folder / "job.json").read_bytes()).spec
     with contextlib.suppress(OSError):  # the agent sees that there is no handler
-        stack_dump_signal.write_on_signal(stack_dump_signal.path_of(folder, worker))
+        stack_dumps.write_on_signal(stack_dumps.path_of(folder, worker))
     _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     failed: list[Exception] = []
@@ -84,7 +83,7 @@ def _observe_steps(order: RankOrder) -> None:
 
         step_hooks.install(order, at_start)
 
-    imports = import_hooks.Imports()
+    imports = import_hooks.ImportHooks()
     imports.after("torch", install)
     if at_start is None:
         sys.meta_path.insert(0, imports)

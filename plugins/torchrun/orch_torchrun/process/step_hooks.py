@@ -18,8 +18,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from orch_core.local import step_timing_ring_buffer as timing
-from orch_core.local.shared_memory import attach
+from orch_runtime.api.host import attach
+from orch_runtime.api.host import step_journal as timing
 from orch_torchrun import preloading
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.start_instructions import RankOrder

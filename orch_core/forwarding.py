@@ -1,0 +1,65 @@
+"""The table of names that programs import from `orch_core`, although other distributions define them.
+
+This is the only module of the core that names those distributions, apart from the type stubs for the same names.
+Nothing is imported before it is used, so processes that do not train never load torch.
+"""
+
+import sys
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+#: The module that stands for a forwarded module, or that defines a forwarded name of `orch_core`.
+FORWARDED = {
+    "orch_core.init": "orch_runtime.worker.run",
+    "orch_core.Run": "orch_runtime.worker.run",
+    "orch_core.mixed": "orch_runtime.worker.run",
+    "orch_core.shuffled": "orch_runtime.worker.run",
+    "orch_core.testing.checkpoint": "orch_testing.checkpoint",
+    "orch_core.testing.consensus": "orch_testing.consensus",
+    "orch_core.testing.fake_device": "orch_testing.fake_device",
+    "orch_core.testing.live": "orch_testing.live",
+    "orch_core.testing.netns": "orch_testing.netns",
+    "orch_core.testing.sync": "orch_testing.sync",
+}
+
+
+def name(attribute: str) -> Any:
+    """Return a forwarded attribute of `orch_core`."""
+    if (module := FORWARDED.get(f"orch_core.{attribute}")) is None:
+        raise AttributeError(f"module 'orch_core' has no attribute {attribute!r}")
+    return getattr(_import(module), attribute)
+
+
+def install() -> None:
+    """Make the forwarded modules importable. Python asks the finder only for modules that it cannot find otherwise."""
+    sys.meta_path.append(_Finder())
+
+
+class _Finder:
+    """An importer that gives a module of another distribution a second name."""
+
+    def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        is_module = fullname in FORWARDED and fullname.count(".") > 1
+        return ModuleSpec(fullname, self) if is_module else None  # type: ignore[arg-type]  # Loader is slow to import
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create a placeholder, which :meth:`exec_module` replaces."""
+
+    def exec_module(self, placeholder: ModuleType) -> None:
+        sys.modules[placeholder.__name__] = _import(FORWARDED[placeholder.__name__])
+
+
+def _import(module: str) -> ModuleType:
+    """Import `module`. If its distribution is missing, the error has the command that installs it."""
+    package = module.partition(".")[0]
+    try:
+        return import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name != package:
+            raise
+        from orch_core.extras import install_command
+
+        command = install_command(package.removeprefix("orch_"))
+        raise ModuleNotFoundError(f"{package} is not installed: run {command}", name=package) from None

@@ -1,0 +1,1 @@
+from orch_testing.checkpoint import *  # noqa: F403

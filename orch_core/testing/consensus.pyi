@@ -1,0 +1,1 @@
+from orch_testing.consensus import *  # noqa: F403

@@ -1,0 +1,1 @@
+from orch_testing.live import *  # noqa: F403

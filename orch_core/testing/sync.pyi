@@ -1,0 +1,1 @@
+from orch_testing.sync import *  # noqa: F403

@@ -1,1 +1,0 @@
-"""Optimizer state that is divided among the workers."""

@@ -1,0 +1,55 @@
+"""Building blocks for framework adapters, which make a script compute the same results with and without orch.
+
+The adapters do not infer from a script's settings what its batches, losses and totals mean. They observe:
+
+* :mod:`.script_variables` and :mod:`.object_changes` find the script's state by comparing its variables and attributes.
+  :mod:`.script_state` sends what has changed since training began to new workers and to checkpoints.
+* :mod:`.trial` computes real samples whole and in parts. A batch is divided only if the parts give
+  the gradient of the whole, and if :mod:`.merge_rules` can merge every other value that the passes produce.
+  :mod:`.trial_passes` and :mod:`.shared_trial` run a trial's passes.
+* :mod:`.training` runs the steps, with the data of :mod:`.micro_batches`.
+  :mod:`.shared_evaluation` shares evaluations.
+* :mod:`.custom_loop` runs the steps of a script that has a training loop of its own.
+"""
+
+from orch_adapters.batch_order import Interleaved
+from orch_adapters.batch_streams import as_data_loader
+from orch_adapters.custom_loop import CustomLoop
+from orch_adapters.main_calls import from_main, main_first, wait_for_main
+from orch_adapters.object_changes import APPEND, Snapshot
+from orch_adapters.outcomes import Outcome, Piece, count_tokens
+from orch_adapters.script_state import EarlierState, EarlierVariables
+from orch_adapters.script_variables import is_own, is_own_module, script_frames
+from orch_adapters.shared_evaluation import load, share
+from orch_adapters.training import MicroBatchLoader, Training, ranks_of, say, start
+from orch_adapters.variable_liveness import parsed
+from orch_runtime.api.training import Generators, readers
+
+__all__ = [
+    "APPEND",
+    "CustomLoop",
+    "EarlierState",
+    "EarlierVariables",
+    "Generators",
+    "Interleaved",
+    "MicroBatchLoader",
+    "Outcome",
+    "Piece",
+    "Snapshot",
+    "Training",
+    "as_data_loader",
+    "count_tokens",
+    "from_main",
+    "is_own",
+    "is_own_module",
+    "load",
+    "main_first",
+    "parsed",
+    "ranks_of",
+    "readers",
+    "say",
+    "script_frames",
+    "share",
+    "start",
+    "wait_for_main",
+]

@@ -1,0 +1,177 @@
+"""The order in which a script's DataLoader gives its batches under plain Python, for any epoch and on any worker."""
+
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import islice
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, RandomSampler
+
+from orch_runtime.api.training import Generators, split_by_rank
+
+_FOLLOW_FROM_EPOCH = ("SeedableRandomSampler", "DistributedSampler", "SequentialSampler")
+
+
+class EpochOrder:
+    """The micro-batches of each epoch, as lists of sample indices.
+
+    A shuffling sampler draws from the script's global generators, which orch seeds for each step. So this class has
+    copies of them as they were when training began, and repeats the draws of plain Python: one whenever a loop over
+    any DataLoader begins, and the sampler's own. The order equals that of plain Python if the model draws nothing
+    itself. It is the same on all workers in any case, because a worker that joins late repeats the earlier epochs.
+
+    Args:
+        batch_sampler: The loader's batch sampler.
+        generator: The loader's own generator, if it has one.
+        first: The first epoch of the script.
+        generators: The global generators when that epoch begins. By default they are taken as they are now.
+        other_loops: Given an epoch, returns how many loops over other loaders have begun before it.
+    """
+
+    def __init__(
+        self,
+        batch_sampler: Any,
+        *,
+        generator: torch.Generator | None = None,
+        first: int = 0,
+        generators: Generators | None = None,
+        other_loops: Callable[[int], int] = lambda epoch: 0,
+    ) -> None:
+        self.batch_sampler, self._generator, self._other_loops = batch_sampler, generator, other_loops
+        self._generators = generators or Generators.now()
+        self._epoch, self._loops = first - 1, 0
+        self._batches: list[Any] = []
+
+    def __len__(self) -> int:
+        return len(self.batch_sampler)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Do nothing. The method's presence signals to the loader that the order is determined by the epoch."""
+
+    def of(self, epoch: int) -> list[Any]:
+        """Return the micro-batches of `epoch`, which must not be earlier than the epoch of the previous call."""
+        with self._own_generators():
+            while self._epoch < epoch:
+                self._begin_next_epoch()
+                self._batches = self._draw(needed=self._epoch == epoch)
+        return self._batches
+
+    def _begin_next_epoch(self) -> None:
+        self._epoch += 1
+        before, self._loops = self._loops, self._other_loops(self._epoch)
+        for _ in range(self._loops - before):
+            _draw_seed(None)
+
+    def _draw(self, *, needed: bool) -> list[Any]:
+        _draw_seed(self._generator)
+        parts = _chain(self.batch_sampler)
+        for part in parts:
+            if callable(set_epoch := getattr(part, "set_epoch", None)):
+                set_epoch(self._epoch)
+        if not needed and type(parts[0]) is BatchSampler and len(parts) == 2:
+            if type(parts[1]) is RandomSampler and parts[1].generator is None:
+                _draw_seed(None)
+                return []
+            if type(parts[1]).__name__ in _FOLLOW_FROM_EPOCH:
+                return []
+        return [[*batch] for batch in self.batch_sampler]
+
+    @contextmanager
+    def _own_generators(self) -> Iterator[None]:
+        outside = Generators.now()
+        self._generators.put_back()
+        try:
+            with split_by_rank.as_zero():
+                yield
+        finally:
+            self._generators = Generators.now()
+            outside.put_back()
+
+
+class OpaqueOrder(EpochOrder):
+    """The batches of an iterable that orch cannot look into, such as a wrapper around a DataLoader.
+
+    Every worker iterates over all of it. To the rest of orch it is a data set whose samples are those batches.
+    `kept` is the number of batches that a step may need again.
+    """
+
+    def __init__(self, iterable: Any, kept: int, **options: Any) -> None:
+        super().__init__(iterable, **options)
+        self._kept = kept
+        self._start = self._generators  # when the epoch began
+        self._next_start: Generators | None = None  # after its first batch
+        self._iterator: Iterator[Any] = iter(())
+        self._position = 0
+        self._recent: dict[int, Any] = {}
+
+    def of(self, epoch: int) -> list[Any]:
+        while self._epoch < epoch:
+            self._generators = self._next_start or self._generators
+            with self._own_generators():
+                self._begin_next_epoch()
+            self._start = self._generators
+            self._restart()
+            self[0]  # a loader shuffles when it is asked for its first batch
+            self._next_start = self._generators
+        return [[number] for number in range(len(self))]
+
+    def _restart(self) -> None:
+        self._generators, self._position, self._recent = self._start, 0, {}
+        with self._own_generators():
+            if callable(set_epoch := getattr(self.batch_sampler, "set_epoch", None)):
+                set_epoch(self._epoch)
+            self._iterator = iter(self.batch_sampler)
+
+    def __getitem__(self, number: int) -> Any:
+        if number < self._position and number not in self._recent:
+            self._restart()
+        with self._own_generators():
+            for batch in islice(self._iterator, max(0, number + 1 - self._position)):
+                self._recent[self._position] = batch
+                self._recent.pop(self._position - 2 * self._kept, None)
+                self._position += 1
+        if number not in self._recent:
+            raise IndexError(f"{type(self.batch_sampler).__name__} gives {self._position} batches, not {len(self)}")
+        return self._recent[number]
+
+
+class Interleaved:
+    """The batches of torchrun's processes as one batch sampler: the first of each rank, then the second, and so on.
+
+    `of_ranks` takes the batch sampler of a single process and returns one for each rank.
+    """
+
+    def __init__(self, sampler: Any, of_ranks: Callable[[Any], Iterable[Any]]) -> None:
+        self.sampler, self._of_ranks = sampler, of_ranks
+
+    def __iter__(self) -> Iterator[Any]:
+        drawn = _Drawn(self.sampler)
+        vars(drawn).update({name: getattr(self.sampler, name, None) for name in ("batch_size", "drop_last")})
+        return (batch for row in zip(*self._of_ranks(drawn), strict=False) for batch in row)
+
+    @functools.cached_property
+    def _length(self) -> int:
+        lengths = [*map(len, self._of_ranks(self.sampler))]
+        return min(lengths) * len(lengths)
+
+    def __len__(self) -> int:
+        return self._length
+
+
+class _Drawn(list[Any]):
+    """The batches of one epoch, with the attributes of their sampler. All ranks draw the same ones."""
+
+
+def _draw_seed(generator: torch.Generator | None) -> None:
+    torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+
+
+def _chain(sampler: Any) -> list[Any]:
+    """Return a sampler, and the samplers that it draws from."""
+    parts: list[Any] = []
+    while sampler is not None and all(part is not sampler for part in parts):
+        parts.append(sampler)
+        sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))
+    return parts

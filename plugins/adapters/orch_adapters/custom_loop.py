@@ -1,0 +1,364 @@
+"""A script's own loop over a framework's batches, in which the code after the backward pass sees the whole batch.
+
+If the batch is divided, each pass is a run of the loop's body up to its backward pass, as with ``run.loader``.
+What the pass has changed is merged as in :mod:`orch_adapters.training`. So are the variables that
+the script reads after the backward pass, such as the loss and the logits.
+
+If it is not divided, every worker runs the body on the whole batch, and one of them runs the backward pass. That needs
+no second run of the body, so it also works for loops that orch cannot repeat, such as those that call `next()`.
+"""
+
+import ast
+import sys
+import zlib
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_adapters import object_changes, variable_liveness
+from orch_adapters.evidence import Division
+from orch_adapters.object_changes import SENT_BYTES, Snapshot
+from orch_adapters.outcomes import Outcome, Piece
+from orch_adapters.script_variables import SCALARS, Variables, scope_name, scopes_of, script_frames
+from orch_adapters.training import MicroBatchLoader, Training, undoable
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_runtime.api.training import IterationStage, LoaderLoop, _Iteration, frame_variables, loop_body
+
+Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
+
+
+class CustomLoop(LoaderLoop):
+    """The iterator that drives a training loop that the script has written itself, over `loader`.
+
+    Args:
+        name: Distinguishes this loader from the script's other ones.
+        joins_within: Whether a new worker can start in the middle of a loop whose body cannot be repeated.
+        loss_factor: Turns the loss that is differentiated into the one that orch shows.
+    """
+
+    saves_early_failures = False  # leaving the loop replaces the script's state from the start of the step
+
+    def __init__(
+        self, training: Training, loader: MicroBatchLoader, name: str, *, joins_within: bool, loss_factor: float = 1.0
+    ) -> None:
+        super().__init__(training.session.loops.batch_loop, loader, training.session.variables, shares=True)
+        self._training, self._micro_batches, self._name = training, loader, name
+        self._joins_within, self._loss_factor = joins_within, loss_factor
+        self._has_begun = False
+        self._before: Snapshot | None = None  # when the present run of the body began
+        self._observed = Outcome()  # at its backward pass
+        self._loss: Tensor | None = None
+        self._places: dict[str, Slot] = {}  # of the variables that the script reads after its own backward pass
+        self._calls: dict[str, Callable[[Any], None]] = {}
+        self._deferred: dict[str, Any] = {}
+        self._merged = Outcome()
+        self._samples: Sequence[Sequence[Any]] = ()  # for a trial
+        loader.is_single, loader.decide = True, training.decide
+
+    def __next__(self) -> Any:
+        frame = sys._getframe(1)
+        if not self._has_begun:
+            self._act(self._begin, frame)
+        data = self._act(self._next)
+        self._data, self._loss, self._deferred, self._places = data, None, {}, {}
+        if self._stage is IterationStage.LATE:
+            self._before = Snapshot(self._training.objects)
+        else:
+            self._before = self._training.open_step(self._micro_batches)
+            self._samples = self._training.trial_samples() if self._body is not None else ()
+        if self._body is not None:
+            self._body.begin({})
+        self._count(frame)
+        return data
+
+    def _begin(self, frame: FrameType) -> None:
+        training, self._has_begun = self._training, True
+        training.objects.scopes |= scopes_of(frame)
+        training.state.begin_loop()
+        try:
+            self._body = found = loop_body.Body.of(self, frame)
+        except LoopError as error:
+            reason = str(error).replace("run.loader()", "the data loader").partition("): ")[0] + ")"
+            if training.ranks:
+                raise ConfigurationError(
+                    f"--per-worker-batches needs a plain loop over the data, but {reason}"
+                ) from error
+            if training.run.shards > 1:
+                training.report_obstacle(reason, remedy="`for batch in loader:` would let them share each batch")
+            self._micro_batches.decide = lambda micro_batches, shards: Division.NONE
+            self._steps.history.irregular |= not self._joins_within
+            return
+        training.site = f"{self._name} {zlib.crc32(ast.dump(found.loop).encode()):08x}"
+        scope, targets = scope_name(found.frame), loop_body._stored([found.loop.target])
+        assigned = loop_body._stored(found._first_part) - loop_body._handed_on(found.loop)
+        self._temporaries = targets | {name for name in assigned if not training.state.existed((scope, name))}
+        training.objects.temporaries |= {(scope, name) for name in self._temporaries}
+
+    @property
+    def is_last(self) -> bool:
+        """Whether no batch follows the present one."""
+        return self._context.position.is_last_batch
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the script is getting the current batch again, because it skipped its shard and other workers did
+        not.
+        """
+        return self._stage is IterationStage.LATE
+
+    def defer(self, name: str, value: Any, call: Callable[[Any], None]) -> None:
+        """Call `call(value)` with the value for the whole batch: now, or after the backward pass if it is divided."""
+        is_divided = (
+            self._stage in (IterationStage.PASS, IterationStage.LATE) and self._training.division is not Division.NONE
+        )
+        if not (is_divided or self._stage is IterationStage.AGAIN):
+            call(value)
+            return
+        name = f"the argument of {name} (call {len(self._deferred) + 1})"
+        self._deferred[name], self._calls[name] = value, call
+
+    # ---------------------------------------------------------------- the backward pass
+
+    def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
+        stage = self._stage
+        if stage in (IterationStage.OVER, IterationStage.OUTER):
+            run()
+            return
+        self._loss = loss if isinstance(loss, Tensor) and loss.numel() == 1 else None
+        if self._loss is not None:
+            self._training.note_loss(self._loss)
+        if stage is IterationStage.AGAIN or self._training.division is not Division.NONE:
+            self._observe(sys._getframe(1), is_replay=stage is IterationStage.AGAIN)
+        super().backward(loss, run)
+        if stage is IterationStage.LATE:
+            self._undo()
+            self._set_variables()
+
+    def _observe(self, frame: FrameType | None, *, is_replay: bool) -> None:
+        """Record the loss, variables and state changes that the current run of the loop body has produced.
+
+        `frame` is the frame that called the backward pass, or None if the body did not call it.
+        """
+        assert self._body is not None
+        assert self._before is not None
+        places, scopes = {}, {}
+        if frame is not None:
+            callers = script_frames(frame)
+            is_loop = [
+                loop_body.ITEMS in frame_variables.seen(one, [loop_body.ITEMS])
+                if is_replay
+                else one is self._body.frame
+                for one in callers
+            ]
+            if is_replay and self._body.frame.f_code.co_name == "<module>":
+                is_loop = [one.f_code.co_name == "<module>" for one in callers]
+            *helpers, loop = callers[: is_loop.index(True) + 1]
+            if is_replay and loop.f_code.co_name != "<module>":
+                scopes = {scope_name(self._body.frame): frame_variables.variables(loop)}
+            places = dict(self._read_later(loop, helpers))
+        if not is_replay:
+            self._places = places
+        results = {name: value for name, (_, _, value) in places.items()} | self._deferred
+        loss = None if self._loss is None else float(self._loss.detach())
+        changed = object_changes.sendable(self._before.changes(scopes), SENT_BYTES)
+        self._observed = Outcome(loss, object_changes.detached(results), changed)
+
+    def _read_later(self, loop: FrameType, helpers: Sequence[FrameType]) -> Iterator[tuple[str, Slot]]:
+        """Yield the values that the pass has computed and that the script reads after its backward pass."""
+        assert self._body is not None
+        assert self._before is not None
+        accesses = variable_liveness.read_later(loop, self._body.frame.f_code)
+        yield from _places("", loop, [access for access in accesses if access[0] in self._temporaries])
+        known = {id(entry.value) for entry in self._before.table.entries.values()} if helpers else set()
+        for frame in helpers:
+            own = frame_variables.variables(frame)
+            others = {
+                name for name, value in own.items() if callable(value) or id(value) in known or _is_context(value)
+            }
+            others -= {name for name, value in own.items() if type(value) in SCALARS}
+            accesses = variable_liveness.read_later(frame)
+            yield from _places(
+                f" in {frame.f_code.co_name}()", frame, [one for one in accesses if one[0] not in others]
+            )
+
+    def _undo(self, *, completely: bool = False) -> None:
+        """Undo the changes that the current run of the loop body has made to the script's objects.
+
+        A second call does nothing. Objects that cannot be sent to other workers stay changed, unless `completely` is
+        set.
+        """
+        before, self._before = self._before, None
+        if before is not None:
+            before.restore(self._observed.changes if completely else undoable(self._observed.changes))
+
+    def _compute(self, trip: _Iteration, run: Callable[[], None]) -> None:
+        self._batch_loop.enter(trip.batch)
+        if self._training.division is Division.NONE:
+            self._compute_whole(trip, run)
+        else:
+            self._compute_parts(trip, run)
+        self._samples, self._data, self._loss, self._stage = (), None, None, IterationStage.OUTER
+
+    def _compute_whole(self, trip: _Iteration, run: Callable[[], None]) -> None:
+        """Compute a step whose batch is not divided, reusing the forward pass that the script has already run.
+
+        One shard holds all samples, and only the worker that is assigned that shard calls `run`, the backward pass.
+        """
+        passes, training, has_run = trip.passes, self._training, False
+        if self._loss is not None:
+            training.run.log(loss=self._shown * float(self._loss.detach()))
+        for _ in passes.run_step():
+            assert self._steps.work.task is not None
+            if has_run:
+                self._steps.give_way("it would have to repeat a backward pass")
+            passes.count(trip.began)
+            if not self._steps.work.task.rehearsal:
+                run()
+                has_run = True
+            elif self._loss is not None:
+                self._stage = IterationStage.OUTER
+                self._loss.backward(retain_graph=True)
+            trip.watch(None)
+            passes.end()
+        passes.advance_loader()
+        trip.watch(None)
+        self._carried.leave()
+        self._context.current_pass.end()
+        self._end(trip)
+        training.close_step()
+        if self._samples and self._loss is not None:
+            assert self._before is not None
+            after, changed = Snapshot(training.objects), self._before.changes()
+            training.objects.changing |= changed.keys()
+            self._before.restore(changed)
+            training.run_trial(self._samples, self._try)
+            after.restore(after.changes())
+
+    def _compute_parts(self, trip: _Iteration, run: Callable[[], None]) -> None:
+        """Compute this worker's shards of a divided batch, then apply the merged outcome of all shards.
+
+        The forward pass that the script has already run is reused if its shard is the one that this worker is to
+        compute first. The loop body is replayed for every other shard.
+        """
+        passes, training, has_loss = (
+            trip.passes,
+            self._training,
+            self._stage is IterationStage.PASS and self._loss is not None,
+        )
+        if not has_loss:
+            self._observe(None, is_replay=False)
+        is_own = trip.shard is not None and trip.shard == passes.expected
+        if not is_own:
+            trip.watch(None)
+            passes.drop()
+        for shard in passes.run_step():
+            if is_own and shard == trip.shard:
+                passes.count(trip.began)
+                pieces, weight = training.weigh([self._data])
+                run()
+                trip.watch(None)
+                training.send(pieces, [self._counted(pieces[0])], weight, self._shown)
+                self._undo()
+            else:
+                trip.watch(None)
+                self._undo()
+                data = passes.begin(shard)
+                pieces, weight = training.weigh([data])
+                with passes.watched(data):
+                    outcome = self._replay(pieces[0], is_trial=False)
+                training.send(pieces, [outcome], weight, self._shown)
+            passes.end()
+            is_own = False
+        passes.advance_loader()
+        trip.watch(None)
+        self._undo()
+        self._end(trip)
+        (self._merged,) = training.receive(self._samples, self._try)
+        training.apply(self._merged)
+        if has_loss:
+            self._set_variables()
+
+    @property
+    def _shown(self) -> float:
+        return self._loss_factor / self._training.session.loss_scale
+
+    def _counted(self, piece: Piece) -> Outcome:
+        return Outcome(self._observed.loss, self._observed.results, self._observed.changes, piece.counts)
+
+    def _try(self, pieces: Sequence[Piece]) -> list[Outcome]:
+        return [self._replay(piece, is_trial=True) for piece in pieces]
+
+    def _replay(self, piece: Piece, *, is_trial: bool) -> Outcome:
+        """Replay the loop body on `piece` up to its backward pass, undo its changes, and return the outcome."""
+        assert self._body is not None
+        self._before, self._loss, self._deferred = Snapshot(self._training.objects), None, {}
+        self._stage, self._observed = IterationStage.AGAIN, Outcome()
+        try:
+            with suppress(loop_body.Done):
+                self._body.run(piece.inputs, {})
+        finally:
+            if self._loss is None:  # the script has skipped the batch, or has failed
+                self._observe(None, is_replay=True)
+            self._undo(completely=is_trial)
+            self._stage = IterationStage.OUTER
+        if self._computed:
+            self._steps.gradients.put(self._computed)
+            self._computed = []
+        return self._counted(piece)
+
+    def _set_variables(self) -> None:
+        """Set the variables that the script reads after `backward` to their whole-batch values, and make deferred
+        calls.
+        """
+        for name, value in self._merged.results.items():
+            if name in self._calls:
+                self._calls[name](value)
+            elif name in self._places:
+                holder, key, own = self._places[name]
+                if isinstance(own, Tensor) or not object_changes.is_equal(own, value):
+                    holder[key] = value.to(own.device) if isinstance(own, Tensor) else value
+        self._places, self._merged = {}, Outcome()
+
+
+def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.Access]) -> Iterator[tuple[str, Slot]]:
+    """Yield a display name and a (container, key, value) triple for each value in `frame` that `accesses` read.
+
+    A mutable mapping yields one triple for each item. `where` is appended to each name.
+    """
+    known = frame_variables.seen(frame, {access[0] for access in accesses}) if accesses else {}
+    is_module = frame.f_code.co_name == "<module>"
+    local = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
+    for name, *keys in sorted(accesses, key=str):
+        if name not in known or not (is_module or name in local):
+            continue
+        holder: Any = frame.f_globals if is_module else Variables(frame)
+        key, value = name, known[name]
+        for inner in keys:
+            inside = (
+                value
+                if isinstance(value, Mapping)
+                else None
+                if isinstance(value, Tensor)
+                else getattr(value, "__dict__", None)
+            )
+            if inside is None or inner not in inside:
+                break
+            holder, key, value, name = inside, inner, inside[inner], f"{name}.{inner}"
+        if isinstance(value, MutableMapping):
+            yield from ((f"{name}.{item}{where}", (value, item, value[item])) for item in value)
+        else:
+            yield f"{name}{where}", (holder, key, value)
+
+
+def _is_context(value: Any) -> bool:
+    """Return whether `value` is training machinery (optimizer, scheduler, accelerator, progress bar or logger)."""
+    package = type(value).__module__.partition(".")[0]
+    return isinstance(value, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler) or package in (
+        "accelerate",
+        "tqdm",
+        "logging",
+    )

@@ -1,0 +1,183 @@
+"""Rules that make one value out of the values that several parts of a batch have produced.
+
+No rule is assumed. :mod:`orch_adapters.trial` computes a batch both whole and in parts, and
+keeps for each value the rules that reproduce the whole. A value is anything that a pass produces besides its gradient:
+a change of the script's objects, a logged number, an output of `training_step`.
+"""
+
+import functools
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from orch_adapters.object_changes import is_equal
+
+SAMPLES = "samples"
+#: What a loss or a logged mean may be a mean over. Without padding all are equivalent, and the first one is used.
+COUNTS = ("items", "shifted labels", "labels", SAMPLES, "tokens", "shifted tokens")
+MEANS = tuple(f"mean over {count}" for count in COUNTS)
+
+ADD, SUM, LAST, CONCATENATE = "add changes", "sum", "last", "concatenate"
+PART_RULES = (*MEANS, ADD, SUM, CONCATENATE, "max", "min")  # for the parts of one micro-batch
+SEQUENCE_RULES = (ADD, LAST, "max", "min")  # for micro-batches that a single process computes one after the other
+
+_NUMBERS = (int, float, np.number, np.bool_, np.ndarray, Tensor)
+_MISMATCH = (ArithmeticError, KeyError, RuntimeError, TypeError, ValueError)
+
+
+@dataclass(frozen=True, slots=True)
+class Parts:
+    """The values that the parts have produced for one name.
+
+    `before` is the value before they ran, or None. `counts` has, for each part, its numbers of samples, labels and so
+    on.
+    """
+
+    name: str
+    values: Sequence[Any]
+    before: Any
+    counts: Sequence[Mapping[str, float]]
+
+    def keys(self) -> Sequence[Any] | None:
+        """Return the indices or keys that all `values` share, or None unless all are collections with equal keys."""
+        found = [_keys(value) for value in self.values]
+        return found[0] if all(keys == found[0] for keys in found) else None
+
+    def item(self, key: Any) -> "Parts":
+        before = self.before[key] if key in (_keys(self.before) or ()) else None
+        return Parts(f"{self.name}[{key!r}]", [value[key] for value in self.values], before, self.counts)
+
+
+def matching(parts: Parts, whole: Any, rules: Sequence[str], tolerance: float) -> Iterator[tuple[str, list[str]]]:
+    """Yield the name of each value nested in `whole`, with those of `rules` that reproduce it from `parts`."""
+    if (keys := parts.keys()) is not None and keys == _keys(whole):
+        for key in keys or ():
+            yield from matching(parts.item(key), whole[key], rules, tolerance)
+        return
+    scale = max(_distance(value, parts.before) for value in (whole, *parts.values))
+    yield parts.name, [rule for rule in rules if _gives(rule, parts, whole, tolerance * scale)]
+
+
+def _gives(rule: str, parts: Parts, whole: Any, allowed: float) -> bool:
+    try:
+        return is_close(_combine(rule, parts), whole, allowed)
+    except _MISMATCH:
+        return False
+
+
+def merge(
+    parts: Parts, known: Mapping[str, Sequence[str]], fallback: Sequence[str], doubt: Callable[[str], None]
+) -> Any:
+    """Merge the values that the parts of a batch have produced into the value for the whole batch.
+
+    Args:
+        known: The rules that trials have found, by the value's name.
+        fallback: The rules to try if none is known.
+        doubt: Called with the name if no rule is known, or if the known ones give different values. Trials cannot
+            distinguish a sum from a mean while a value is zero.
+    """
+    if len(parts.values) == 1:
+        return parts.values[0]
+    if not known.get(parts.name) and (keys := parts.keys()) is not None:
+        items = {key: merge(parts.item(key), known, fallback, doubt) for key in keys}
+        return items if isinstance(parts.values[0], dict) else type(parts.values[0])(items.values())
+    found = [*_candidates(known.get(parts.name, ()), parts)]
+    if not found or not all(is_close(one, found[0], 1e-3 * magnitude(found[0])) for one in found[1:]):
+        doubt(parts.name)
+    return found[0] if found else next(_candidates(fallback, parts), parts.values[0])
+
+
+def _candidates(rules: Sequence[str], parts: Parts) -> Iterator[Any]:
+    """Yield the merged value under each applicable rule. Only the first applicable weighted mean is used."""
+    has_mean = False
+    for rule in rules:
+        if not (has_mean and rule in MEANS):
+            with suppress(*_MISMATCH):
+                yield _combine(rule, parts)
+                has_mean |= rule in MEANS
+
+
+def _combine(rule: str, parts: Parts) -> Any:
+    """Merge the parts' values into one by `rule`, such as a sum, a weighted mean or a concatenation.
+
+    Raises one of the exceptions in `_MISMATCH` if the rule cannot be applied to these values.
+    """
+    values, first = parts.values, parts.values[0]
+    if rule == LAST:
+        return values[-1]
+    if rule == CONCATENATE:
+        if isinstance(first, list | tuple):
+            return type(first)(item for value in values for item in value)
+        return torch.cat([*values]) if isinstance(first, Tensor) else np.concatenate(values)
+    if rule in MEANS:
+        return _mean(values, [counts[rule.removeprefix("mean over ")] for counts in parts.counts])
+    if not all(isinstance(value, _NUMBERS) and np.shape(value) == np.shape(first) for value in values):
+        raise TypeError(rule)
+    if rule in ("max", "min"):
+        library = torch if isinstance(first, Tensor) else np if isinstance(first, np.ndarray) else None
+        pick = {"max": max, "min": min}[rule] if library is None else getattr(library, f"{rule}imum")
+        return functools.reduce(pick, values)
+    before = parts.before if rule == ADD and parts.before is not None else 0
+    before = before.detach().to(first.device) if isinstance(before, Tensor) and isinstance(first, Tensor) else before
+    return functools.reduce(lambda total, value: total + (value - before), values)
+
+
+def _mean(values: Sequence[Any], weights: Sequence[float]) -> Any:
+    counted = [(value, weight) for value, weight in zip(values, weights, strict=True) if weight] or [(values[0], 1.0)]
+    first = counted[0][0]
+    if all(is_equal(value, first) for value, _ in counted):
+        return first
+    if not all(_is_real(value) and np.shape(value) == np.shape(first) for value, _ in counted):
+        raise TypeError("only real numbers of one shape have a mean")
+    total = sum(weight for _, weight in counted)
+    return sum(value * (weight / total) for value, weight in counted)
+
+
+def is_close(one: Any, other: Any, allowed: float) -> bool:
+    """Return whether two plain values are equal, with floats compared within `allowed` plus rounding error."""
+    if (keys := _keys(one)) is not None:
+        return keys == _keys(other) and all(is_close(one[key], other[key], allowed) for key in keys)
+    if not (_is_real(one) and _is_real(other)):
+        return is_equal(one, other)
+    ours, theirs = _as_tensor(one), _as_tensor(other)
+    rounding = 4 * torch.finfo(other.dtype).eps if isinstance(other, Tensor) else 1e-7
+    return ours.shape == theirs.shape and torch.allclose(ours, theirs, rounding, allowed, equal_nan=True)
+
+
+def magnitude(value: Any) -> float:
+    """Return the largest finite absolute value among the real numbers in a plain value."""
+    return _distance(value, None)
+
+
+def _distance(value: Any, before: Any) -> float:
+    if (keys := _keys(value)) is not None:
+        return max((_distance(value[key], None) for key in keys), default=0.0)
+    if not _is_real(value) or not math.prod(np.shape(value)):
+        return 0.0
+    found = _as_tensor(value).nan_to_num(0.0, 0.0, 0.0)
+    size = float(found.abs().max())
+    if isinstance(before, _NUMBERS) and np.shape(before) == np.shape(value):  # a total grows, its changes do not
+        return min(size, float((found - _as_tensor(before)).nan_to_num(0.0, size, size).abs().max())) or size
+    return size
+
+
+def _keys(value: Any) -> list[Any] | None:
+    if type(value) is dict:
+        return [*value]
+    return [*range(len(value))] if type(value) in (list, tuple) else None
+
+
+def _is_real(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return value.is_floating_point()
+    return isinstance(value, float | np.floating) or (isinstance(value, np.ndarray) and value.dtype.kind == "f")
+
+
+def _as_tensor(value: Any) -> Tensor:
+    return value.detach().cpu().double() if isinstance(value, Tensor) else torch.tensor(np.array(value, np.float64))

@@ -1,0 +1,288 @@
+"""Loaders whose batches are a framework's optimizer steps, and whose shards respect its micro-batches."""
+
+import copy
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import accumulate, chain, pairwise
+from operator import itemgetter, length_hint
+from typing import Any
+
+from torch.utils.data import IterableDataset
+
+from orch_adapters.batch_order import EpochOrder, OpaqueOrder
+from orch_adapters.evidence import Division, Span, divide
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Shard
+from orch_runtime.api.training import (
+    Generators,
+    Loader,
+    ReadingOrder,
+    Session,
+    ShardSamples,
+    StreamLoader,
+    checksum,
+    cut,
+    moved,
+    seed_of,
+    seed_sample,
+    taste,
+)
+
+_SEEDS_BY_RANK = ("seed_worker", "pl_worker_init_function")  # of transformers and Lightning; orch seeds by sample
+
+Decide = Callable[[int, int], Division]  # takes the numbers of micro-batches and of shards
+
+
+class MicroBatches:
+    """The part that loaders for map-style data sets and for streams have in common.
+
+    Attributes:
+        accumulation: The micro-batches of a full step, for each rank.
+        ranks: The processes whose batches a step has with per-worker batches; otherwise 0.
+        decide: Chooses the division of a step.
+        limit: The most micro-batches in an epoch of a map-style data set, for each rank.
+        is_single: Whether `load` returns the one piece of a shard itself, and not a list of pieces.
+    """
+
+    accumulation: int
+    ranks: int
+    decide: Decide
+    is_single = False
+    limit: int | None = None
+    _session: Session
+    _collate: Callable[[list[Any]], Any]
+
+    def sizes(self, start: int) -> Sequence[int]:
+        """Return the sizes of the micro-batches of the step that begins at `start`."""
+        raise NotImplementedError
+
+    def samples(self, start: int, count: int) -> list[Any]:
+        """Return the first `count` samples, uncollated, of the step that begins at sample position `start`."""
+        raise NotImplementedError
+
+    def division(self, start: int, shards: int) -> Division:
+        return Division.RANKS if self.ranks else self.decide(len(self.sizes(start)), shards)
+
+    def spans(self, start: int, shards: int) -> list[list[Span]]:
+        """Return, for each shard, the sample ranges that it computes in the step that begins at `start`."""
+        return divide(self.sizes(start), shards, self.division(start, shards))
+
+    def cuts(self, start: int, shards: int) -> tuple[int, ...]:
+        return 0, *accumulate(sum(len(span.positions) for span in own) for own in self.spans(start, shards))
+
+    def collated(self, samples: Sequence[Any]) -> Any:
+        """Return a batch of copies of the samples, on the device. Collate functions often change their samples."""
+        try:
+            own = copy.deepcopy([*samples])
+        except (TypeError, RuntimeError):
+            own = [*samples]
+        return moved(self._collate(own), self._session.device, pin=False)
+
+
+class IndexedMicroBatches(MicroBatches, Loader):
+    """Micro-batches of a map-style data set, or of an iterable with a length."""
+
+    def __init__(self, session: Session, dataset: Any, order: EpochOrder, limit: int | None, **options: Any) -> None:
+        super().__init__(dataset, 1, seed=session.seed, device=session.device, sampler=order, **options)
+        self._session, self._collate = session, options["collate_fn"]
+        self._epoch_order, self.limit = order, limit
+        self._sizes: dict[int, list[int]] = {}  # by the start of a step
+
+    @property
+    def micro_batches(self) -> int:
+        """The number of micro-batches in an epoch, for each rank."""
+        count = len(self._epoch_order) // (self.ranks or 1)
+        return count if self.limit is None else min(count, self.limit)
+
+    def __len__(self) -> int:
+        return -(-self.micro_batches // self.accumulation)
+
+    def order_of(self, epoch: int, turn: int) -> ReadingOrder:
+        ranks = self.ranks or 1
+        batches = self._epoch_order.of(epoch)[: None if self.limit is None else self.limit * ranks]
+        if not batches or not all(batches):
+            raise ConfigurationError("the training data give an empty batch, or none: each needs at least one sample")
+        samples: list[Any] = []
+        self._sizes = {}
+        for first in range(0, len(batches), ranks * self.accumulation):
+            step = batches[first : first + ranks * self.accumulation]
+            step = [batch for rank in range(ranks) for batch in step[rank::ranks]]
+            self._sizes[len(samples)] = [*map(len, step)]
+            samples.extend(chain.from_iterable(step))
+        usual = max(map(sum, self._sizes.values()))
+        return ReadingOrder(
+            samples, usual, checksum(samples, self.sampling.subset), starts=[*self._sizes, len(samples)]
+        )
+
+    def samples_before(self, epoch: int, step: int) -> int:
+        """Return the number of samples in the first `step` steps of an epoch."""
+        starts = self.order_of(epoch, 0).starts
+        return starts[min(step, len(starts) - 1)]
+
+    def sizes(self, start: int) -> Sequence[int]:
+        if start in self._sizes:
+            return self._sizes[start]
+        whole = self._sizes[self.order.starts[self.order.number(start)]]  # resumed with another batch size
+        size = len(self.order.batch(start))
+        if self.ranks:
+            return [stop - first for first, stop in pairwise(cut(size, self.ranks, 0)) if stop > first]
+        return _chunks(size, max(whole))
+
+    def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
+        return self._task(start, shard, self.spans(start, shards)[shard])
+
+    def _task(self, start: int, shard: Shard, spans: Sequence[Span]) -> ShardSamples:
+        pieces = tuple(span.positions for span in spans)
+        samples = [self.order.samples[start + position] for piece in pieces for position in piece]
+        return ShardSamples(self.epoch, self.order.number(start), shard, samples, start, pieces)
+
+    def load(self, task: ShardSamples) -> Any:
+        pieces = super().load(task)
+        return pieces[0] if self.is_single else pieces
+
+    def samples(self, start: int, count: int) -> list[Any]:
+        generators = Generators.now()
+        try:
+            return self._samples.read(self._task(start, Shard(0), [Span(range(count), 0, count)]))
+        finally:
+            generators.put_back()
+
+    def tastes(self, start: int, shards: int, shard: Shard) -> set[int]:
+        """Load a shard of an earlier batch again, and return the checksums that it may have had then.
+
+        How that batch was divided among the shards is no longer known, so every possible division is tried.
+        """
+        sizes, found = self.sizes(start), set()
+        divisions = [Division.NONE, Division.WHOLE, *([Division.SPLIT] if len(sizes) < shards else [])]
+        for division in divisions:
+            self.load(self._task(start, shard, divide(sizes, shards, division)[shard]))
+            found.add(self.taste)
+        uncollated = self.samples(start, cut(sum(sizes), shards, self.order.usual)[1])  # as at commit 566e0ff
+        return {*found, taste(uncollated)}
+
+
+class StreamMicroBatches(MicroBatches, StreamLoader):
+    """Micro-batches of an IterableDataset. Each has `size` consecutive samples of the step."""
+
+    def __init__(
+        self, session: Session, dataset: Any, size: int, accumulation: int, ranks: int, **options: Any
+    ) -> None:
+        self._session, self._collate, self.size = session, options["collate_fn"], size
+        self._collates_later = accumulation > 1
+        super().__init__(
+            dataset,
+            size * accumulation * (ranks or 1),
+            steps=session.steps,
+            has_batch_norm=session.loops._has_batch_norm,
+            seed=session.seed,
+            device=session.device,
+            **options | ({"collate_fn": list} if self._collates_later else {}),
+        )
+        if self._collates_later:
+            self._moved = lambda samples: samples  # type: ignore[assignment]
+
+    @property
+    def micro_batches(self) -> int:
+        """The number of micro-batches in an epoch, for each rank. 0: the stream does not know its length."""
+        rows, size = length_hint(self.dataset), self.size * (self.ranks or 1)
+        return rows // size if self._batching.drop_last else -(-rows // size)
+
+    def samples_before(self, epoch: int, step: int) -> int:
+        """Return the number of samples in the first `step` steps of an epoch."""
+        return step * self._batching.size
+
+    def sizes(self, start: int) -> Sequence[int]:
+        if not self.ranks:
+            return _chunks(len(self.order.batch(start)), self.size)
+        return [len(span.positions) for own in self.spans(start, self.ranks) for span in own]
+
+    def spans(self, start: int, shards: int) -> list[list[Span]]:
+        """Return, for each shard, the sample ranges that it computes in the step that begins at `start`.
+
+        If all shards share one micro-batch, or each stands for a torchrun rank, a shard takes the samples of its own
+        lanes (partitions of the stream).
+        """
+        own = [range(*pair) for pair in pairwise(StreamLoader.cuts(self, start, shards))]
+        if self.ranks:
+            pieces = [[part[at : at + self.size] for at in range(0, len(part), self.size)] for part in own]
+            return [[Span(piece, number, len(piece)) for number, piece in enumerate(one)] for one in pieces]
+        if self.division(start, shards) is Division.SPLIT and len(sizes := self.sizes(start)) == 1:
+            return [[Span(part, 0, sizes[0])] if part else [] for part in own]
+        return super().spans(start, shards)
+
+    def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
+        pieces = tuple(span.positions for span in self.spans(start, shards)[shard])
+        return replace(super().task(start, shards, shard), pieces=pieces)
+
+    def load(self, task: ShardSamples) -> Any:
+        return self._in_pieces(super().load(task), task)
+
+    def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
+        """Load data for a forward pass whose gradient is not needed.
+
+        If every worker runs the script's loop body on the undivided batch, the task's real samples are loaded.
+        Otherwise any samples will do.
+        """
+        if self.is_single and self.division(task.start, self._steps.cursor.shards) is Division.NONE:
+            return self.load(task)
+        return self._in_pieces(super().load_spare(task, other=other), task)
+
+    def _in_pieces(self, loaded: Any, task: ShardSamples) -> Any:
+        if not self._collates_later:
+            return loaded if self.is_single else [loaded]
+        first = task.pieces[0].start
+        seed_sample(seed_of("collate", self._seed, task.epoch, task.batch, task.shard))
+        return [self.collated(loaded[piece.start - first : piece.stop - first]) for piece in task.pieces]
+
+    def samples(self, start: int, count: int) -> list[Any]:
+        batch = self.order.draw(start)
+        return [sample for take in batch.within(0, count) for sample in self._read(batch, take, None)]
+
+
+def make_loader(
+    session: Session,
+    loader: Any,
+    accumulation: int,
+    ranks: int,
+    *,
+    is_plain: bool,
+    batch_sampler: Any = None,
+    size_factor: int = 1,
+    limit: int | None = None,
+    **order_options: Any,
+) -> IndexedMicroBatches | StreamMicroBatches:
+    """Return orch's loader for a script's training data. See :meth:`Training.loader`."""
+    made: IndexedMicroBatches | StreamMicroBatches
+    if is_plain and isinstance(loader.dataset, IterableDataset):
+        options = _options_of(loader) | {"drop_last": getattr(loader.batch_sampler, "drop_last", False)}
+        if loader.batch_sampler is None:  # the stream gives whole batches
+            options["collate_fn"] = lambda batches: loader.collate_fn(batches[0])
+        size = 1 if loader.batch_sampler is None else loader.batch_sampler.batch_size * size_factor
+        made = StreamMicroBatches(session, loader.dataset, size, accumulation, ranks, **options)
+    elif is_plain and loader.batch_sampler is not None:
+        sampler = loader.batch_sampler if batch_sampler is None else batch_sampler
+        order = EpochOrder(sampler, generator=loader.generator, **order_options)
+        made = IndexedMicroBatches(session, loader.dataset, order, limit, **_options_of(loader))
+    elif ranks or size_factor > 1 or not length_hint(loader):
+        needs = "each process needs batches of its own" if length_hint(loader) else "it has no len()"
+        raise ConfigurationError(
+            f"orch cannot divide the training data, a {type(loader).__name__}, because {needs}: give the trainer a "
+            f"DataLoader with a batch_size, of a map-style data set or an IterableDataset"
+        )
+    else:
+        batches = OpaqueOrder(loader, accumulation, **order_options)
+        made = IndexedMicroBatches(session, batches, batches, limit, collate_fn=itemgetter(0))
+    made.accumulation, made.ranks = accumulation, ranks
+    return made
+
+
+def _options_of(loader: Any) -> dict[str, Any]:
+    names = ("collate_fn", "num_workers", "pin_memory", "persistent_workers", "worker_init_fn")
+    options = {name: getattr(loader, name) for name in names}
+    if getattr(getattr(options["worker_init_fn"], "func", None), "__name__", "") in _SEEDS_BY_RANK:
+        options["worker_init_fn"] = None
+    return options
+
+
+def _chunks(size: int, usual: int) -> list[int]:
+    return [min(usual, size - first) for first in range(0, size, usual)]

@@ -1,0 +1,320 @@
+"""Detection of changes to the script's objects, so that they can be undone or applied on other workers."""
+
+import copy
+import math
+import operator
+import zlib
+from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any, TypeAlias
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from orch_adapters.script_variables import COLLECTIONS, SCALARS, Entry, Kind, Path, ScriptObjects, Table, new_dictionary
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.api.training import Packer, copied
+
+#: By path: one of the operations below, and its value.
+Changes: TypeAlias = dict[Path, tuple[str, Any]]
+
+BIND, OVERWRITE, APPEND, REMOVE = "bind", "overwrite", "append", "remove"
+DICTIONARY, ALIAS, UNSENDABLE = "dictionary", "alias", "unsendable"
+LISTS = "defaultdict(list)"  # a missing item of it is an empty list
+
+SENT_BYTES = 16 << 20  # the limit for one value that a pass produces
+COPIED_BYTES = 1 << 20  # a larger tensor or array is copied only once a pass is known to change it
+COPIED_ITEMS = 10_000  # the same for a collection; of a larger one only the length is compared
+NESTED_ITEMS = 32  # up to this length, the items of a collection are compared by content
+SAMPLED = 4096  # elements of a large array or tensor that go into its checksum
+
+_MUTABLE = (Tensor, np.ndarray, list, tuple, set, deque, dict)
+
+
+class Saved:
+    """A value, and enough of a copy to notice and to undo changes that are made to it in place."""
+
+    __slots__ = ("_copy", "_mark", "_nested", "value")
+
+    def __init__(self, value: Any, copied_bytes: float) -> None:
+        self.value = value
+        self._copy: Any = None
+        self._nested: list[Saved] = []
+        if isinstance(value, Tensor | np.ndarray):
+            if _bytes_in(value) <= copied_bytes:
+                self._copy = value.detach().clone() if isinstance(value, Tensor) else value.copy()
+        elif isinstance(value, _MUTABLE):
+            if len(value) <= COPIED_ITEMS or (copied_bytes > COPIED_BYTES and not isinstance(value, list)):
+                self._copy = {**value} if isinstance(value, dict) else copy.copy(value)
+            if len(value) <= NESTED_ITEMS:
+                self._nested = [Saved(item, copied_bytes) for item in _items(value) if isinstance(item, _MUTABLE)]
+        self._mark = self._marked()
+
+    def _marked(self) -> Any:
+        value = self.value
+        if isinstance(value, Tensor):
+            return version_of(value)
+        if isinstance(value, np.ndarray):
+            return checksum(value, sampled=self._copy is None)
+        return len(value) if isinstance(value, _MUTABLE) else None
+
+    @property
+    def is_intact(self) -> bool:
+        if self._marked() != self._mark or not all(item.is_intact for item in self._nested):
+            return False
+        if self._copy is None or isinstance(self.value, Tensor | np.ndarray):
+            return True
+        return all(map(operator.is_, _items(self.value), _items(self._copy)))
+
+    @property
+    def before(self) -> Any:
+        """The value as it was when it was saved. In-place changes to a value too large to copy may show through."""
+        if self.is_intact:
+            return self.value
+        if self._copy is None:
+            return self.value[: self._mark] if isinstance(self.value, list) else self.value
+        if not self._nested or isinstance(self._copy, set):
+            return self._copy
+        earlier = {id(item.value): item.before for item in self._nested}
+        if isinstance(self._copy, dict):
+            return {key: earlier.get(id(item), item) for key, item in self._copy.items()}
+        items = [earlier.get(id(item), item) for item in self._copy]
+        return deque(items, self._copy.maxlen) if isinstance(self._copy, deque) else type(self._copy)(items)
+
+    def appended_in(self, now: Any) -> list[Any] | None:
+        """Return the items that were appended to the list or deque to give `now`, or None if it changed otherwise."""
+        old = self._copy
+        if not isinstance(now, list | deque) or type(now) is not type(self.value):
+            return None
+        if not all(item.is_intact for item in self._nested):
+            return None
+        if old is None:
+            return [*islice(now, self._mark, None)] if now is self.value and len(now) > self._mark else None
+        is_full = isinstance(now, deque) and len(now) == now.maxlen
+        for dropped in range(len(old) if is_full else 1):
+            kept = len(old) - dropped
+            if len(now) > kept and all(map(is_equal, islice(old, dropped, None), now)):
+                return [*islice(now, kept, None)]
+        return None
+
+    def restore(self) -> None:
+        if self.is_intact:
+            return
+        for item in self._nested:
+            item.restore()
+        if self._copy is not None:
+            overwrite(self.value, self._copy)
+        elif isinstance(self.value, list):
+            del self.value[self._mark :]
+        self._mark = self._marked()
+
+
+class Snapshot:
+    """The script's objects at one moment. `copied_bytes` is the size up to which tensors and arrays are copied."""
+
+    def __init__(self, objects: ScriptObjects, copied_bytes: int = COPIED_BYTES) -> None:
+        self._objects, self.table = objects, objects.table()
+        self._replaced: list[Path] = []  # objects and dictionaries in whose place there is another of the same type
+        self._saved = {
+            path: Saved(entry.value, math.inf if path in objects.changing else copied_bytes)
+            for path, entry in self.table.entries.items()
+            if entry.kind is Kind.VALUE and type(entry.value) not in SCALARS
+        }
+
+    def before(self, path: Path) -> Any:
+        """Return the plain value that `path` had, or None."""
+        if path in self._saved:
+            return self._saved[path].before
+        entry = self.table.entries.get(path)
+        return entry.value if entry is not None and entry.kind is Kind.VALUE else None
+
+    def changes(self, scopes: Mapping[str, Any] | None = None) -> Changes:
+        """Return what has changed since the snapshot, with copies of the new values.
+
+        Args:
+            scopes: Replacements for some scopes, if the script has run on copies of its variables.
+        """
+        self._replaced = []
+        old, now = self.table.entries, self._objects.table(scopes=scopes).entries
+        found: Changes = {path: (REMOVE, None) for path in old if path not in now and len(path) > 2}
+        for path, entry in now.items():
+            if (earlier := old.get(path)) is entry:  # only the entries of unchanged scalars are shared by tables
+                continue
+            if (change := self._change(path, earlier, entry)) is not None:
+                found[path] = change[0], detached(change[1])
+                if path not in old and type(entry.value) is list and now.get(path[:-1], entry).detail == LISTS:
+                    found[path] = APPEND, found[path][1]
+            elif entry.kind is not Kind.VALUE and entry.value is not old[path].value:
+                self._replaced.append(path)
+        return found
+
+    def _change(self, path: Path, old: Entry | None, new: Entry) -> tuple[str, Any] | None:
+        if old is None or old.kind is not new.kind:
+            return change_to(new)
+        if new.kind is not Kind.VALUE:
+            is_same = old.value is new.value if new.kind is Kind.OPAQUE else old.detail == new.detail
+            return None if is_same else change_to(new)
+        saved = self._saved.get(path)
+        if saved is None:
+            return None if is_equal(old.value, new.value) else (BIND, new.value)
+        if old.value is new.value and saved.is_intact:
+            return None
+        if (items := saved.appended_in(new.value)) is not None:
+            return APPEND, items
+        if isinstance(new.value, list | deque) and old.value is not new.value and is_equal(saved.before, new.value):
+            return None  # an unchanged copy
+        return (OVERWRITE if old.value is new.value else BIND), new.value
+
+    def restore(self, paths: Iterable[Path]) -> None:
+        """Undo the changes at these paths."""
+        table = self.table
+        for path in (*paths, *self._replaced):
+            if (entry := table.entries.get(path)) is None:
+                table.unbind(path)
+                continue
+            if path in self._saved:
+                self._saved[path].restore()
+            table.rebind(path, entry.value)
+            table.entries[path] = entry
+
+
+def change_to(entry: Entry) -> tuple[str, Any]:
+    """Return the operation and value that would recreate a table entry on another worker."""
+    match entry.kind:
+        case Kind.VALUE:
+            return BIND, entry.value
+        case Kind.DICTIONARY:
+            return DICTIONARY, entry.detail
+        case Kind.ALIAS:
+            return ALIAS, entry.detail
+    return UNSENDABLE, entry.detail
+
+
+def sendable(changes: Changes, limit_bytes: float) -> Changes:
+    """Return `changes`, with each value that is not plain data or exceeds `limit_bytes` marked as UNSENDABLE."""
+    return {
+        path: change if can_send(change[1], limit_bytes) else (UNSENDABLE, None) for path, change in changes.items()
+    }
+
+
+def can_send(value: Any, limit_bytes: float) -> bool:
+    if type(value) in SCALARS:
+        return True
+    packer = Packer()
+    try:
+        packer.pack(value, "")
+    except (ConfigurationError, TypeError):
+        return False
+    return sum(tensor.nbytes for tensor in packer.tensors) <= limit_bytes
+
+
+def apply(table: Table, changes: Changes) -> list[Path]:
+    """Make the changes to the objects of `table`, and return the paths at which that was not possible."""
+    ordered = sorted(changes.items(), key=lambda item: (item[1][0] != REMOVE, item[1][0] == ALIAS, len(item[0])))
+    return [path for path, (operation, value) in ordered if not _apply(table, path, operation, value)]
+
+
+def _apply(table: Table, path: Path, operation: str, value: Any) -> bool:
+    entry = table.entries.get(path)
+    present = None if entry is None else entry.value
+    if operation == REMOVE:
+        table.unbind(path)
+        return True
+    if operation == UNSENDABLE:
+        return entry is not None and entry.kind is Kind.OBJECT and entry.detail == value
+    if operation == DICTIONARY:
+        if entry is not None and entry.kind is Kind.DICTIONARY:
+            return True
+        return (made := new_dictionary(value)) is not None and table.rebind(path, made)
+    if operation == ALIAS:
+        return value in table.entries and table.rebind(path, table.entries[value].value)
+    value = copied(value)
+    if operation == APPEND and isinstance(present, list | deque):
+        present.extend(value)
+        return True
+    if operation == OVERWRITE and entry is not None and entry.kind is not Kind.ALIAS and overwrite(present, value):
+        return True
+    if isinstance(value, Tensor) and isinstance(present, Tensor):
+        value = value.to(present.device)
+    return table.rebind(path, value.copy() if isinstance(value, np.ndarray) else value)
+
+
+def overwrite(target: Any, source: Any) -> bool:
+    """Give `target` the content of `source` in place. Return False if their types or shapes do not allow it."""
+    if isinstance(target, Tensor | np.ndarray):
+        if not isinstance(source, Tensor | np.ndarray) or (target.shape, target.dtype) != (source.shape, source.dtype):
+            return False
+        with torch.inference_mode(isinstance(target, Tensor) and target.is_inference()):
+            (target.detach() if isinstance(target, Tensor) else target)[...] = source  # type: ignore[assignment]
+    elif isinstance(target, list | deque) and isinstance(source, list | deque):
+        target.clear()
+        target.extend(source)
+    elif isinstance(target, dict | set) and isinstance(source, dict | set):
+        target.clear()
+        target.update(source)
+    else:
+        return False
+    return True
+
+
+def detached(value: Any) -> Any:
+    """Return a copy of plain data that shares no memory and no autograd history with it."""
+    if isinstance(value, Tensor):
+        return value.detach().clone()
+    if isinstance(value, np.ndarray):
+        return value.copy()
+    if type(value) in (list, tuple):
+        return type(value)(map(detached, value))
+    if type(value) is dict:
+        return {key: detached(item) for key, item in value.items()}
+    return copy.copy(value) if isinstance(value, dict | set | deque) else value
+
+
+def set_aside(tensor: Tensor) -> Tensor:
+    """Return a copy of a tensor, in host memory if it is large, such as a buffer with quantized weights."""
+    return tensor.detach().to("cpu" if _bytes_in(tensor) > COPIED_BYTES else tensor.device, copy=True)
+
+
+def is_equal(one: Any, other: Any) -> bool:
+    """Return whether two plain values have the same type and content."""
+    if one is other:
+        return True
+    if type(one) is not type(other):
+        return False
+    if isinstance(one, Tensor):
+        return one.device == other.device and one.dtype == other.dtype and torch.equal(one, other)
+    if isinstance(one, np.ndarray):
+        return np.array_equal(one, other)
+    if isinstance(one, list | tuple | deque):
+        return len(one) == len(other) and all(map(is_equal, one, other))
+    if isinstance(one, dict):
+        return one.keys() == other.keys() and all(is_equal(item, other[key]) for key, item in one.items())
+    return isinstance(one, (*SCALARS, *COLLECTIONS, np.generic)) and bool(one == other)
+
+
+def version_of(tensor: Tensor) -> int:
+    """Return how often a tensor was changed in place. Inference tensors do not count that, so they give a checksum."""
+    return checksum(tensor, sampled=_bytes_in(tensor) > COPIED_BYTES) if tensor.is_inference() else tensor._version
+
+
+def checksum(value: Tensor | np.ndarray, *, sampled: bool) -> int:
+    """Return a checksum of all elements, or of SAMPLED of them."""
+    if isinstance(value, np.ndarray):
+        few = value.flat[:: max(1, value.size // SAMPLED)] if sampled else value
+        return 0 if value.dtype.hasobject else zlib.crc32(few.tobytes())
+    if value.layout != torch.strided or value.is_meta or value.is_quantized or not value.numel():
+        return 0
+    flat = value.detach().reshape(-1)
+    flat = flat[:: max(1, len(flat) // SAMPLED)] if sampled else flat
+    return zlib.crc32(flat.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes())
+
+
+def _bytes_in(value: Tensor | np.ndarray) -> int:
+    return value.nbytes if isinstance(value, np.ndarray) else value.numel() * value.element_size()
+
+
+def _items(collection: Any) -> Iterable[Any]:
+    items: Iterable[Any] = collection.values() if isinstance(collection, dict) else collection
+    return items

@@ -1,0 +1,188 @@
+"""The outcome (loss, results and side effects) of computing a part of a batch, and the merging of such outcomes."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from orch_adapters import object_changes
+from orch_adapters.merge_rules import ADD, LAST, MEANS, SAMPLES, Parts
+from orch_adapters.object_changes import APPEND, BIND, OVERWRITE, Changes, Snapshot
+from orch_adapters.script_variables import Path, Table, shown
+
+_DECLARED = {"dim_zero_sum": ADD, "dim_zero_max": "max", "dim_zero_min": "min"}  # reductions of torchmetrics
+_BATCH_VALUE = "_forward_cache"
+
+Merge = Callable[[Parts], Any]
+
+
+class Piece(NamedTuple):
+    """Samples that one forward and backward pass computes: a micro-batch, or a part of one.
+
+    Attributes:
+        inputs: The collated samples, on the device.
+        micro_batch: The number of the micro-batch within its step.
+        counts: The number of samples, and of labels and whatever else the adapter counts.
+        scale: The factor by which the adapter multiplies the loss before the backward pass.
+    """
+
+    inputs: Any
+    micro_batch: int
+    counts: Mapping[str, float]
+    scale: float = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """Everything that computing some samples has produced, apart from the gradient.
+
+    Attributes:
+        loss: The loss that was differentiated, or None if there was none.
+        results: Values that the adapter has collected, such as logged ones, by a name that people understand.
+        changes: The changes to the script's objects.
+        counts: The piece's counts, or their sums.
+        parts: The outcomes that this one was merged from.
+    """
+
+    loss: float | None = None
+    results: Mapping[str, Any] = field(default_factory=dict)
+    changes: Changes = field(default_factory=dict)
+    counts: Mapping[str, float] = field(default_factory=dict)
+    parts: Sequence["Outcome"] = ()
+
+    @property
+    def size(self) -> int:
+        return int(self.counts.get(SAMPLES, 0))
+
+
+def result_parts(outcomes: Sequence[Outcome]) -> Iterator[Parts]:
+    """Yield, for each result name, the values that the outcomes have under that name."""
+    for name in dict.fromkeys(name for outcome in outcomes for name in outcome.results):
+        having = [outcome for outcome in outcomes if name in outcome.results]
+        yield Parts(name, [outcome.results[name] for outcome in having], None, [outcome.counts for outcome in having])
+
+
+def changed_parts(outcomes: Sequence[Outcome], start: Snapshot) -> Iterator[tuple[Path, str, Parts]]:
+    """Yield each path that any outcome has changed, with the operation and the outcomes' values for that path.
+
+    An outcome that has not changed the path contributes the value in the snapshot `start`, if there is one.
+    """
+    for path in dict.fromkeys(path for outcome in outcomes for path in outcome.changes):
+        operations = {outcome.changes[path][0] for outcome in outcomes if path in outcome.changes}
+        operation = min(operations) if operations != {BIND, OVERWRITE} else OVERWRITE
+        if len(operations) > 1 and APPEND in operations:
+            operation = BIND
+        before = start.before(path) if operation in (BIND, OVERWRITE) else None
+        having = [one for one in outcomes if path in one.changes or operation == APPEND or before is not None]
+        values = [value_in(outcome, path, operation, before) for outcome in having]
+        yield path, operation, Parts(shown(path), values, before, [outcome.counts for outcome in having])
+
+
+def value_in(outcome: Outcome, path: Path, operation: str, before: Any) -> Any:
+    """Return the value that `outcome` gives `path`: the appended items if `operation` is APPEND, else the whole value.
+
+    `before` is the value that the path had before the outcome was computed.
+    """
+    if path not in outcome.changes:
+        return [] if operation == APPEND else object_changes.detached(before)
+    own, value = outcome.changes[path]
+    return [*(before or ()), *value] if own == APPEND and operation != APPEND else value
+
+
+def joined(parts: Sequence[Outcome], start: Snapshot, merge: Merge, *, results: bool) -> Outcome:
+    """Return the outcome of a micro-batch from those of its parts. Their losses must be weighted already."""
+    if len(parts) == 1:
+        return parts[0]
+    found: Changes = {}
+    for path, operation, values in changed_parts(parts, start):
+        found[path] = operation, None if is_derived(start.table, path) else merge(values)
+    for path in [path for path in found if is_derived(start.table, path)]:
+        found[path] = BIND, _batch_value(start, path[:-1], found)
+    merged = {values.name: merge(values) for values in result_parts(parts)} if results else parts[0].results
+    return replace(summed(parts), results=merged, changes=found)
+
+
+def summed(parts: Sequence[Outcome]) -> Outcome:
+    """Return the first outcome, with the losses and counts of all of them added up."""
+    losses = [part.loss for part in parts if part.loss is not None]
+    counts = {name: sum(part.counts.get(name, 0) for part in parts) for name in parts[0].counts}
+    return replace(parts[0], loss=sum(losses) if losses else None, counts=counts, parts=parts)
+
+
+def in_sequence(outcomes: Sequence[Outcome], start: Snapshot, merge: Merge) -> list[Outcome]:
+    """Return the outcomes as if their micro-batches had run one after the other.
+
+    Each was computed from the same snapshot, `start`. Values that several of them set, such as a running total, are
+    accumulated with `merge`.
+    """
+    latest: dict[Path, Any] = {}
+    found = []
+    for outcome in outcomes:
+        own = dict(outcome.changes)
+        for path, (operation, value) in outcome.changes.items():
+            if operation in (BIND, OVERWRITE):
+                if path in latest:
+                    value = merge(Parts(shown(path), [latest[path], value], start.before(path), ()))
+                latest[path], own[path] = value, (operation, value)
+        found.append(replace(outcome, changes=own))
+    return found
+
+
+def count_tokens(inputs: Any) -> dict[str, float]:
+    """Return the numbers of labels and of tokens in a batch that follows the conventions of transformers."""
+    found: dict[str, float] = {}
+    for key, name, padding in (("labels", "labels", -100), ("attention_mask", "tokens", 0)):
+        values = inputs.get(key) if isinstance(inputs, Mapping) else None
+        if isinstance(values, Tensor) and values.ndim and not values.is_floating_point():
+            counted = values != padding
+            found[name] = float(counted.sum())
+            if values.ndim > 1:
+                found[f"shifted {name}"] = float(counted[..., 1:].sum())
+    return found
+
+
+# ---------------------------------------------------------------- torchmetrics
+
+
+def declared_rules(table: Table) -> tuple[dict[str, list[str]], dict[str, list[str]]]:
+    """Return the merge rules that torchmetrics objects declare for their states, by the state's name.
+
+    The first mapping is for the parts of one micro-batch, the second for consecutive micro-batches.
+    """
+    parts: dict[str, list[str]] = {}
+    sequences: dict[str, list[str]] = {}
+    for path, metric in table.metrics.items():
+        rules = {name: _DECLARED.get(getattr(how, "__name__", "")) for name, how in metric._reductions.items()}
+        declared = {shown((*path, name)): [rule] for name, rule in rules.items() if rule is not None}
+        count = shown((*path, "_update_count"))
+        parts |= declared | {count: [*MEANS]}
+        sequences |= declared | {count: [ADD], shown((*path, _BATCH_VALUE)): [LAST]}
+    return parts, sequences
+
+
+def is_derived(table: Table, path: Path) -> bool:
+    """Return whether `path` is a metric's value for the last batch, and can be computed from the merged states."""
+    metric = table.metrics.get(path[:-1]) if path[-1] == _BATCH_VALUE else None
+    return metric is not None and all(
+        isinstance(metric._defaults[name], list) or getattr(how, "__name__", "") == "dim_zero_sum"
+        for name, how in metric._reductions.items()
+    )
+
+
+def _batch_value(start: Snapshot, path: Path, merged: Changes) -> Any:
+    """Compute a metric of one batch alone, as its `forward` does, from what the batch has added to its states."""
+    metric = start.table.metrics[path]
+    attributes = dict(vars(metric))
+    try:
+        for name, default in metric._defaults.items():
+            operation, value = merged.get((*path, name), (None, None))
+            if isinstance(default, list):
+                vars(metric)[name] = value if operation == APPEND else []
+            else:
+                before, default = start.before((*path, name)), default.to(metric.device)
+                vars(metric)[name] = default if value is None else default + (value.to(before.device) - before)
+        vars(metric).update(_computed=None, _update_count=1)
+        return metric.compute()
+    finally:
+        vars(metric).update(attributes)

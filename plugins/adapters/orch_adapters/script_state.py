@@ -1,0 +1,187 @@
+"""The state that a script keeps outside its prepared objects, for replacement workers and checkpoints.
+
+Nobody names this state. It is whatever differs from the moment at which training began: counters, totals, the best
+score so far, a teacher model that follows the student. A new worker has run the same script up to that moment, so the
+differences are all that it lacks.
+"""
+
+from collections import deque
+from collections.abc import Callable, Collection, Mapping
+from itertools import chain, islice
+from typing import Any
+
+import numpy as np
+from torch import Tensor
+
+from orch_adapters import object_changes
+from orch_adapters.object_changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot
+from orch_adapters.script_variables import COLLECTIONS, MANY, SCALARS, Entry, Kind, Path, ScriptObjects, shown
+from orch_runtime.api.training import LoopVariables
+
+TEMPORARY_BYTES = 64 << 10  # the last loss is worth sending, the last logits are not
+NEW_VARIABLE_BYTES = 64 << 20  # for each value in a variable that did not exist when training began
+NAMED = 5  # paths in a message
+
+
+class ScriptState:
+    """The changes to the script's objects since training began, saved and restored through ``run.keep``."""
+
+    changes_in_passes = False  # it is read only when a state is sent or written
+    may_differ = True  # scripts also keep times
+
+    def __init__(self, objects: ScriptObjects) -> None:
+        self._objects = objects
+        self._initial: dict[Path, tuple[Any, int]] = {}  # a fingerprint, and the id of the value
+        self._set_up: dict[Path, Any] = {}  # fingerprints of what was created since, when the present loop began
+        self._held: Snapshot | None = None
+        self._lost: list[Path] = []
+        self._small: dict[Path, Any] = {}  # initial values, for when a second state undoes what the first one has set
+        self._loaded: set[Path] = set()
+
+    def begin(self) -> None:
+        """Record the objects as they are when training begins."""
+        entries = self._objects.table(complete=True).entries
+        self._initial = {path: (_fingerprint(entry), id(entry.value)) for path, entry in entries.items()}
+        self._small = {
+            path: object_changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)
+        }
+
+    def begin_loop(self) -> None:
+        """Record what the code before an epoch's first batch has created. A new worker runs that code, too.
+
+        Unless the loop changes these values, that worker keeps its own. They may depend on the worker, as in
+        ``writer = SummaryWriter() if is_main else None``.
+        """
+        entries, self._held = self._objects.table().entries, None
+        self._set_up = {path: _fingerprint(entry) for path, entry in entries.items() if path not in self._initial}
+
+    def existed(self, path: Path) -> bool:
+        """Return whether `path` had a value when training began."""
+        return path in self._initial
+
+    def hold(self) -> Snapshot:
+        """Take and return a snapshot of the script's objects, which `state_dict` uses until :meth:`release`.
+
+        A worker that receives the state in the middle of a step starts at the beginning of that step.
+        """
+        self._held = Snapshot(self._objects)
+        return self._held
+
+    def release(self) -> None:
+        self._held = None
+
+    def state_dict(self) -> dict[str, Any]:
+        entries = self._objects.table(complete=True).entries
+        if (held := self._held) is not None:
+            watched = self._objects.table().entries
+            always = {path: entry for path, entry in entries.items() if path not in watched}
+            entries = always | {
+                path: entry._replace(value=held.before(path)) if entry.kind is Kind.VALUE else entry
+                for path, entry in held.table.entries.items()
+            }
+        found: Changes = {path: (REMOVE, None) for path in self._initial if path not in entries and len(path) > 2}
+        defaults = []
+        for path, entry in entries.items():
+            fingerprint, identity = self._initial.get(path, (None, 0))
+            if (present := _fingerprint(entry)) != fingerprint:
+                defaults += [path] if self._set_up.get(path) == present else []
+                operation, value = object_changes.change_to(entry)
+                original = entry if held is None else held.table.entries.get(path, entry)
+                is_in_place = operation == BIND and id(original.value) == identity
+                can_send = object_changes.can_send(value, self._limit(path))
+                found[path] = (OVERWRITE if is_in_place else operation, value) if can_send else (UNSENDABLE, None)
+        return {"changes": found, "defaults": defaults}
+
+    def _limit(self, path: Path) -> float:
+        if path[:2] in self._objects.temporaries:
+            return TEMPORARY_BYTES
+        return float("inf") if path[:2] in self._initial else NEW_VARIABLE_BYTES
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._held = None
+        table = self._objects.table(complete=True)
+        own = {path for path in state["defaults"] if table.has(path)}
+        touched = (self._loaded | self._objects.changing) & self._small.keys()
+        wanted = {path: (OVERWRITE, self._small[path]) for path in touched} | state["changes"]
+        self._loaded |= wanted.keys()
+        lost = object_changes.apply(table, {path: change for path, change in wanted.items() if path not in own})
+        # Reading a variable that was never set fails by itself. Only stale values need a message.
+        self._lost = [path for path in lost if path[:2] in self._initial and path[:2] not in self._objects.temporaries]
+
+    def report_losses(self, warn: Callable[[str], None]) -> None:
+        """Warn about the variables that the most recent `load_state_dict` could not restore."""
+        lost, self._lost = self._lost, []
+        if outermost := [path for path in lost if path[:-1] not in lost]:
+            warn(
+                f"{listed(outermost)} changed during training, but cannot be sent to a new worker or stored in a "
+                f"checkpoint, and begins anew here: keep it as numbers, tensors, lists or dicts, or create the object "
+                f"before training"
+            )
+
+
+class EarlierState:
+    """A loader for an entry of older checkpoints (commit 566e0ff) that :class:`ScriptState` has replaced.
+
+    It passes the entry to `load`, and saves nothing itself.
+    """
+
+    def __init__(self, load: Callable[[Mapping[str, Any]], None]) -> None:
+        self._load = load
+
+    def state_dict(self) -> dict[str, Any]:
+        return {}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._load(state)
+
+
+class EarlierVariables(LoopVariables):
+    """A loader that restores the script's loop counters from older checkpoints (commit 566e0ff)."""
+
+    def __init__(self, objects: ScriptObjects) -> None:
+        super().__init__()
+        self._objects = objects
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for name, value in state.items():
+            scopes = [*self._objects.scopes.values()]
+            next((scope for scope in scopes if name in dict(scope.items())), scopes[0])[name] = value
+
+
+def listed(paths: Collection[Path]) -> str:
+    """Return the first few paths, for a message."""
+    names = [*dict.fromkeys(map(shown, paths))]
+    return ", ".join(names[:NAMED]) + (f" (and {len(names) - NAMED} more)" if len(names) > NAMED else "")
+
+
+def _is_small(entry: Entry) -> bool:
+    is_long = isinstance(entry.value, (*COLLECTIONS, dict)) and len(entry.value) > object_changes.NESTED_ITEMS
+    return entry.kind is Kind.VALUE and not is_long and object_changes.can_send(entry.value, TEMPORARY_BYTES)
+
+
+def _fingerprint(entry: Entry) -> Any:
+    if entry.kind is Kind.VALUE:
+        return _summary(entry.value)
+    return entry.kind, id(entry.value) if entry.kind is Kind.OPAQUE else entry.detail
+
+
+def _summary(value: Any) -> Any:
+    """Return something small that changes when the plain value does. Large values are sampled."""
+    if isinstance(value, Tensor):  # a change through `.data` does not count as a version
+        return (
+            value.shape,
+            object_changes.version_of(value),
+            object_changes.checksum(value, sampled=value.numel() > COPIED_BYTES),
+        )
+    if isinstance(value, np.ndarray):
+        return value.shape, object_changes.checksum(
+            value, sampled=isinstance(value, np.memmap) or value.nbytes > 64 << 20
+        )
+    if isinstance(value, list | tuple | deque | dict):
+        items = value.values() if isinstance(value, dict) else value
+        is_flat = len(value) <= MANY * MANY and all(type(item) in (int, float) for item in islice(items, 3))
+        some = items if is_flat or len(value) <= MANY else chain(islice(items, 16), islice(reversed(items), 16))
+        return len(value), hash(tuple(map(_summary, some)))
+    if isinstance(value, set | frozenset):
+        return len(value), hash(frozenset(value))
+    return repr(value) if type(value) in SCALARS or isinstance(value, np.generic) else id(value)

@@ -1,0 +1,118 @@
+"""The division of a trial's passes among the workers, and the reports of its progress.
+
+Unless the script draws random numbers, the step's own passes serve as those runs that have the same samples.
+The workers compute the other runs side by side, and one worker then compares the results. Only a trial that finds no
+obstacle is accepted that way, because a difference between two runs could also come from their workers: one of them may
+be the main process, or may never have run the script's pass. Any other trial is repeated on a single worker, and so are
+all later ones.
+"""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+
+from orch_adapters.evidence import Evidence
+from orch_adapters.trial import Trial
+from orch_adapters.trial_passes import Selection, StepPass, TrialPasses, TrialRun
+from orch_core.contracts.status import TRIAL
+from orch_runtime.api.training import Session
+
+
+class _NotComputedError(Exception):
+    """The trial needs a run that the workers have not computed in advance."""
+
+
+class SharedTrial:
+    """One worker's side of a trial. `warn` prints a message on this worker."""
+
+    def __init__(self, session: Session, trial: Trial, passes: TrialPasses, warn: Callable[[str], None]) -> None:
+        self._session, self._trial, self._passes, self._warn = session, trial, passes, warn
+        self._begun = 0  # runs on this worker
+
+    def run(self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]) -> Evidence:
+        """Run the trial together with all other workers, and return an updated copy of `evidence`.
+
+        `step_passes` are the passes that this worker has computed in the step.
+        """
+        try:
+            is_shared = evidence.is_shared and not evidence.obstacle
+            runs = self._compute_in_advance(evidence, step_passes) if is_shared else {}
+            (found,) = self._session.gathering.map(lambda _: dataclasses.asdict(self._judge(evidence, runs)), [None])
+            return Evidence(**found)
+        finally:
+            self._session.tell_doing("")
+
+    def _compute_in_advance(
+        self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]
+    ) -> dict[Selection, TrialRun]:
+        """Divide the trial's runs among the workers. Return all of them, or none if one is unusable.
+
+        Intercepting random numbers is slow. So unless the script is known to draw some, only one run does it, which
+        shows whether the others should have.
+        """
+        is_random = evidence.is_random or any(map(_has_dropout, self._session.prepared.models))
+        runs = {} if is_random else self._gather_reusable(step_passes)
+        missing = [selection for selection in self._trial.selections if selection not in runs]
+        missing = missing or [self._trial.whole]  # only a computed run shows whether a pass changes parameters
+        watched = [self._trial.whole] if self._trial.whole in missing else missing[:1]
+
+        def compute(selection: Selection) -> list[Any] | None:
+            try:
+                return self._compute(selection, intercepts=is_random or selection in watched).packed()
+            except Exception:  # noqa: BLE001 - the trial on a single worker meets the error again, and knows its meaning
+                return None
+
+        for selection, packed in zip(missing, self._session.gathering.map(compute, missing), strict=True):
+            if packed is None:
+                return {}
+            runs[selection] = TrialRun.unpacked(packed)
+        if not is_random and any(run.is_random for run in runs.values()):
+            evidence.is_random = True
+            return self._compute_in_advance(evidence, {})
+        return runs
+
+    def _gather_reusable(self, step_passes: Mapping[Selection, StepPass]) -> dict[Selection, TrialRun]:
+        """Return the runs of the trial that any worker has already computed in the step."""
+        selections = self._trial.selections
+        own = [
+            (selections.index(selection), step_pass.run.packed())
+            for selection, step_pass in step_passes.items()
+            if selection in selections and self._passes.has_samples(selection, step_pass)
+        ]
+        rows = [row for theirs in self._session.gathering.gather(own) for row in theirs]
+        return {selections[index]: TrialRun.unpacked(packed) for index, packed in rows if packed is not None}
+
+    def _judge(self, evidence: Evidence, runs: Mapping[Selection, TrialRun]) -> Evidence:
+        unused = dict(runs)
+
+        def look_up(selection: Selection) -> TrialRun:
+            if selection not in unused:
+                raise _NotComputedError
+            return unused.pop(selection)
+
+        try:
+            if runs and not (found := self._trial.run(evidence, look_up)).obstacle:
+                return found
+        except _NotComputedError:
+            pass
+        evidence = dataclasses.replace(evidence, is_shared=False)
+        try:
+            return self._trial.run(evidence, self._compute)
+        except torch.OutOfMemoryError:
+            self._warn(
+                "a trial has run out of the device's memory and is left out, so batches are divided only as earlier "
+                "trials allow: use a smaller batch with more gradient accumulation"
+            )
+            return dataclasses.replace(evidence, attempts=evidence.attempts + 1, is_due=False)
+
+    def _compute(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
+        self._begun += 1
+        samples = sum(len(positions) for _, positions in selection)
+        self._session.tell_doing(f"{TRIAL}pass {self._begun}, over {samples} of the step's samples")
+        return self._passes.run(selection, intercepts=intercepts)
+
+
+def _has_dropout(model: torch.nn.Module) -> bool:
+    return any(isinstance(module, torch.nn.Dropout) and module.p > 0 for module in model.modules())

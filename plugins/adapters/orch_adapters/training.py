@@ -1,0 +1,509 @@
+"""The steps of a framework's training loop, divided among the shards only in ways that trials have shown to be right.
+
+::
+
+    for batch in training.batches(loader):              one optimizer step
+        outcomes = training.compute(batch, compute)     the passes and the exchange; `.grad` is that of one process
+        for outcome in outcomes:                        one for each micro-batch
+            training.apply(outcome)                     the script's objects change as in one process
+
+Whatever a pass changes in the script's objects is undone when the pass ends, and travels with the gradients. So a pass
+can be computed again, and every worker ends the step with the same objects, also one that has computed nothing.
+"""
+
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from types import FrameType
+from typing import Any
+
+from torch import Tensor, nn
+from torch.utils.data import Dataset
+
+from orch_adapters import merge_rules, object_changes
+from orch_adapters.evidence import FIRST_TRIALS, Division, Evidence, Span, graph_checksum
+from orch_adapters.merge_rules import ADD, CONCATENATE, MEANS, SAMPLES, Parts
+from orch_adapters.micro_batches import IndexedMicroBatches, StreamMicroBatches, make_loader
+from orch_adapters.missed_reports import MissedReports
+from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
+from orch_adapters.outcomes import Outcome, Piece, count_tokens, declared_rules, in_sequence, joined, summed
+from orch_adapters.script_state import ScriptState, listed
+from orch_adapters.script_variables import Path, ScriptObjects, is_own, scopes_of
+from orch_adapters.shared_trial import SharedTrial
+from orch_adapters.trial import Trial
+from orch_adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses, sandbox
+from orch_core.contracts.errors import NeedsTorchrun
+from orch_core.contracts.status import TRIAL
+from orch_runtime.api.training import Batch, Carried, Run, current
+
+LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
+REPORTED_TRIAL_S = 1.0  # a trial that takes longer gets a line of output
+
+MicroBatchLoader = IndexedMicroBatches | StreamMicroBatches
+#: Runs forward and backward for one piece. It also gets all pieces of the pass. Returns the loss and the results.
+Compute = Callable[[Piece, Sequence[Piece]], tuple[float | None, Mapping[str, Any]]]
+
+
+def start() -> Run:
+    """Return this worker's run, as ``orch.init()`` does, but leave the script's random generators alone."""
+    run = current()
+    if run._session.setting.spec.procs_per_worker > 1:
+        raise NeedsTorchrun(
+            "--procs-per-worker does not work with the Trainer, Accelerate or Lightning yet: leave it out, or write "
+            "the loop by hand and shard the model over run.mesh()"
+        )
+    run._session.begin(seeds=False)
+    return run
+
+
+def say(run: Run, text: str) -> None:
+    """Print a message on the main worker."""
+    if run.is_main:
+        print(f"orch: {text}", file=sys.stderr, flush=True)
+
+
+def ranks_of(run: Run) -> int:
+    """Return the number of torchrun's processes that ``--per-worker-batches`` stands for, or 0 without that option."""
+    return run._session.setting.spec.per_worker_batches
+
+
+class Training:
+    """The driver of a framework's training steps. Its `state_dict` holds the results of trials.
+
+    Attributes:
+        count: Returns what a loss over these inputs may be a mean over, and anything else that should be added up.
+        weigh_rank: With per-worker batches, returns the weight of one rank's pieces in the mean gradient.
+        declared: Rules for merging the parts of values that the adapter knows, by name.
+        merges_results: If False, a micro-batch has the results of its first part, and the adapter merges the others.
+        site: The name of the present training loop. Each loop has its own evidence.
+    """
+
+    def __init__(self, run: Run, frame: FrameType | None) -> None:
+        self.run, self.session, self.ranks = run, run._session, ranks_of(run)
+        self.objects = ScriptObjects(scopes_of(frame))
+        self.state, self.reports = ScriptState(self.objects), MissedReports(self.session)
+        self.count: Callable[[Any], Mapping[str, float]] = count_tokens
+        self.weigh_rank: Callable[[Sequence[Piece]], float] = lambda pieces: 1.0
+        self.declared: dict[str, list[str]] = {}
+        self.merges_results = True
+        self.site = ""
+        self.shares_evaluations = True
+        self._evidence: dict[str, Evidence] = defaultdict(Evidence)
+        self._warned: set[str] = set()
+        self._graphs: set[int] = set()
+        self._step_passes: dict[Selection, StepPass] = {}  # of a step that has a trial
+        self._opened = 0  # steps, in this process
+        self._loader: MicroBatchLoader | None = None
+        self._carried: Carried | None = None
+
+    # ---------------------------------------------------------------- before the first step
+
+    def loader(self, loader: Any, accumulation: int, **options: Any) -> MicroBatchLoader:
+        """Return orch's loader in place of the script's. Each of its batches is one optimizer step.
+
+        Args:
+            loader: The script's DataLoader, or any iterable with a length.
+            accumulation: The number of the loader's batches in a step.
+            is_plain: Whether `loader` is a DataLoader that iterates as torch's does.
+            batch_sampler: Replaces the loader's own. With per-worker batches it gives those of all ranks in turn.
+            size_factor: The number of batches of a stream that make one micro-batch.
+            limit: The most micro-batches in an epoch.
+            options: See :class:`EpochOrder`.
+
+        Raises:
+            ConfigurationError: The data cannot be divided.
+        """
+        made = make_loader(self.session, loader, accumulation, self.ranks, **options)
+        made.decide = self.decide
+        if _is_stream(made) and loader.batch_sampler is None and not self.ranks and accumulation < self.run.shards:
+            self.report_obstacle("the stream gives whole batches")
+        return made
+
+    def with_state_dict(self, names: Collection[str], but: Callable[[Any], bool]) -> list[Any]:
+        """Return the script's objects that have `state_dict` and `load_state_dict`, and are bound to one of `names`.
+
+        Examples are schedulers and moving averages. Modules, data sets and objects for which `but` is true are left
+        out.
+        """
+        values = [(name, value) for scope in self.objects.scopes.values() for name, value in scope.items()]
+        owners = [value for name, value in values if name in names and is_own(type(value))]
+        values += [item for owner in owners for item in getattr(owner, "__dict__", {}).items()]
+        found = [value for name, value in sorted(values, key=lambda item: item[0]) if name in names and not but(value)]
+        others = (value for value in found if not isinstance(value, type | nn.Module | Dataset))
+        return [one for one in others if all(hasattr(type(one), name) for name in ("state_dict", "load_state_dict"))]
+
+    def begin(
+        self,
+        *,
+        scopes: Mapping[str, Any] | None = None,
+        ignored: Sequence[Path] = (),
+        owners: Sequence[Any] = (),
+    ) -> None:
+        """Start watching the script's objects. Call it after ``run.prepare``. See :class:`ScriptObjects`."""
+        prepared, objects = self.session.prepared, self.objects
+        parts = [one for model in prepared.models for one in (*model.modules(), *model.parameters(), *model.buffers())]
+        objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *parts])
+        objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
+        self.state.begin()
+        self.run.keep(script=self.state, division=self, reports=self.reports)
+        self._carried = self.run.carry(outcomes=None)
+        prepared.internal |= {"keep(script)", "keep(division)", "keep(reports)", "carry()", "variables"}
+        self.session.loops.warns_of_partial_values = False
+
+    def epochs(
+        self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
+    ) -> Generator[int]:
+        """Return the job's loop over epochs. See :meth:`Run.epochs`."""
+        yield from self.session.loops.make_epochs(count, steps, start, samples_read)
+        self.report_arrival()
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether training has ended because the job was asked to stop."""
+        return self.session.steps.over == "stop"
+
+    def batch_message(self, size: int) -> str:
+        """Return the part of the start line that describes batches of `size` samples. 0: the size is not known."""
+        samples = f"{size} samples" if size else "the loader's batch"
+        if self.ranks:
+            return f"each step has {self.ranks} times {samples}, as under torchrun with {self.ranks} processes"
+        return f"each step has {samples}, as on one process, shared by all workers (see --per-worker-batches)"
+
+    # ---------------------------------------------------------------- a step
+
+    @property
+    def evidence(self) -> Evidence:
+        return self._evidence[self.site]
+
+    @property
+    def is_in_pass(self) -> bool:
+        """Whether the step's passes have not ended. After an exception there, the state held at its start is saved."""
+        return self.session.loops.batch_loop.in_inner
+
+    def decide(self, micro_batches: int, shards: int) -> Division:
+        return self.evidence.division(micro_batches, shards)
+
+    def batches(self, loader: MicroBatchLoader) -> Generator[Batch]:
+        """Yield the steps of the present epoch."""
+        self.state.begin_loop()
+        found: Any = self.session.loops.batch_loop.batches(loader)
+        try:
+            for batch in found:
+                self.open_step(loader)
+                yield batch
+        finally:
+            if not self.is_in_pass:
+                self.state.release()
+            found.close()
+
+    def open_step(self, loader: MicroBatchLoader) -> Snapshot:
+        """Begin a step of `loader`, and return a snapshot of the script's objects at its start."""
+        self._loader, self._graphs = loader, set()
+        self._opened += 1
+        if self._opened <= FIRST_TRIALS and self.run.shards > 1 and self.division is Division.NONE:
+            self.session.tell_doing(f"{TRIAL}an undivided step")  # the others wait, and know no step's duration yet
+        self.report_arrival()
+        return self.state.hold()
+
+    def report_arrival(self) -> None:
+        """Warn about variables that a newly loaded state could not restore, and send missed reports to the trackers."""
+        self.state.report_losses(lambda text: self.warn(text, on_any_worker=True))
+        self.reports.catch_up()
+
+    def close_step(self) -> None:
+        """Release the snapshot of the step's start and drop delivered tracker reports, after the gradient exchange."""
+        self.state.release()
+        self.reports.after_exchange()
+
+    @property
+    def sizes(self) -> Sequence[int]:
+        """The sizes of the present step's micro-batches."""
+        assert self._loader is not None
+        return self._loader.sizes(self.session.loops.position.start)
+
+    @property
+    def micro_batches(self) -> int:
+        """The number of micro-batches in the present step, for each rank."""
+        return 1 + max(span.micro_batch for own in self._spans() for span in own)
+
+    @property
+    def division(self) -> Division:
+        assert self._loader is not None
+        return self._loader.division(self.session.loops.position.start, self.run.shards)
+
+    def _spans(self) -> list[list[Span]]:
+        assert self._loader is not None
+        return self._loader.spans(self.session.loops.position.start, self.run.shards)
+
+    def _spans_of_pass(self) -> list[Span]:
+        part = self.session.loops.batch_loop.part
+        return [span for own in self._spans() for span in own if span.positions.start in part]
+
+    def compute(self, batch: Batch, compute: Compute) -> list[Outcome]:
+        """Run this worker's passes and exchange the results. Return the outcome of each micro-batch."""
+        samples, is_chained = self.trial_samples(), self.division is Division.NONE
+        for inputs in batch:
+            pieces, weight = self.weigh(inputs)
+            found = self._run_pieces(pieces, compute, is_chained=is_chained)
+            if samples and not self.ranks and len(pieces) <= (len(samples) if is_chained else 1):
+                self._keep_for_trial(pieces, found)
+            self.send(pieces, found, weight)
+        return self.receive(samples, lambda pieces: self._run_pieces(pieces, compute, is_chained=True, is_trial=True))
+
+    def weigh(self, inputs: Sequence[Any]) -> tuple[list[Piece], float]:
+        """Wrap the current pass's inputs as pieces with loss scales, and set the pass's weight in the mean gradient.
+
+        Returns:
+            The pieces and the weight.
+        """
+        part, division = self.session.loops.batch_loop.part, self.division
+        spans = self._spans_of_pass()
+        pieces = [
+            self._piece(one, len(span.positions), span.micro_batch) for one, span in zip(inputs, spans, strict=True)
+        ]
+        if division is Division.RANKS:
+            weight = self.weigh_rank(pieces)
+        elif division is not Division.NONE and (count := self.evidence.count(division)) != SAMPLES:
+            weight = sum(piece.counts.get(count, 0.0) for piece in pieces)
+        else:  # orch weights a pass by its samples, and a single process adds its micro-batches up
+            ratio = sum(self.sizes) / len(part)
+            scales = [round(ratio * len(span.positions) / span.micro_size, 12) for span in spans]
+            return [piece._replace(scale=scale) for piece, scale in zip(pieces, scales, strict=True)], len(part)
+        self.run.weigh(weight)
+        return pieces, weight
+
+    def _piece(self, inputs: Any, size: int, micro_batch: int) -> Piece:
+        return Piece(inputs, micro_batch, {SAMPLES: size, **self.count(inputs)})
+
+    def _run_pieces(
+        self, pieces: Sequence[Piece], compute: Compute, *, is_chained: bool, is_trial: bool = False
+    ) -> list[Outcome]:
+        """Run `compute` on each piece, return the outcomes, and undo the changes to the script's objects.
+
+        Changes are undone after each piece, or with `is_chained` only after the last one.
+        """
+        found: list[Outcome] = []
+        undone: list[tuple[Snapshot, list[Path]]] = []
+        try:
+            for piece in pieces:
+                before = Snapshot(self.objects)
+                try:
+                    loss, results = compute(piece, pieces)
+                finally:
+                    changed = object_changes.sendable(before.changes(), SENT_BYTES)
+                    undone.append((before, [*changed] if is_trial else undoable(changed)))
+                found.append(Outcome(loss, object_changes.detached(dict(results)), changed, piece.counts))
+                if not is_chained:
+                    before.restore(undone.pop()[1])
+        finally:
+            for before, paths in reversed(undone):
+                before.restore(paths)
+        return found
+
+    def note_loss(self, loss: Tensor) -> None:
+        """Record how a loss was computed, so that a change of its formula is noticed. Call it before `backward`."""
+        self._graphs.add(graph_checksum(loss))
+
+    def send(self, pieces: Sequence[Piece], found: Sequence[Outcome], weight: float, log_scale: float = 1.0) -> None:
+        """Attach the current pass's outcomes to the gradient exchange, and log its loss multiplied by `log_scale`."""
+        assert self._carried is not None
+        losses = [
+            None if one.loss is None else one.loss * piece.scale for piece, one in zip(pieces, found, strict=True)
+        ]
+        if any(loss is not None for loss in losses):
+            self.run.log(loss=log_scale * sum(filter(None, losses)))
+        rows = [
+            (piece.micro_batch, loss, self._sendable(one.results), one.changes, dict(one.counts))
+            for piece, loss, one in zip(pieces, losses, found, strict=True)
+        ]
+        self._carried.outcomes = weight, rows, sorted(self._graphs)
+        self._graphs = set()
+
+    def _sendable(self, results: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            name: value if object_changes.can_send(value, SENT_BYTES) else UNSENDABLE for name, value in results.items()
+        }
+
+    def _without_unsendable(self, results: dict[str, Any]) -> dict[str, Any]:
+        for name in [name for name, value in results.items() if isinstance(value, str) and value == UNSENDABLE]:
+            self.warn(
+                f"{name} cannot be sent to other workers, so it is missing or covers only a part of the batch: keep it "
+                f"to numbers, tensors, lists and dicts of at most {SENT_BYTES >> 20} MiB"
+            )
+            del results[name]
+        return results
+
+    def receive(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> list[Outcome]:
+        """Return the outcome of each micro-batch, after the exchange. Runs a trial first if there are `samples`."""
+        assert self._carried is not None
+        division, sent = self.division, [shard["outcomes"] for shard in self._carried if shard["outcomes"] is not None]
+        self._carried.outcomes = None
+        self.close_step()
+        total = sum(weight for weight, _, _ in sent)
+        parts: dict[int, list[Outcome]] = defaultdict(list)
+        for weight, rows, graphs in sent:
+            self.evidence.add_graphs(graphs)
+            for number, loss, results, *rest in rows:
+                weighted = loss if loss is None or weight == total else loss * weight / total if weight else 0.0
+                parts[number].append(Outcome(weighted, self._without_unsendable(results), *rest))
+        changed = {path for own in parts.values() for one in own for path in one.changes}
+        self.objects.changing |= changed
+        if samples:
+            self.run_trial(samples, run_pieces)
+        is_plain = not changed and all(
+            one.loss is not None and not one.results for own in parts.values() for one in own
+        )
+        if division is Division.NONE or is_plain:
+            return [summed(parts[number]) for number in sorted(parts)]
+        start = Snapshot(self.objects)
+        part_rules, sequence_rules = declared_rules(start.table)
+        part_rules = _preferring(self.evidence.part_rules, part_rules | self.declared)
+        sequence_rules = _preferring(self.evidence.sequence_rules, sequence_rules)
+        for own in parts.values() if self.merges_results else ():
+            names = [{*one.results, *([] if one.loss is None else ["the loss"])} for one in own]
+            for name in sorted({name for some in names for name in some if not all(name in one for one in names)}):
+                self._doubt(name)
+        merge_parts = self._merger(part_rules, (*MEANS, ADD, CONCATENATE))
+        whole = [joined(parts[number], start, merge_parts, results=self.merges_results) for number in sorted(parts)]
+        return in_sequence(whole, start, self._merger(sequence_rules, (ADD, merge_rules.LAST)))
+
+    def _merger(self, known: Mapping[str, Sequence[str]], fallback: Sequence[str]) -> Callable[[Parts], Any]:
+        return lambda parts: merge_rules.merge(parts, known, fallback, self._doubt)
+
+    def _doubt(self, name: str) -> None:
+        self.warn(
+            f"{name} was computed on parts of a batch, and orch could not verify how they combine, so it may differ "
+            f"from that of {'torchrun' if self.ranks else 'plain Python'}: --shards 1 keeps batches whole"
+        )
+
+    def apply(self, outcome: Outcome) -> None:
+        """Apply the changes recorded in `outcome` to the script's objects, and warn about any that fail."""
+        if outcome.changes and (failed := object_changes.apply(self.objects.table(), outcome.changes)):
+            self.warn(
+                f"{listed([path for path in failed if path[:-1] not in failed])} is set while the loss is computed, "
+                f"but cannot be sent to other workers: each worker has what its own samples have left there",
+                on_any_worker=any(outcome.changes[path][0] != UNSENDABLE for path in failed),
+            )
+
+    def warn(self, text: str, *, on_any_worker: bool = False) -> None:
+        """Print a message once. Unless it is about this worker alone, only the main worker prints it."""
+        if text not in self._warned and (on_any_worker or self.run.is_main):
+            self._warned.add(text)
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+
+    # ---------------------------------------------------------------- trials
+
+    def trial_samples(self) -> list[list[Any]]:
+        """Return the samples of the step's first one or two micro-batches if a trial is due, otherwise an empty list.
+
+        A trial tests whether a batch may be divided (see :mod:`.trial`). Call this method before
+        the step's passes.
+        """
+        loader, evidence, step = self._loader, self.evidence, self.run.step
+        assert loader is not None
+        if self.run.shards == 1 or not evidence.wants_trial(step):
+            return []
+        is_late = evidence.trials >= FIRST_TRIALS
+        if not evidence.can_divide(loader.accumulation) and (is_late or not self.ranks):
+            return []
+        if is_late and step > LAST_STREAM_TRIAL and _is_stream(loader):
+            return []
+        sizes = [len(span.positions) for span in self._spans()[0]] if self.ranks else self.sizes
+        if len(sizes := sizes[:2]) < min(2, loader.accumulation):
+            return []
+        if not evidence.attempts:
+            self._announce_trials()
+        samples = loader.samples(self.session.loops.position.start, sum(sizes))
+        return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
+
+    def _keep_for_trial(self, pieces: Sequence[Piece], found: list[Outcome]) -> None:
+        """Record the pass that has just run, in case the step's trial needs the results of the same samples."""
+        if (step_pass := StepPass.of(self.session.prepared, pieces, found)) is not None:
+            self._step_passes[tuple(span.within(self.sizes) for span in self._spans_of_pass())] = step_pass
+
+    def _announce_trials(self) -> None:
+        purpose = "how the values of parts of a batch combine" if self.ranks else "whether workers may share a batch"
+        self.warn(
+            f"trials check {purpose}: the first {FIRST_TRIALS} steps, and steps 10, 20, 40 and so on, compute some "
+            f"samples again and take longer"
+        )
+
+    def run_trial(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> None:
+        """Test with `samples` whether batches may be divided. All workers must call this, and all get the result."""
+        loader, before, began = self._loader, self.evidence, time.monotonic()
+        assert loader is not None
+        trial = Trial(
+            Snapshot(self.objects),
+            [buffer.name for buffer in self.session.prepared.buffers],
+            [*map(len, samples)],
+            smallest_part=sum(self.sizes) // self.run.shards,
+            needs_all_values=loader.is_single,
+        )
+        passes = TrialPasses(
+            self.session, samples, lambda own, number: self._piece(loader.collated(own), len(own), number), run_pieces
+        )
+        shared = SharedTrial(self.session, trial, passes, lambda text: self.warn(text, on_any_worker=True))
+        after = self._evidence[self.site] = shared.run(before, self._step_passes)
+        self._step_passes = {}
+        if (took_s := time.monotonic() - began) >= REPORTED_TRIAL_S:
+            say(self.run, f"trial {after.attempts} took {took_s:.1f} s")
+        if self.ranks:
+            return
+        if before.trials >= FIRST_TRIALS and (refuted := after.refutes(before, self._division_of(before))):
+            self.warn(
+                f"step {self.run.step} shows that {refuted} of earlier steps may differ from plain Python's, because "
+                f"their batches were divided. From here on orch divides them as this step allows"
+            )
+        if after.obstacle and not after.uses_all(len(self.sizes), self.run.shards):
+            self.report_obstacle(after.obstacle)
+
+    def _division_of(self, evidence: Evidence) -> Division:
+        return evidence.division(len(self.sizes), self.run.shards)
+
+    def report_obstacle(self, obstacle: str, remedy: str = "--per-worker-batches would use all of them") -> None:
+        """Warn that batches are not split and some workers are idle, giving `obstacle` as the reason."""
+        self.warn(
+            f"batches are not split between workers, because {obstacle}. The result is that of one process, but some "
+            f"workers are idle: {remedy}"
+        )
+
+    def probe(self, piece: Piece, compute: Compute) -> float | None:
+        """Return the loss of a piece without any effect on the training. `compute` must not run a backward pass."""
+        with sandbox(self.session):
+            return self._run_pieces([piece], compute, is_chained=True, is_trial=True)[0].loss
+
+    # ---------------------------------------------------------------- state for checkpoints and new workers
+
+    def state_dict(self) -> dict[str, Any]:
+        tried = {site: dict(vars(one)) for site, one in self._evidence.items() if one.attempts}
+        return {"evidence": tried, "shares_evaluations": self.shares_evaluations}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._evidence = defaultdict(Evidence, {site: Evidence(**one) for site, one in state["evidence"].items()})
+        self.shares_evaluations = state["shares_evaluations"]
+
+
+def undoable(changed: object_changes.Changes) -> list[Path]:
+    """Return the changed paths to undo after a pass: all but those of, or inside, objects that cannot be sent.
+
+    Other workers could not apply such an object's changes, so it stays as the pass has left it.
+    """
+    staying = {path for path, (operation, _) in changed.items() if operation == UNSENDABLE}
+    return [path for path in changed if not any(path[:length] in staying for length in range(2, len(path) + 1))]
+
+
+def _preferring(found: Mapping[str, list[str]], declared: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Combine the merge rules that trials have `found` with the `declared` ones, by the value's name.
+
+    For a name with declared rules, use those that trials have not ruled out. If none is left, use the rules that trials
+    have found, and if there are none, the declared ones.
+    """
+    return dict(found) | {
+        name: [rule for rule in rules if rule in found.get(name, rules)] or found[name] or rules
+        for name, rules in declared.items()
+    }
+
+
+def _is_stream(loader: MicroBatchLoader) -> bool:
+    return isinstance(loader, StreamMicroBatches)

@@ -1,0 +1,234 @@
+"""A trial: compares real samples computed whole and in parts, to find out how a batch may be divided.
+
+A trial runs after the passes of a step and before its optimizer. It compares gradients and not only losses, because at
+the start of training all samples have nearly the same loss, so that any weighting of them looks right.
+:mod:`.trial_passes` computes what is compared here, and :mod:`.shared_trial` divides that work among the workers.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_adapters import merge_rules, outcomes
+from orch_adapters.constant_randomness import EXACT
+from orch_adapters.evidence import FIRST_TRIALS, Evidence
+from orch_adapters.merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES, Parts
+from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
+from orch_adapters.outcomes import Outcome
+from orch_adapters.script_variables import shown
+from orch_adapters.trial_passes import Selection, TrialRun
+
+LOSS_OBSTACLE = (
+    "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
+    "mean over tokens)"
+)
+
+Comparison = tuple[Parts, Any, Sequence[str]]  # the parts' values, the value of the whole, and the rules to try
+Compare = Callable[[Sequence[Outcome]], Iterator[Comparison]]
+
+
+class Trial:
+    """An experiment that compares samples computed whole and in parts, to find out how a batch may be divided.
+
+    Args:
+        start: The script's objects before the step's passes.
+        buffer_names: The names of the prepared models' buffers.
+        sizes: The sizes of the step's first one or two micro-batches.
+        smallest_part: The fewest samples that a shard would get if the step were divided evenly.
+        needs_all_values: Whether a value that cannot be sent to other workers rules a division out.
+
+    Attributes:
+        whole: The selection of all samples, with which the other runs are compared.
+    """
+
+    def __init__(
+        self,
+        start: Snapshot,
+        buffer_names: Sequence[str],
+        sizes: Sequence[int],
+        *,
+        smallest_part: int,
+        needs_all_values: bool,
+    ) -> None:
+        self._start, self._buffer_names, self._needs_all_values = start, buffer_names, needs_all_values
+        self.whole: Selection = tuple(enumerate(map(range, sizes)))
+        self._singles: list[Selection] = [(one,) for one in self.whole] if sizes[1:] else []
+        size = sizes[0]  # its parts have unequal sizes where possible, so that a wrong weighting shows
+        edge = min(max(1, min(smallest_part, 2), size // 3), size // 2)
+        self._parts: list[Selection] = [((0, range(edge)),), ((0, range(edge, size)),)] if edge else []
+        self._shares = [edge / size, (size - edge) / size]
+        self._tolerance = EXACT
+        self._compute: Callable[[Selection], TrialRun]
+
+    @property
+    def selections(self) -> list[Selection]:
+        """The runs that the trial usually needs. Two workers that take them in turn have about equal work."""
+        if self._singles:
+            return [self._singles[0], self.whole, self._singles[1], *self._parts]
+        return [*self._parts[:1], self.whole, *self._parts[1:]]
+
+    def run(self, evidence: Evidence, compute: Callable[[Selection], TrialRun]) -> Evidence:
+        """Compare the runs that `compute` returns, and return an updated copy of `evidence`."""
+        self._compute, self._tolerance = compute, EXACT
+        found = replace(evidence, attempts=evidence.attempts + 1, is_due=False)
+        reference = self._run(self.whole)
+        if not (reference.gradient.isfinite().all() and reference.gradient.any()):
+            return found
+        found.trials += 1
+        singles = [*map(self._run, self._singles)] or [reference]
+        if self._singles and found.whole:
+            found.whole = self._counts(found, found.whole, reference, singles, [1.0] * len(singles))
+            compare = _in_sequence(self._start, singles)
+            found.sequence_rules, fits = self._rules(found, found.sequence_rules, compare, reference, self.whole)
+            found.whole = found.whole if fits else []
+        if self._parts:
+            self._try_parts(found, reference, singles)
+        elif found.trials <= FIRST_TRIALS:
+            found.split = []
+        return found
+
+    def _try_parts(self, found: Evidence, reference: TrialRun, singles: Sequence[TrialRun]) -> None:
+        """Drop from `found` the weightings and merge rules by which a micro-batch's two parts miss the whole."""
+        try:
+            parts = [*map(self._run, self._parts)]
+        except torch.OutOfMemoryError:
+            raise
+        except Exception as error:  # noqa: BLE001 - plain Python never computes these parts, so they may fail
+            found.split, found.obstacle = [], found.obstacle or f"a part of a batch raises {error!r}"
+            return
+        if found.split:
+            shares = [*self._shares, *[1.0] * len(singles[1:])]
+            found.split = self._counts(found, found.split, reference, [*parts, *singles[1:]], shares)
+        compare = _in_parts(self._start, parts)
+        found.part_rules, fits = self._rules(found, found.part_rules, compare, singles[0], self.whole[:1])
+        found.split = found.split if fits else []
+
+    def _run(self, selection: Selection) -> TrialRun:
+        run = self._compute(selection)
+        self._tolerance = max(self._tolerance, run.tolerance)
+        return run
+
+    def _counts(
+        self,
+        found: Evidence,
+        candidates: Sequence[str],
+        whole: TrialRun,
+        parts: Sequence[TrialRun],
+        shares: Sequence[float],
+    ) -> list[str]:
+        """Return the `candidates` (such as "samples" or "tokens") that weight the parts to give the whole's gradient
+        and loss.
+
+        `shares` has each part's share of its micro-batch. If no candidate fits, `found.obstacle` gets the reason.
+        """
+        tolerance = self._tolerance
+        for number, name in enumerate(self._buffer_names):
+            if not all(_is_near(part.buffers[number], whole.buffers[number], tolerance) for part in parts):
+                found.obstacle = found.obstacle or f"buffer {name} depends on the whole batch, as in BatchNorm"
+                return []
+        errors = {}
+        for count in candidates:
+            if (weights := shares if count == SAMPLES else _weights(count, parts)) is not None:
+                weighted = [(weight, part) for weight, part in zip(weights, parts, strict=True) if weight]
+                gradient = sum(weight * part.gradient for weight, part in weighted)
+                length = sum(weight * float(part.gradient.norm()) for weight, part in weighted)
+                loss = sum(weight * part.loss for weight, part in weighted)
+                size = sum(weight * abs(part.loss) for weight, part in weighted)
+                if length and abs(loss - whole.loss) <= tolerance * size + 1e-7:
+                    errors[count] = float((gradient - whole.gradient).norm()) / length
+        allowed = min(tolerance, 3 * min(errors.values(), default=0.0) + 1e-6)
+        if not (fitting := [count for count, error in errors.items() if error <= allowed]):
+            found.obstacle = found.obstacle or LOSS_OBSTACLE
+        return fitting
+
+    def _rules(
+        self,
+        found: Evidence,
+        known: dict[str, list[str]],
+        compare: Compare,
+        whole: TrialRun,
+        selection: Selection,
+    ) -> tuple[dict[str, list[str]], bool]:
+        """Narrow the `known` merge rules of each value to those that reproduce the value in the run `whole`.
+
+        `selection` has the samples of that run.
+
+        Returns:
+            The remaining rules by name, and whether every value can be merged. If not, `found.obstacle` has a reason.
+        """
+        rules, tolerance = dict(known), self._tolerance
+        for parts, value, candidates in compare(whole.outcomes):
+            for name, fitting in merge_rules.matching(parts, value, candidates, tolerance):
+                if len(parts.values) > 1 or not fitting:
+                    rules[name] = [rule for rule in rules.get(name, fitting) if rule in fitting]
+        if not all(rules.values()):  # a value that differs between equal runs, such as a time, may come from any part
+            again = _in_sequence(self._start, [self._run(selection)])
+            for parts, value, _ in again(whole.outcomes):
+                rules |= {
+                    name: [LAST] for name, same in merge_rules.matching(parts, value, [LAST], tolerance) if not same
+                }
+        obstacles = [f"{name} cannot be made out of parts of a batch" for name, own in rules.items() if not own]
+        if self._needs_all_values:
+            last = whole.outcomes[-1]
+            names = [shown(path) for path, (operation, _) in last.changes.items() if operation == UNSENDABLE]
+            names += [name for name, value in last.results.items() if not can_send(value, SENT_BYTES)]
+            obstacles += [f"{name} is too large or of a type that cannot be sent to other workers" for name in names]
+        found.obstacle = found.obstacle or next(iter(obstacles), "")
+        return rules, not obstacles
+
+
+def _in_parts(start: Snapshot, runs: Sequence[TrialRun]) -> Compare:
+    """Return a function that pairs each value of a micro-batch's outcome with those of its parts."""
+    parts = [run.outcomes[0] for run in runs]
+
+    def compare(reference: Sequence[Outcome]) -> Iterator[Comparison]:
+        (whole,) = reference
+        for values in outcomes.result_parts(parts):
+            yield values, whole.results.get(values.name), PART_RULES
+        for path, operation, values in outcomes.changed_parts(parts, start):
+            if not outcomes.is_derived(start.table, path):
+                yield values, outcomes.value_in(whole, path, operation, start.before(path)), PART_RULES
+        yield from _missing(whole, parts)
+
+    return compare
+
+
+def _in_sequence(start: Snapshot, runs: Sequence[TrialRun]) -> Compare:
+    """Return a function that pairs each value after a sequence of micro-batches with those of separate runs."""
+    singles = [run.outcomes[-1] for run in runs]
+
+    def compare(reference: Sequence[Outcome]) -> Iterator[Comparison]:
+        last = reference[-1]
+        for values in outcomes.result_parts(singles[-1:]):
+            yield values, last.results.get(values.name), [LAST]
+        for path, (operation, value) in singles[-1].changes.items():
+            before, own, changer = start.before(path), [value], last
+            if operation in (BIND, OVERWRITE):
+                own = [one.changes[path][1] for one in singles if path in one.changes]
+                changer = next((one for one in reversed(reference) if path in one.changes), last)
+            whole = outcomes.value_in(changer, path, operation, before)
+            yield Parts(shown(path), own, before, ()), whole, SEQUENCE_RULES
+        yield from _missing(last, singles[-1:])
+
+    return compare
+
+
+def _missing(whole: Outcome, parts: Sequence[Outcome]) -> Iterator[Comparison]:
+    """Yield a comparison that no merge rule satisfies for each value that `whole` has and no part has."""
+    names = [name for name in whole.results if not any(name in part.results for part in parts)]
+    names += [shown(path) for path in whole.changes if not any(path in part.changes for part in parts)]
+    return ((Parts(name, [None], None, ()), None, ()) for name in names)
+
+
+def _weights(count: str, parts: Sequence[TrialRun]) -> list[float] | None:
+    """Return the factors of the parts' gradients if they are weighted by `count`, or None if it was not counted."""
+    counts = [part.outcomes[0].counts.get(count) for part in parts]
+    total = sum(filter(None, counts))
+    return None if None in counts or not total else [(own or 0.0) / total for own in counts]
+
+
+def _is_near(one: Tensor, other: Tensor, tolerance: float) -> bool:
+    return merge_rules.is_close(one, other, tolerance * 0.01 * merge_rules.magnitude(other))

@@ -1,0 +1,183 @@
+"""The forward and backward passes of a trial, which leave gradients, buffers and the script's objects as they were.
+
+A pass needs the memory of one of the script's own passes, and of the step's gradient, which waits for the optimizer. If
+the device has no room for both, that gradient waits in host memory. Of weights and gradients, only a few elements of
+each tensor are read.
+"""
+
+import contextlib
+import io
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from orch_adapters.constant_randomness import EXACT, ConstantRandomness
+from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, can_send, is_equal, set_aside
+from orch_adapters.outcomes import Outcome, Piece
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.api.training import Generators, Prepared, Session, accelerator, has_used_compile, seed_all
+
+SKETCHED = 256  # roughly how many elements of each tensor are compared
+
+#: Runs forward and backward for pieces one after the other, and then undoes what they have changed.
+RunPieces = Callable[[Sequence[Piece]], list[Outcome]]
+#: The samples of a run: for each of its pieces, the number of a micro-batch and positions in that micro-batch.
+Selection: TypeAlias = tuple[tuple[int, range], ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TrialRun:
+    """The result of running forward and backward over some samples in a trial.
+
+    Attributes:
+        gradient: A sample of the gradient's elements.
+        buffers: A sample of each buffer's elements.
+        tolerance: The relative error that the precision of the run's arithmetic can explain.
+        is_random: Whether the run has asked for random numbers.
+    """
+
+    outcomes: list[Outcome]
+    gradient: Tensor
+    buffers: list[Tensor]
+    tolerance: float
+    is_random: bool
+
+    @property
+    def loss(self) -> float:
+        return sum(outcome.loss or 0.0 for outcome in self.outcomes)
+
+    def packed(self) -> list[Any] | None:
+        """Return the run as plain data for other workers, or None if its outcomes cannot be sent."""
+        rows = [(one.loss, dict(one.results), one.changes, dict(one.counts)) for one in self.outcomes]
+        return (
+            [rows, self.gradient, self.buffers, self.tolerance, self.is_random] if can_send(rows, SENT_BYTES) else None
+        )
+
+    @classmethod
+    def unpacked(cls, packed: Sequence[Any]) -> "TrialRun":
+        rows, *others = packed
+        return cls([Outcome(*row) for row in rows], *others)
+
+
+class StepPass(NamedTuple):
+    """One of the step's own passes, which saves the trial a run if that would compute exactly the same."""
+
+    inputs: list[Any]
+    run: TrialRun
+
+    @classmethod
+    def of(cls, prepared: Prepared, pieces: Sequence[Piece], outcomes: list[Outcome]) -> "StepPass | None":
+        """Record the pass that has just run. Return None if its results may not be those of a trial's run."""
+        is_complete = all(one.grad is not None for one in prepared.parameters if one.requires_grad)
+        is_undone = all(operation != UNSENDABLE for one in outcomes for operation, _ in one.changes.values())
+        if not (is_complete and is_undone) or has_used_compile() or any(piece.scale != 1 for piece in pieces):
+            return None
+        return cls([piece.inputs for piece in pieces], TrialRun(outcomes, *_results(prepared), EXACT, is_random=False))
+
+
+class TrialPasses:
+    """Computes selections of a step's samples for a trial.
+
+    Args:
+        batches: The samples of the step's first micro-batches.
+        make_piece: Collates samples into a piece of the micro-batch with the given number.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        batches: Sequence[Sequence[Any]],
+        make_piece: Callable[[Sequence[Any], int], Piece],
+        run_pieces: RunPieces,
+    ) -> None:
+        self._session, self._prepared = session, session.prepared
+        self._batches, self._make_piece, self._run_pieces = batches, make_piece, run_pieces
+
+    def has_samples(self, selection: Selection, step_pass: StepPass) -> bool:
+        """Return whether a pass of the step has had the inputs of `selection`, which random augmentation prevents."""
+        generators, on_device = Generators.now(), accelerator.generator_state()
+        try:
+            with sandbox(self._session):
+                pairs = zip(step_pass.inputs, self._pieces(selection), strict=True)
+                return all(is_equal(_plain(inputs), _plain(piece.inputs)) for inputs, piece in pairs)
+        finally:
+            generators.put_back()
+            accelerator.set_generator_state(on_device)
+
+    def _pieces(self, selection: Selection) -> list[Piece]:
+        return [self._make_piece([self._batches[number][at] for at in own], number) for number, own in selection]
+
+    def run(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
+        """Run forward and backward over `selection`. See :func:`sandbox` for `intercepts`.
+
+        Raises:
+            ConfigurationError: A pass changes parameters, which cannot be undone.
+            torch.OutOfMemoryError: The device has no room for a pass, even without the step's gradient.
+        """
+        self._session.steps.gradients.stop_watching()
+        with contextlib.suppress(torch.OutOfMemoryError):  # leaving this block frees the failed pass's tensors
+            return self._run(selection, intercepts=intercepts, offloads=False)
+        return self._run(selection, intercepts=intercepts, offloads=True)
+
+    def _run(self, selection: Selection, *, intercepts: bool, offloads: bool) -> TrialRun:
+        parameters = self._prepared.parameters
+        weights = _sketch(parameters)
+        with sandbox(self._session, intercepts=intercepts, offloads=offloads) as mode:
+            outcomes = self._run_pieces(self._pieces(selection))
+            gradient, buffers = _results(self._prepared)
+        if not torch.equal(weights.nan_to_num(), _sketch(parameters).nan_to_num()):
+            raise ConfigurationError(
+                "the script changes parameters while it computes the loss, and orch may have to compute a loss twice: "
+                "change them after the optimizer's step"
+            )
+        return TrialRun(outcomes, gradient, buffers, mode.tolerance, mode.is_random)
+
+
+@contextlib.contextmanager
+def sandbox(session: Session, *, intercepts: bool = True, offloads: bool = False) -> Iterator[ConstantRandomness]:
+    """Run the block with empty gradients and without stdout, then restore gradients and buffers.
+
+    Args:
+        intercepts: Whether to enter the mode that is yielded. It makes random numbers constant, and slows down every
+            operation.
+        offloads: Whether the present gradients wait in host memory.
+    """
+    gradients, prepared = session.steps.gradients, session.prepared
+    buffers = [*map(set_aside, prepared.buffer_tensors())]
+    outside = gradients.take()
+    if offloads:
+        outside = [None if one is None else one.cpu() for one in outside]
+    mode = ConstantRandomness()  # type: ignore[no-untyped-call]
+    stance = getattr(torch.compiler, "set_stance", lambda name: contextlib.nullcontext())
+    seed_all(0, session.generator)
+    try:
+        with contextlib.redirect_stdout(io.StringIO()), stance("force_eager"):
+            with mode if intercepts else contextlib.nullcontext():
+                yield mode
+    finally:
+        gradients.take()
+        pairs = zip(outside, prepared.parameters, strict=True)
+        gradients.put([None if one is None else one.to(parameter.device) for one, parameter in pairs])
+        for buffer, value in zip(prepared.buffers, buffers, strict=True):
+            buffer.put(value)
+
+
+def _results(prepared: Prepared) -> tuple[Tensor, list[Tensor]]:
+    """Return samples of the present gradient and of each buffer."""
+    trained = (parameter for parameter in prepared.parameters if parameter.requires_grad)
+    gradient = _sketch([one.new_zeros(()).expand_as(one) if one.grad is None else one.grad for one in trained])
+    return gradient, [_sketch([buffer]) for buffer in prepared.buffer_tensors()]
+
+
+def _plain(inputs: Any) -> Any:
+    return dict(inputs) if isinstance(inputs, Mapping) else inputs
+
+
+def _sketch(tensors: Sequence[Tensor]) -> Tensor:
+    """Return evenly spaced elements of each tensor, fewer than twice SKETCHED of each, in one tensor on the CPU."""
+    flat = (torch.view_as_real(one.detach()) if one.is_complex() else one.detach() for one in tensors)
+    few = [one.reshape(-1)[:: (one.numel() // SKETCHED) | 1].to("cpu", torch.float64, copy=True) for one in flat]
+    return torch.cat(few) if few else torch.zeros(0)

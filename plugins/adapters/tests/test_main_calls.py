@@ -1,0 +1,98 @@
+"""Tests of how long a worker waits for the main worker before training."""
+
+import importlib
+from collections import Counter
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from orch_core.contracts.cluster_state import IncarnationState
+from orch_runtime.protocol.worker.main_readiness import main_prepares
+from tests.protocol.test_next_cluster_state import A, B, running
+
+main_first = importlib.import_module("orch_adapters.main_calls")
+
+
+class Session(SimpleNamespace):
+    """A worker that counts how often it has to wait. The main worker is ready to train after the first wait."""
+
+    waits = 0
+    main_prepares = True
+
+    @property
+    def _session(self):
+        return self
+
+    def sleep(self, seconds):
+        self.waits, self.main_prepares = self.waits + 1, False
+
+    def tell_doing(self, activity):
+        pass
+
+
+@pytest.fixture
+def waits(tmp_path, monkeypatch):
+    """Run `script(argument)` on the main worker and then on another one. Return whether that one had to wait."""
+
+    def run(script, *arguments):
+        for number, argument in enumerate(arguments):
+            setting = SimpleNamespace(folder=tmp_path, started_at=1.0)
+            session = Session(is_main=not number, setting=setting, steps=SimpleNamespace(started=False))
+            monkeypatch.setattr(main_first, "current", lambda run=session: run)
+            monkeypatch.setattr(main_first, "time", session)
+            monkeypatch.setattr(main_first, "_visits", Counter())
+            script(argument)
+        return bool(session.waits)
+
+    return run
+
+
+def cache(name):
+    main_first.wait_for_main()
+
+
+def cache_all(names):
+    for name in names:
+        cache(name)
+
+
+def test_a_worker_passes_the_places_that_the_main_worker_has_passed(waits):
+    assert not waits(cache_all, ["train", "eval", "eval"], ["train", "eval", "eval"])
+
+
+def test_a_worker_waits_at_a_place_that_the_main_worker_has_passed_less_often(waits):
+    assert waits(cache_all, ["train"], ["train", "train"])
+
+
+def test_a_worker_that_has_skipped_a_call_waits_at_the_next_one(waits):
+    assert waits(cache_all, ["train"], ["eval"])
+
+
+def test_a_worker_gets_the_main_workers_value_if_that_is_plain_data(waits):
+    got, own = [], object()
+    waits(
+        lambda values: got.append([main_first.from_main(value) for value in values]),
+        ["first", object()],
+        ["second", own],
+    )
+    assert got[1] == ["first", own]
+
+
+@pytest.mark.parametrize(
+    ("state", "has_view", "expected"),
+    [
+        (IncarnationState.STARTING, False, True),
+        (IncarnationState.STARTING, True, True),
+        (IncarnationState.READY, False, False),
+        (IncarnationState.MEMBER, True, False),
+        (IncarnationState.GONE, False, True),
+        (IncarnationState.GONE, True, False),
+    ],
+)
+def test_the_main_worker_is_waited_for_only_while_it_is_on_its_way(state, has_view, expected):
+    job = running(A, B).cluster_state
+    job = replace(job, places=(replace(job.places[0], state=state), job.places[1]), views=job.views * has_view)
+    assert main_prepares(job) is expected
+    assert not main_prepares(replace(job, drained=("w0",)))
+    assert not main_prepares(replace(job, stop="stopped"))

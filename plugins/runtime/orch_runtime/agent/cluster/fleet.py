@@ -1,0 +1,329 @@
+"""Management of the agents that `orch run --on` launches on other hosts.
+
+A thread periodically compares the agents that the leader and the launcher backend report with those that the job needs,
+and :func:`orch_runtime.protocol.agent.fleet_size.reconcile` decides what to do. A backend may take seconds to
+respond, so no other thread waits for it.
+
+Only the fleet manager starts and stops agents (:mod:`orch_runtime.protocol.leader.fleet_placement`). While another
+host has that role, the submitting host's fleet collects the agents' output, and searches for the job if no leader
+answers.
+"""
+
+import logging
+import signal
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.ids import WorkerId
+from orch_core.contracts.launch import AgentState, Launcher
+from orch_core.contracts.status import AgentProgress, Progress
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.local.priority import carry_data
+from orch_runtime.protocol.agent.fleet_size import AgentRecord, observe, orphans, pause_s, reconcile, with_lost_room
+from orch_runtime.protocol.agent.worker_restarts import Process
+
+READ_S = 0.2
+LOOK_S = 1.0
+QUEUE_S = 10.0  # agents that wait longer than this for a host are reported to the user
+TROUBLE_S, TROUBLE_STARTS = 30.0, 4  # after so long without an answer, or so many failed starts, another host may try
+EXIT_WAIT_S = 10.0  # time for agents to exit by themselves after the job
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class LauncherBackend:
+    """A launcher backend with its settings for one job. `name` is the value of `--on` as the user typed it."""
+
+    name: str
+    launcher: Launcher
+    room: int  # workers per agent
+    # The worker count of a new job, whose agents start at the same time as its coordinators. 0 for an existing job,
+    # which may already have agents.
+    begins_with: int = 0
+    spares: int = 0  # agents in addition to those that the workers need
+
+
+class Fleet:
+    """A job's remote agents, which a background thread starts, replaces and stops through a launcher backend.
+
+    The callbacks are called on that thread. `search` is given only on the submitting host, and is called in every
+    round to look for a job that has no leader.
+    """
+
+    def __init__(
+        self,
+        backend: LauncherBackend,
+        outputs: RemoteLogs,
+        announce: Callable[[str], None],
+        fail: Callable[[Failure], None],
+        search: Callable[[], None] | None = None,
+    ) -> None:
+        self._backend, self._launcher, self._outputs = backend, backend.launcher, outputs
+        self._announce, self._fail, self._search = announce, fail, search
+        self.manages = True  # a leader that is heard right now names this agent as the fleet manager
+        self.trouble = ""  # why this host keeps failing to use the backend
+        self.met: Collection[str] = ()  # agents that had connected before this fleet existed
+        self._has_managed = False
+        self._answered_at = time.monotonic()
+        self._may_end: Callable[[Launcher], bool] = lambda _: True
+        self._addresses: Sequence[str] = ()  # the coordinators' addresses that pending agents know
+        self._abandoned: set[str] = set()  # orphans that were stopped
+        self._cluster_state: ClusterState | None = None
+        self._connected: Mapping[str, AgentProgress] = {}
+        self._agents: Mapping[str, AgentRecord] = {}
+        self._has_met = False  # whether any agent has ever connected
+        self._failures = 0  # consecutive failed starts
+        self._start_at = 0.0
+        self._queueing = 0
+        self._stop_requested = self._stopped = self._is_crowded = False
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="fleet", daemon=True)
+        self.dead: Sequence[Process] = ()  # workers that died with their agents, which cannot report them
+        self.coming = 0  # number of agents that are starting
+
+    @property
+    def busy(self) -> bool:
+        """Whether remote workers may still be alive, so that the job's shutdown has to wait for them."""
+        cluster_state = self._cluster_state
+        if self._stopped or cluster_state is None or cluster_state.status.final:
+            return False
+        return any(slot.state is not IncarnationState.GONE for slot in cluster_state.places)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
+        """Record the leader's latest cluster state and its list of connected agents."""
+        self._cluster_state = cluster_state
+        if progress is not None:
+            self._connected = {agent.host: agent for agent in progress.agents}
+
+    def stop_agents(self) -> None:
+        """Request that all remote agents be stopped, although the job has not ended."""
+        self._stop_requested = True
+
+    def close(self, may_end: Callable[[Launcher], bool] = lambda _: True) -> None:
+        """Wait briefly for the agents to exit, stop those that remain, and read their final output. Blocks.
+
+        On a host other than the submitting one, only pending agents are stopped, because the backend has to keep the
+        output of the others. If `may_end` returns false, the agents are left as they are.
+        """
+        self._may_end = may_end
+        self._closing.set()
+        if self._thread.ident is not None:
+            self._thread.join()
+
+    def detach(self) -> None:
+        """Stop the thread, and leave the agents as they are. Blocks."""
+        self.close(lambda _: False)
+
+    # ---------------------------------------------------------------- the thread
+
+    def _run(self) -> None:
+        carry_data()  # the backend's programs must not inherit the agent's real-time priority
+        look_at = 0.0
+        while not self._closing.is_set():
+            self._read()
+            if time.monotonic() >= look_at:
+                self._safely(self._look)
+                if self._search is not None:
+                    self._safely(self._search)
+                look_at = time.monotonic() + LOOK_S
+            self._closing.wait(READ_S)
+        may_end = self._safely(partial(self._may_end, self._launcher))
+        if may_end and self._search is not None:
+            self._end_agents()
+            return
+        if may_end:
+            self._safely(self._is_awaited)
+        self._safely(self._launcher.detach)
+
+    def _end_agents(self) -> None:
+        has_leader = self._cluster_state is not None or not self._backend.begins_with  # who tells them of the end
+        until = time.monotonic() + (EXIT_WAIT_S if has_leader else 0.0)
+        while self._safely(self._is_awaited) and time.monotonic() < until:
+            self._read()
+            time.sleep(READ_S)
+        self._safely(self._launcher.collect)
+        self._safely(self._launcher.close)
+        self._read()
+        self._warn_about_unreachable()
+
+    def _read(self) -> None:
+        while self._safely(self._outputs.read):
+            pass
+
+    def _safely(self, task: Callable[[], object]) -> object:
+        """Call `task` and return its result, or log its exception and return None.
+
+        A backend or disk that fails now is tried again in a later round.
+        """
+        try:
+            return task()
+        except (OSError, OrchError) as error:
+            logger.warning("event=engine-refuses task=%r why=%r", task, str(error))
+        except Exception:  # plugin code; the job must continue without it
+            logger.exception("event=engine-failed task=%r", task)
+        return None
+
+    def _look(self) -> None:
+        cluster_state, now = self._cluster_state, time.monotonic()
+        wanted = self._backend.begins_with if cluster_state is None else len(cluster_state.seats)
+        if self._stop_requested:
+            try:
+                self._dismiss(self._launcher.agents())
+            finally:
+                self._stopped = True
+            return
+        if not wanted:
+            return
+        if self.manages and not self._has_managed and cluster_state is not None:
+            self._recall_agents(cluster_state, now)
+        self._has_managed = self.manages
+        ends = cluster_state is not None and cluster_state.is_ending
+        try:
+            self._take_stock(now)
+        except OrchError as error:
+            if ends or self._has_met or self._connected or self.busy:
+                self.trouble = str(error) if now - self._answered_at >= TROUBLE_S else self.trouble
+                raise  # the backend will be asked again, and the workers keep training meanwhile
+            self._start_failed(self._backend.name, str(error), now)
+            return
+        self._answered_at = now
+        if not self._has_managed or not self.manages:  # the backend may have taken seconds to answer
+            self.dead, self.coming = (), 0
+            return
+        if cluster_state is not None:
+            self._tell_pending(cluster_state)
+            self._stop_orphans(cluster_state, now)
+            self.dead = self._lost_workers(cluster_state, now)
+            self._warn_if_one_machine(cluster_state)
+        if ends:
+            return
+        wanted = with_lost_room(wanted, self._connected.values())
+        plan = reconcile(wanted, self._backend.room, tuple(self._agents.values()), now, self._backend.spares)
+        for name in plan.hand_back:
+            self._announce(f"{name} is not needed any more, and is handed back")
+        self._dismiss(plan.hand_back)
+        if plan.start and now >= self._start_at:
+            self._start(plan.start, now)
+
+    def _start(self, count: int, now: float) -> None:
+        logger.info("event=agents-asked-for count=%d", count)
+        self._start_at = now + pause_s(max(1, self._failures))
+        try:
+            self._launcher.start(count, self._backend.room)
+        except OrchError as error:
+            self._start_failed(self._backend.name, str(error), now)
+        except Exception as error:  # plugin code
+            logger.exception("event=engine-failed task=start")
+            self._start_failed(self._backend.name, f"the launcher has failed: {error!r}", now)
+        else:
+            self._take_stock(now)  # an agent may exit before the next round
+
+    def _tell_pending(self, cluster_state: ClusterState) -> None:
+        addresses = [replica.address for replica in cluster_state.coordinators]
+        if addresses and addresses != self._addresses:
+            self._safely(partial(self._launcher.coordinators_moved, addresses))
+            self._addresses = addresses
+
+    def _stop_orphans(self, cluster_state: ClusterState, now: float) -> None:
+        found = {*orphans(self._agents.values(), cluster_state.hosts_in_use, now)}
+        new, self._abandoned = found - self._abandoned, found
+        for name in new:
+            self._announce(f"{name} has lost contact with the job, and is handed back")
+        self._dismiss(sorted(new))
+
+    def _dismiss(self, names: Sequence[str] | Mapping[str, AgentState]) -> None:
+        for name in names:
+            self._launcher.stop(name)
+
+    def _is_awaited(self) -> bool:
+        """Cancel the agents that are still waiting for a host, and return whether any agent is still running."""
+        left = self._launcher.agents()
+        self._dismiss([name for name, state in left.items() if state is AgentState.PENDING])
+        return AgentState.RUNNING in left.values()
+
+    # ---------------------------------------------------------------- tracking the agents
+
+    def _recall_agents(self, cluster_state: ClusterState, now: float) -> None:
+        """Record the agents that have connected under earlier managers, so that a lost one is not waited for."""
+        met = {slot.host for slot in cluster_state.places if slot.host} | cluster_state.hosts_in_use | {*self.met}
+        self._agents = {**{name: AgentRecord(name, now, heard_at=now) for name in met}, **self._agents}
+        self._has_met = self._has_met or bool(cluster_state.places)
+
+    def _take_stock(self, now: float) -> None:
+        """Update the list of agents from the backend and the leader, and handle any that exited before connecting."""
+        before, named, heard = self._agents, self._launcher.agents(), self._connected
+        self._agents = observe(before, named, heard, now)
+        for name in heard.keys() - named.keys():
+            self._launcher.follow(name)
+        if any(name not in before or before[name].heard_at is None for name in heard):
+            self._has_met, self._failures = True, 0
+        ended = [agent for name, agent in before.items() if name not in self._agents and agent.heard_at is None]
+        if ended:
+            self._read()
+        for agent in ended if self.manages else ():
+            self._start_failed(agent.name, self._outputs.last_line(agent.name) or "it has ended silently", now)
+        self.coming = sum(agent.is_coming(now) for agent in self._agents.values())
+        self._report_queue(sum(agent.is_pending and now - agent.since >= QUEUE_S for agent in self._agents.values()))
+
+    def _report_queue(self, size: int) -> None:
+        if size > self._queueing:
+            waiting = "1 agent waits" if size == 1 else f"{size} agents wait"
+            why = self._safely(self._launcher.why_pending)
+            self._announce(f"{waiting} for a host of {self._backend.name}" + (f": {why}" if why else ""))
+        self._queueing = size
+
+    def _warn_if_one_machine(self, cluster_state: ClusterState) -> None:
+        """Warn once if all agents run on one machine, although several agents suggest several machines."""
+        hosts = cluster_state.addresses_of_hosts
+        is_whole = len(cluster_state.living_members) >= len(cluster_state.seats)
+        if is_whole and len(hosts) > 1 and len(machines := {*hosts.values()}) == 1 and not self._is_crowded:
+            self._is_crowded = True
+            self._announce(
+                f"{self._backend.name} has put all agents on one machine ({machines.pop()}), so training stops if that "
+                f"is lost: with --on-opt ask for more than half of a machine for each"
+            )
+
+    def _warn_about_unreachable(self) -> None:
+        """Warn about hosts that a network partition kept from learning that the job has ended."""
+        if (cluster_state := self._cluster_state) is None:
+            return
+        cut_off = {partition.ends for partition in cluster_state.partitions}
+        hosts = {p.host for p in cluster_state.places if (p.id,) in cut_off and p.state is IncarnationState.MEMBER}
+        for host in sorted(host for host in hosts if host not in self._connected):
+            self._announce(
+                f"{host} cannot be reached, and may train on: see that it has ended before you continue this job"
+            )
+
+    def _lost_workers(self, cluster_state: ClusterState, now: float) -> Sequence[Process]:
+        return [
+            Process(slot.worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL)
+            for slot in cluster_state.places
+            if slot.state is not IncarnationState.GONE
+            and slot.host not in self._agents
+            and self._launcher.is_dead(slot.host)
+        ]
+
+    def _start_failed(self, name: str, why: str, now: float) -> None:
+        """Count a failed agent start, delay the next attempt, and report the reason.
+
+        If the attempts are used up, no agent has ever connected and no other is queued or starting, fail the job: the
+        command is most likely wrong.
+        """
+        self._failures += 1
+        self._start_at = now + pause_s(self._failures)
+        logger.warning("event=agent-lost agent=%s why=%r", name, why)
+        if self._has_met and not self._failures % TROUBLE_STARTS:
+            self.trouble = why
+        if self._has_met or self._agents or self._failures < self._launcher.attempts():
+            self._announce(f"{name}: {why}")
+        else:
+            self._fail(Failure(WorkerId(name), "configuration", why, exit_code=2))

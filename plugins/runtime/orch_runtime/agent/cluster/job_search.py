@@ -1,0 +1,85 @@
+"""The submitting host's search for a job whose leader does not answer.
+
+The job may have ended, its coordinators may have moved, or all of its hosts may be gone. The launcher backend and the
+saved cluster states tell which.
+"""
+
+import time
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import SUBMITTER
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import AgentState, Launcher
+from orch_core.contracts.summary import Summary
+from orch_runtime.agent import saved_states
+from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.protocol.agent import coordinator_restarts
+
+PATIENCE_S = 3.0  # without a leader, before the backend is asked
+AGAIN_S = 10.0  # between two requests to the backend
+
+
+class JobSearch:
+    """The search of one agent, whose name is `host` and whose coordinator would listen on `ports`. It blocks."""
+
+    def __init__(
+        self, folder: JobFolder, host: str, ports: tuple[str, str] | None, launcher: Launcher, outputs: RemoteLogs
+    ) -> None:
+        self._folder, self._host, self._ports, self._launcher, self._outputs = folder, host, ports, launcher, outputs
+        self._due_at = 0.0
+
+    def look(self, job: JobFile, own: ClusterState | None, led_at: float) -> Summary | ClusterState | None:
+        """Search if that is due, and return the job's summary, a cluster state that the agent must adopt, or None.
+
+        `own` is the agent's cluster state, and `led_at` the monotonic time at which it last had a leader.
+        """
+        now = time.monotonic()
+        if now < self._due_at:
+            return None
+        self._due_at = now + PATIENCE_S
+        saved = saved_states.newest(self._folder.path, job, saved_states.RECENT)
+        if own is not None and saved is not None and _group(saved) > _group(own):
+            return saved  # another host has revived the job, while this one's coordinator may have been suspended
+        if now < led_at + PATIENCE_S:
+            return None
+        self._due_at = now + AGAIN_S
+        self._launcher.collect()
+        while self._outputs.read():
+            pass
+        record = self._outputs.record
+        return self._revive(job, own, led_at) if record is None or record.summary is None else record.summary
+
+    def _revive(self, job: JobFile, own: ClusterState | None, led_at: float) -> ClusterState | None:
+        """Return the first state of a new group of coordinators, if all hosts are dead and no other has revived it."""
+        known = [state for state in (saved_states.newest(self._folder.path, job), own) if state is not None]
+        if not known or self._ports is None:
+            return None
+        state, record = max(known, key=lambda one: one.revision), self._outputs.record
+        hosts = state.hosts_in_use
+        if record is not None and record.revision > state.revision:  # the rest of the newer state is unknown
+            hosts |= {*record.hosts}
+            moved = {name: getattr(record, name) for name in ("revision", "coordinators", "coordinators_total")}
+            state = replace(state, **moved)
+            self._folder.write(saved_states.moved(job, state.coordinators, state.revision))
+        is_dead = launcher_factory.dead_agents(self._launcher)
+        if AgentState.RUNNING in self._launcher.agents().values() or not all(map(is_dead, hosts)):
+            return None
+        runs = any((one.address, one.peer_address) == self._ports for one in state.coordinators)
+        if not coordinator_restarts.is_abandoned(state, is_dead, time.monotonic() - led_at, submitter_runs=runs):
+            return None
+        self._launcher.collect()  # a host may have handed over its coordinator, or ended the job, before it died
+        while self._outputs.read():
+            pass
+        last = saved_states.newest(self._folder.path, job)
+        if self._outputs.record != record or (last is not None and last.revision > state.revision):
+            return None
+        revived = coordinator_restarts.revived(state, SUBMITTER, self._host, self._ports, time.time())
+        return revived if saved_states.claim_revival(self._folder.path, revived) else None
+
+
+def _group(cluster_state: ClusterState) -> int:
+    """Return the number of the group of coordinators that has written a cluster state. Each revival starts one."""
+    return cluster_state.revision // coordinator_restarts.REVISIONS

@@ -1,0 +1,92 @@
+"""The creation of a job's launcher, on the submitting host or on any other host of the job."""
+
+import os
+from collections.abc import Callable, Collection, Mapping, Sequence
+from pathlib import Path
+
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import ClusterSpec, JobFile
+from orch_core.contracts.launch import AgentCommand, Launcher
+from orch_core.filesystem import write_atomically
+from orch_runtime.agent.folder import OUTPUTS, TOKEN, read_description
+
+SUBMITTED_FROM = "ORCH_SUBMITTED_FROM"  # set for launched agents: the job's folder on the submitting host
+RECEIVER = "ORCH_DASHBOARD"  # set for launched agents: `Dashboard.receiver_for_hosts()`
+PASSED_ON = ("ORCH_HOME", "ORCH_PROXY", "OTEL_", RECEIVER)  # prefixes of the variables that agents inherit
+
+
+def inherited_variables() -> dict[str, str]:
+    """Return the variables of this process that the agents which it launches must have, too."""
+    return {name: value for name, value in os.environ.items() if name.startswith(PASSED_ON)}
+
+
+def of_job(folder: Path, job: JobFile, environment: Mapping[str, str]) -> Launcher:
+    """Create the launcher of the job in `folder`, with the files that it needs there. Raises ConfigurationError."""
+    assert job.spec.cluster is not None
+
+    def addresses() -> list[str]:
+        return [one.address for one in read_description(folder).coordinators]
+
+    try:
+        (folder / OUTPUTS).mkdir(mode=0o700, exist_ok=True)
+        if not (folder / TOKEN).exists() or (folder / TOKEN).read_text().strip() != job.token:
+            write_atomically(folder / TOKEN, f"{job.token}\n".encode(), mode=0o600)
+    except OSError as error:
+        raise ConfigurationError(f"the job folder {folder} cannot be used: {error.strerror or error}") from error
+    return make(
+        job.spec.cluster,
+        job.job,
+        folder,
+        environment,
+        addresses,
+        insecure=job.insecure,
+        procs_per_worker=job.spec.procs_per_worker,
+    )
+
+
+def make(
+    cluster: ClusterSpec,
+    job: JobName,
+    folder: Path,
+    environment: Mapping[str, str],
+    addresses: Callable[[], Sequence[str]],
+    *,
+    insecure: bool,
+    procs_per_worker: int = 1,
+) -> Launcher:
+    """Create a launcher whose agents join the coordinators at `addresses()`. Raises ConfigurationError."""
+    command = AgentCommand(
+        job,
+        cluster.python,
+        ("--join", ",".join(addresses()), *(["--insecure"] if insecure else [])),
+        cluster.directory,
+        folder / TOKEN,
+        folder / OUTPUTS,
+        {**environment, SUBMITTED_FROM: cluster.folder},
+        grace_s=cluster.grace_s,
+        spares=cluster.spares,
+        job_folder=Path(cluster.folder),
+        sends_script=bool(cluster.code),
+        coordinators=addresses,
+        procs_per_worker=procs_per_worker,
+    )
+    return plugins.installed().make_launcher(cluster.backend, cluster.target, cluster.options, command)
+
+
+def dead_agents(launcher: Launcher) -> Callable[[str], bool]:
+    """Ask the backend for its agents, and return a function that tells whether a named one has certainly exited."""
+    listed = launcher.agents()
+    return lambda name: name not in listed and launcher.is_dead(name)
+
+
+def reaches(launcher: Launcher, hosts: Collection[str]) -> bool:
+    """Return whether the backend lists any agent or knows one of `hosts` to be dead. True if `hosts` is empty.
+
+    If the result is False, this host is probably cut off.
+    """
+    try:
+        return not hosts or bool(launcher.agents()) or any(map(launcher.is_dead, hosts))
+    except (OSError, OrchError):
+        return False

@@ -1,0 +1,199 @@
+"""Supervision of a job's coordinators, each of which is restarted from its files on disk whenever it exits.
+
+The first restart is immediate, and the delay grows while a coordinator keeps exiting soon after it starts. Training
+does not need the coordinators, so once the job has started, one that cannot run is reported only if too few remain for
+a majority. The agent decides what happens then.
+"""
+
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import CoordinatorId, WorkerId
+from orch_core.filesystem import free_bytes
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.spawn.log_pump import clean
+from orch_runtime.agent.spawn.process import Child, Spawner
+from orch_runtime.protocol.exit_codes import how_it_ended
+
+STEADY_S = 5.0  # a process that exits sooner than this counts as a failed start
+FIRST_DELAY_S, LONGEST_DELAY_S = 0.1, 5.0
+HOPELESS_STARTS = 6  # consecutive failed starts after which a coordinator counts as unable to run
+WRONG_USE = 2  # exit code for a configuration error, which a retry cannot fix
+LOG_TAIL = 4096  # bytes at the end of the log that are searched for the reason
+LEAST_FREE = 64 * 1024  # a disk with fewer free bytes than this counts as full
+
+Program = Callable[[Path, str], Sequence[str]]
+
+
+def coordinator_program(job_file: Path, which: str) -> Sequence[str]:
+    return [sys.executable, "-P", "-m", "orch_runtime.coordinator.main", "--job-file", str(job_file), "--id", which]
+
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class _Replica:
+    id: CoordinatorId
+    child: Child | None = None
+    failed_starts: int = 0
+    due_at: float = float("-inf")
+    exit_code: int | None = None
+
+    @property
+    def is_hopeless(self) -> bool:
+        if self.child is not None and self.child.alive and time.monotonic() - self.child.started_at >= STEADY_S:
+            return False
+        return self.failed_starts >= HOPELESS_STARTS or (self.exit_code == WRONG_USE and self.failed_starts > 0)
+
+
+class Coordinators:
+    """The coordinator processes that this host runs for a job."""
+
+    def __init__(
+        self,
+        folder: JobFolder,
+        ids: Sequence[CoordinatorId],
+        spawner: Spawner,
+        program: Program,
+        environment: Mapping[str, str],
+        changed: Callable[[], None],
+    ) -> None:
+        self._folder = folder
+        self._replicas = [_Replica(which) for which in ids]
+        self._spawner = spawner
+        self._program = program
+        self._environment = environment
+        self._changed = changed
+        self._ending = False
+
+    @property
+    def alive(self) -> bool:
+        return any(r.child is not None and r.child.alive for r in self._replicas)
+
+    @property
+    def ids(self) -> list[CoordinatorId]:
+        return [replica.id for replica in self._replicas]
+
+    def keep(self, ids: Sequence[CoordinatorId]) -> None:
+        """Run exactly these coordinators from now on. Others are killed, because the leader has removed them."""
+        if ids == self.ids:
+            return
+        known = {replica.id: replica for replica in self._replicas}
+        for replica in self._replicas:
+            if replica.id not in ids and replica.child is not None:
+                replica.child.signal(signal.SIGKILL)
+        self._replicas = [known.get(which) or _Replica(which) for which in ids]
+        self._changed()
+
+    def reconcile(self, now: float) -> float | None:
+        """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
+        if self._ending:
+            return None
+        looks = []
+        for replica in self._replicas:
+            if replica.child is not None and replica.child.alive:
+                continue
+            if now >= replica.due_at:
+                self._start(replica)
+            else:
+                looks.append(replica.due_at)
+        return min(looks, default=None)
+
+    def failure(self, *, begun: bool) -> Failure | None:
+        """Return a failure if so many coordinators keep failing that no majority is possible, otherwise None.
+
+        `begun` is true if there has been a majority. Until then, a single coordinator that keeps failing to start is a
+        failure, because the first start may need all of them.
+        """
+        hopeless = [r for r in self._replicas if r.is_hopeless]
+        if len(self._replicas) - len(hopeless) > len(self._replicas) // 2:
+            hopeless = [r for r in hopeless if not begun and r.failed_starts >= HOPELESS_STARTS]
+        if not hopeless:
+            return None
+        which = hopeless[0]
+        wrong_use, how = which.exit_code == WRONG_USE, how_it_ended(which.exit_code, guess=True)
+        return Failure(
+            worker=WorkerId(which.id),  # the field for a worker's id names the coordinator here
+            kind="configuration" if wrong_use else "exit",
+            message=f"coordinator {which.id} {how} repeatedly: {self._reason(which)}",
+            exit_code=2 if wrong_use else 1,
+        )
+
+    def signal(self, number: int) -> None:
+        """Send a signal to all coordinators, and stop restarting them."""
+        self._ending = True
+        for replica in self._replicas:
+            if replica.child is not None:
+                replica.child.signal(number)
+
+    def _start(self, replica: _Replica) -> None:
+        output = self._open_log(replica)
+        try:
+            child = self._spawner.spawn(
+                f"coordinator {replica.id}",
+                self._program(self._folder.description_path, replica.id),
+                self._environment,
+                output,
+            )
+        except ConfigurationError as error:
+            logger.warning("event=coordinator-not-started coordinator=%s why=%r", replica.id, str(error))
+            self._failed(replica, None)
+            return
+        finally:
+            os.close(output)
+        replica.child = child
+        child.watch(lambda _: self._ended(replica, child))
+
+    def _open_log(self, replica: _Replica) -> int:
+        """Open a coordinator's log file for its direct output, because a pipe to this process could block it."""
+        folder = self._folder.coordinator(replica.id)
+        try:
+            folder.mkdir(mode=0o700, exist_ok=True)
+            return os.open(folder / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        except OSError:
+            return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+
+    def _ended(self, replica: _Replica, child: Child) -> None:
+        self._spawner.forget(child)
+        logger.info("event=coordinator-ended coordinator=%s exit_code=%s", replica.id, child.exit_code)
+        if time.monotonic() - child.started_at >= STEADY_S:
+            replica.failed_starts = 0
+            replica.due_at = float("-inf")
+            replica.exit_code = child.exit_code
+        else:
+            self._failed(replica, child.exit_code)
+        self._changed()
+
+    def _failed(self, replica: _Replica, exit_code: int | None) -> None:
+        """Count a failed start and schedule the next attempt, with exponential backoff.
+
+        The first retry is immediate, because the coordinator may simply have been killed.
+        """
+        replica.exit_code = exit_code
+        replica.failed_starts += 1
+        if replica.failed_starts > 1:
+            delay = min(FIRST_DELAY_S * 2.0 ** (replica.failed_starts - 2), LONGEST_DELAY_S)
+            replica.due_at = time.monotonic() + delay
+
+    def _reason(self, replica: _Replica) -> str:
+        path = self._folder.coordinator(replica.id) / "log"
+        try:
+            free = free_bytes(self._folder.path)
+            if free is not None and free < LEAST_FREE:
+                return f"the disk that holds {self._folder.path} is full"
+            with path.open("rb") as file:
+                file.seek(max(0, path.stat().st_size - LOG_TAIL))
+                lines = file.read().decode("utf-8", "replace").strip().splitlines()
+        except OSError:
+            lines = []
+        reason = clean(lines[-1]).removeprefix("orch coordinator: ") if lines else "it printed nothing"
+        return f"{reason} (its log is {path})"

@@ -1,0 +1,57 @@
+"""The in-memory files through which an agent's workers report on their devices."""
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+
+from orch_core.contracts import codec
+from orch_core.contracts.device_messages import DeviceReport, DeviceState
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import WorkerId
+from orch_runtime.local.exit_report import ExitReport
+from orch_runtime.protocol.agent.device_pool import CHECK_S
+
+CHECK_TIMEOUT = "ORCH_DEVICE_CHECK_TIMEOUT"
+WORST_FIRST = (DeviceState.UNFIT, DeviceState.FAILED, DeviceState.CHECKING, DeviceState.FINE)
+
+logger = logging.getLogger(__name__)
+
+
+class DeviceReports:
+    """The files in which workers report the state of their devices, one for each live process."""
+
+    def __init__(self) -> None:
+        self._files: dict[WorkerId, dict[int, ExitReport]] = {}
+
+    def open(self, worker: WorkerId, local_rank: int) -> str:
+        """Create a process's file and return its path, or an empty string if that fails."""
+        try:
+            file = self._files.setdefault(worker, {})[local_rank] = ExitReport()
+        except OSError as error:
+            logger.warning("event=no-device-report why=%r", str(error))  # a failed device then counts as a crash
+            return ""
+        return file.path
+
+    def read(self, worker: WorkerId) -> tuple[int, DeviceReport] | None:
+        """Return the local rank and the newest report of the worker's process whose device is in the worst state.
+
+        Return None if no process has a report, other than one that is being written.
+        """
+        found = []
+        for local_rank, file in self._files.get(worker, {}).items():
+            with suppress(MalformedMessage):
+                found.append((local_rank, codec.decode(DeviceReport, file.read())))
+        return min(found, key=lambda one: WORST_FIRST.index(one[1].state), default=None)
+
+    def close(self, worker: WorkerId) -> None:
+        for file in self._files.pop(worker, {}).values():
+            file.close()
+
+
+def check_timeout_s(environment: Mapping[str, str]) -> float:
+    """Return the seconds that the check of a device may take. Raises ConfigurationError."""
+    text = environment.get(CHECK_TIMEOUT) or str(CHECK_S)
+    with suppress(ValueError):
+        if float(text) > 0:
+            return float(text)
+    raise ConfigurationError(f"{CHECK_TIMEOUT} is {text!r}: it should be a positive number of seconds")

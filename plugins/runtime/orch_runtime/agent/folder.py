@@ -1,0 +1,491 @@
+"""Job folders: creating and locking them, writing ``job.json``, and finding them from other commands.
+
+A job's folder is ``$ORCH_HOME/<job>/``, by default ``.orch/<job>/``, and only its owner can read it. The agent holds a
+lock on the file ``lock`` as long as it runs. Two agents therefore cannot use the same name, and a running job can be
+recognized without trusting a PID.
+"""
+
+import contextlib
+import fcntl
+import json
+import os
+import random
+import secrets
+import socket
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.address import joined, split
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import CoordinatorId, JobName
+from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
+from orch_core.filesystem import write_atomically
+from orch_runtime.agent import previous_runs, saved_states
+from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
+from orch_runtime.local import proc
+
+LOCK, COLLECTING = "lock", "collecting.lock"
+CHECKPOINTS = "checkpoints"  # default subfolder for checkpoints
+IDENTITY_BYTES, NAMESPACE_BYTES = 8, 8  # sizes of the two fields in the lock file
+LOGS = "logs"
+SUBFOLDERS = (LOGS, "failures", "notes")
+OUTPUTS, TOKEN = "agents", "token"  # used only by jobs started with --on
+LOCK_TRIES, LOCK_PAUSE_S = 10, 0.02  # `is_living` holds the lock too, but only for microseconds
+HOST = "127.0.0.1"
+
+
+class InUse(ConfigurationError):
+    """The error raised when another agent has locked a job folder. `holder` is its PID namespace, or "" if unknown."""
+
+    def __init__(self, message: str, holder: str) -> None:
+        super().__init__(message)
+        self.holder = holder
+
+
+class JobFolder:
+    """A job folder that this process has locked. Create one with :func:`claim`."""
+
+    def __init__(self, path: Path, lock: int, previous: Path | None = None, *, is_reattached: bool = False) -> None:
+        self.path = path
+        self.is_reattached = is_reattached  # whether this agent took over a job that had not ended
+        self.previous = previous  # where the previous run's files were moved
+        self._lock = lock
+        self._ports: list[socket.socket] = []
+
+    @property
+    def description_path(self) -> Path:
+        return self.path / DESCRIPTION
+
+    @property
+    def outputs(self) -> Path:
+        """The directory with one output file for each remote agent that this folder's agent has launched."""
+        return self.path / OUTPUTS
+
+    @property
+    def token(self) -> Path:
+        """The path of the file with the job's token, for launcher backends, which must not pass it as an argument."""
+        return self.path / TOKEN
+
+    def identity(self) -> str:
+        """Return the folder's random ID, which is the same for every agent that ever locks the folder."""
+        return os.pread(self._lock, IDENTITY_BYTES, 0).decode("ascii", "replace")
+
+    def log_of(self, worker: str) -> Path:
+        return self.path / "logs" / f"{worker}.out"
+
+    def coordinator(self, which: str) -> Path:
+        return self.path / f"coordinator-{which}"
+
+    def describe(
+        self,
+        spec: JobSpec,
+        coordinators: int,
+        again: tuple[str, ...] = (),
+        directory: str = "",
+        *,
+        host: str = HOST,
+        insecure: bool = False,
+        on: str = "",
+    ) -> JobFile:
+        """Reserve ports for the coordinators, write ``job.json`` with a new token, and return its contents.
+
+        `host` is the address at which workers reach the coordinators. `again`, `directory`, `insecure` and `on` are
+        fields of `JobFile`. Raises ConfigurationError.
+        """
+        peers_at = host if spec.coordinators_move else HOST
+        described = JobFile(
+            job=spec.name,
+            agent_pid=os.getpid(),
+            coordinators=tuple(
+                CoordinatorAddress(CoordinatorId(f"c{i}"), self._reserve(host), self._reserve(peers_at))
+                for i in range(coordinators)
+            ),
+            token=secrets.token_hex(16),
+            spec=spec,
+            started_at=time.time(),
+            insecure=insecure,
+            again=again,
+            directory=directory,
+            on=on,
+            founder="c0" if spec.coordinators_move else "",
+        )
+        try:
+            for one in described.coordinators:
+                self.coordinator(one.id).mkdir()
+        except OSError as error:
+            raise _unusable(self.path, error) from error
+        self.write(described)
+        return described
+
+    def reserve_ports(self, host: str) -> tuple[str, str]:
+        """Reserve two free ports for a coordinator, and return their addresses. Raises ConfigurationError."""
+        return self._reserve(host), self._reserve(host)
+
+    def reserve(self, addresses: Iterable[str]) -> None:
+        """Reserve ports that the job's coordinators used before. Raises ConfigurationError if one is unavailable."""
+        for address in addresses:
+            try:
+                self._reserve(*split(address))
+            except ConfigurationError as error:
+                raise ConfigurationError(f"{error}; the job's workers look for their coordinator there") from error
+
+    def write(self, described: JobFile) -> None:
+        """Write the job's description to ``job.json`` atomically. Raises ConfigurationError."""
+        try:
+            write_atomically(self.description_path, codec.encode(described), mode=0o600)
+        except OSError as error:
+            raise _unusable(self.path, error) from error
+
+    def close(self) -> None:
+        """Release the reserved ports and the folder's lock. Idempotent."""
+        for port in self._ports:
+            port.close()
+        self._ports.clear()
+        if self._lock >= 0:
+            os.close(self._lock)
+            self._lock = -1
+
+    def _reserve(self, host: str = HOST, number: int = 0) -> str:
+        """Reserve a port, or any free port if `number` is 0, and return its address.
+
+        The port stays reserved for this job even while a coordinator restarts.
+        """
+        from orch_core.network import hosts, links  # imports asyncio, which `orch logs` does not need
+
+        port = links.reserve(joined(hosts.to_listen_on(host), number))
+        self._ports.append(port)
+        return joined(host, port.getsockname()[1])
+
+
+def home() -> Path:
+    """Return the absolute path of the directory that contains the job folders. Raises ConfigurationError."""
+    path = Path(os.environ.get("ORCH_HOME") or ".orch")
+    try:
+        return path.absolute()
+    except OSError as error:
+        raise ConfigurationError(f"{path} cannot be found: the current directory is gone; change to another") from error
+
+
+def made_up_name(script: str) -> JobName:
+    """Generate a short job name from the script's name and the time, such as ``train-0412-153210-7f``."""
+    stem = "".join(c if c.isascii() and (c.isalnum() or c in "_-") else "-" for c in Path(script).stem).strip("-_")
+    return JobName(f"{stem[:32] or 'job'}-{time.strftime('%m%d-%H%M%S')}-{random.SystemRandom().randrange(256):02x}")
+
+
+def claim_part(root: Path, job: JobName, host: str) -> JobFolder:
+    """Create and lock the folder ``JOB@HOST`` for one host of a multi-host job. Hosts may share a file system.
+
+    Hosts with the same name, such as unnamed containers, get separate folders. A second agent with the same name on the
+    same host raises ConfigurationError, because it was probably started by mistake.
+    """
+    here, name = proc.namespace(), f"{job}@{host}"
+    try:
+        return claim(root, JobName(name))
+    except InUse as error:
+        if error.holder not in ("", here):
+            with contextlib.suppress(InUse):
+                return claim(root, JobName(f"{name}-{here}"))
+        raise ConfigurationError(
+            f"{host} works on the job {job!r} already (see {root / name}): end that process first, or give this one"
+            " another --name or --place"
+        ) from error
+
+
+def claim(root: Path, name: JobName) -> JobFolder:
+    """Create and lock a job's folder, moving the files of any previous run aside.
+
+    Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable.
+    """
+    path = root / name
+    lock = -1
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        if not _try_lock(lock):
+            raise InUse(
+                f"a job called {name!r} is running (in {path}): choose another --job name, or end it: orch stop --job"
+                f" {name}",
+                os.pread(lock, NAMESPACE_BYTES, IDENTITY_BYTES).decode("ascii", "replace"),
+            )
+        _sign(lock)
+        made = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
+        before = previous_runs.archive_last_run(path, LOCK, made)
+        (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
+        for each in SUBFOLDERS:
+            (path / each).mkdir(mode=0o700)
+        _check_space(path)
+    except ConfigurationError:
+        os.close(lock)
+        raise
+    except OSError as error:
+        if lock >= 0:
+            os.close(lock)
+        raise _unusable(path, error) from error
+    return JobFolder(path, lock, before)
+
+
+def reclaim(path: Path) -> JobFolder:
+    """Lock the folder of a job that `orch run --on` has submitted, and keep its files. Raises InUse."""
+    lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    if not _try_lock(lock):
+        os.close(lock)
+        raise InUse(f"job {path.name} is running, and was submitted on another host: orch attach --job {path.name}", "")
+    _sign(lock)
+    with collecting(path):  # waits for a command that is updating the folder
+        return JobFolder(path, lock, is_reattached=True)
+
+
+@contextlib.contextmanager
+def held(path: Path) -> Iterator[None]:
+    """Create and lock the folder of an `orch coordinator` process for the duration of a `with` block.
+
+    Existing files are kept, because the coordinator recovers from its log. Raises ConfigurationError if the folder is
+    unusable or its coordinator is already running.
+    """
+    lock = -1
+    try:
+        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        if not _try_lock(lock):
+            raise ConfigurationError(f"this coordinator is running already, in {path}")
+    except OSError as error:
+        if lock >= 0:
+            os.close(lock)
+        raise _unusable(path, error) from error
+    except ConfigurationError:
+        os.close(lock)
+        raise
+    try:
+        yield
+    finally:
+        os.close(lock)
+
+
+def is_living(path: Path) -> bool:
+    """Return whether an agent or an `orch coordinator` process currently holds the folder's lock."""
+    try:
+        lock = os.open(path / LOCK, os.O_RDWR | os.O_CLOEXEC)
+    except OSError:
+        return False
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError:  # the file system has no locks, so no agent can have claimed the folder
+        return False
+    finally:
+        os.close(lock)
+    return False
+
+
+def is_unfinished(path: Path) -> bool:
+    """Return whether the folder holds a job that `orch run --on` has submitted, and that has no summary yet.
+
+    Such a job may be training although none of its processes runs on this host.
+    """
+    try:
+        return bool(codec.decode(JobFile, (path / DESCRIPTION).read_bytes()).on) and not (path / SUMMARY).exists()
+    except (OSError, MalformedMessage):
+        return False
+
+
+def submitting_folder(path: Path) -> Path:
+    """Return the submitting host's folder of the job in `path` if that is visible here, and otherwise `path`."""
+    with contextlib.suppress(ConfigurationError):
+        own = path.with_name(job_of(path))
+        if own != path and (described := read_description(own)).on and described.token == read_description(path).token:
+            return own
+    return path
+
+
+def is_held_here(path: Path) -> bool:
+    """Return whether the folder's agent runs in this PID namespace, so that this process can send it a signal."""
+    with contextlib.suppress(OSError):
+        return is_living(path) and (path / LOCK).read_bytes()[IDENTITY_BYTES:].decode("latin-1") == proc.namespace()
+    return False
+
+
+@contextlib.contextmanager
+def collecting(path: Path) -> Iterator[None]:
+    """Hold the lock of commands that update a job's folder while it has no agent, during a `with` block."""
+    with (path / COLLECTING).open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def read_description(path: Path) -> JobFile:
+    """Read a job folder's ``job.json``, with the newest known addresses of coordinators that can move.
+
+    Raises ConfigurationError if the description is missing or unreadable.
+    """
+    try:
+        return _found_again(path, codec.decode(JobFile, (path / DESCRIPTION).read_bytes()))
+    except FileNotFoundError as error:
+        raise ConfigurationError(f"there is no job in {path}") from error
+    except OSError as error:
+        raise ConfigurationError(f"{path / DESCRIPTION} cannot be read: {error.strerror}") from error
+    except MalformedMessage as error:
+        raise ConfigurationError(f"{path / DESCRIPTION}: {error}") from error
+
+
+def _found_again(path: Path, described: JobFile) -> JobFile:
+    if described.spec.coordinators_move:
+        saved = saved_states.newest(path, described, saved_states.RECENT)
+        return described if saved is None else saved_states.moved(described, saved.coordinators, saved.revision)
+    if not described.whereabouts:
+        return described
+    from orch_core.network.hosts import read_list  # imported late, because it imports asyncio
+
+    try:
+        return replace(described, coordinators=coordinators_at(read_list(described.whereabouts)))
+    except ConfigurationError:  # the address file may have been deleted after the job
+        return described
+
+
+def coordinators_at(addresses: Iterable[str]) -> tuple[CoordinatorAddress, ...]:
+    """Return coordinator records with placeholder IDs, for a remote agent that knows only their addresses."""
+    return tuple(CoordinatorAddress(CoordinatorId(f"at {address}"), address) for address in addresses)
+
+
+def find(root: Path, name: str | None, *, living: bool = True) -> Path:
+    """Return the folder of the job `name`, or of the newest job if `name` is None.
+
+    Without a name, `living` restricts the search to running jobs or, if none runs here, to unfinished jobs of
+    `orch run --on`. If this host has only parts of the job, such as a coordinator or single workers, one of their
+    folders is returned. Raises ConfigurationError if there is no such job.
+    """
+    if name is not None:
+        if (root / name / DESCRIPTION).is_file():
+            return root / name
+        parts = _agents_first([path for path in newest_first(root) if path.name.startswith(f"{name}@")])
+        if not parts:
+            raise ConfigurationError(f"there is no job called {name!r} in {root}{_others(root)}")
+        return next((path for path in parts if is_living(path)), parts[0])
+    found = _running(root) if living else newest_first(root)
+    if not found:
+        what = "no job is running" if living else "there is no job"
+        raise ConfigurationError(
+            f"{what} in {root}{_others(root)}; set ORCH_HOME or go to where `orch run` was started"
+        )
+    return found[0]
+
+
+def living(root: Path) -> list[Path]:
+    """Return one folder for each running job, newest first, even if a job has several folders on this host.
+
+    If none has a process here, the unfinished jobs of `orch run --on` are returned, which may be running elsewhere.
+    """
+    newest = _running(root)
+    found: dict[str, Path] = {}
+    for path in _agents_first(newest):
+        found.setdefault(job_of(path), path)
+    return sorted(found.values(), key=newest.index)
+
+
+def _running(root: Path) -> Sequence[Path]:
+    paths = newest_first(root)
+    return [*filter(is_living, paths)] or [*filter(is_unfinished, paths)]
+
+
+def to_show(root: Path, name: str | None) -> Path:
+    """Return the folder of the job to display: `name`, else the newest running job, else the newest ended job.
+
+    Raises ConfigurationError if there is none.
+    """
+    running = [path for path in living(root) if is_living(path)] if name is None else []
+    return running[0] if running else find(root, name or job_of(find(root, None, living=False)), living=False)
+
+
+def with_logs(path: Path) -> Path:
+    """Return a folder of the same job that contains worker logs, or `path` itself if this host has none."""
+    parts = [part for part in newest_first(path.parent) if job_of(part) == job_of(path)]
+    return path if _has_logs(path) else next(filter(_has_logs, parts), path)
+
+
+def job_of(path: Path) -> JobName:
+    """Return the name of the job that a folder belongs to, which is the folder's name without any ``@`` suffix."""
+    return JobName(path.name.partition("@")[0])
+
+
+def _agents_first(paths: Sequence[Path]) -> list[Path]:
+    """Sort job folders so that the launching agent's comes first, then other agents', then coordinators'.
+
+    A coordinator's folder has neither worker logs nor a training summary. Other agents' folders are visible if the
+    hosts share a file system.
+    """
+    return sorted(paths, key=lambda path: (not _has_logs(path), "@" in path.name))
+
+
+def _has_logs(path: Path) -> bool:
+    return (path / "logs").is_dir()
+
+
+def _sign(lock: int) -> None:
+    """Write the folder's random ID and this process's PID namespace into the lock file. An existing ID is kept."""
+    identity = os.pread(lock, IDENTITY_BYTES, 0) or secrets.token_hex(IDENTITY_BYTES // 2).encode()
+    os.pwrite(lock, identity + proc.namespace().encode(), 0)
+
+
+def _try_lock(lock: int) -> bool:
+    for _ in range(LOCK_TRIES):
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+        except BlockingIOError:
+            time.sleep(LOCK_PAUSE_S)
+        except OSError as error:  # the original message, such as "Function not implemented", is unhelpful
+            raise OSError(error.errno, "its file system has no locks") from error
+    return False
+
+
+def bring_back(path: Path) -> None:
+    """Restore checkpoints that an older release moved to ``previous/``, unless a running job has locked the folder."""
+    with contextlib.suppress(OSError):
+        if not previous_runs.keeps_checkpoints(path):
+            return
+        lock = os.open(path / LOCK, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            if _try_lock(lock):
+                previous_runs.bring_back(path)
+        finally:
+            os.close(lock)
+
+
+def _check_space(path: Path) -> None:
+    """Write a test file to detect a full disk now, before a log entry or a Raft vote fails to be stored."""
+    write_atomically(path / ".space", b"\0" * 65536)
+    (path / ".space").unlink()
+
+
+def newest_first(root: Path) -> Sequence[Path]:
+    """Return all job folders in `root`, the most recently started first."""
+
+    def jobs() -> Iterator[tuple[float, Path]]:
+        try:
+            entries = list(root.iterdir())
+        except OSError:
+            return
+        for entry in entries:
+            try:
+                started = json.loads((entry / DESCRIPTION).read_bytes())["started_at"]
+            except (OSError, ValueError, KeyError, TypeError):
+                continue
+            if isinstance(started, int | float):
+                yield float(started), entry
+
+    return [path for _, path in sorted(jobs(), reverse=True)]
+
+
+def _others(root: Path) -> str:
+    known = [path.name for path in newest_first(root)][:5]
+    return f" (the newest there: {', '.join(known)})" if known else ""
+
+
+def _unusable(path: Path, error: OSError) -> ConfigurationError:
+    return ConfigurationError(
+        f"the job folder {path} cannot be used: {error.strerror or error}; set ORCH_HOME to a folder that can be"
+        " written to"
+    )

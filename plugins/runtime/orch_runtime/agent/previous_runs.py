@@ -1,0 +1,86 @@
+"""Archiving of earlier runs' files inside a job folder when the next run starts.
+
+::
+
+    previous/             the previous run's logs, events and summary
+    previous-1/ -2/ ...   the runs before that, oldest first; deleted after a run has finished
+    previous.new/         staging directory that becomes previous/
+
+The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints and curves are not moved,
+because their names distinguish those of different runs.
+"""
+
+import json
+import os
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from orch_core.curves.file_format import FOLDER as CURVES
+from orch_runtime.checkpoints.manifests import MANIFEST
+
+DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
+OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
+PREVIOUS, LEAVING = "previous", "previous.new"
+
+
+def archive_last_run(path: Path, lock: str, made: Iterable[Path]) -> Path | None:
+    """Move the last run's files to ``previous/``, and return that path, or None if there was no run.
+
+    This can safely be interrupted and repeated. ``job.json`` is copied, so it stays until a new one replaces it. `lock`
+    names a file that is not moved. `made` lists the directories that every start creates; they are deleted if the last
+    start logged no events.
+    """
+    previous, leaving = path / PREVIOUS, path / LEAVING
+    bring_back(path)
+    if not leaving.exists():
+        if not (path / EVENTS).exists():
+            for entry in made:
+                shutil.rmtree(entry, ignore_errors=True)
+            return None
+        leaving.mkdir(mode=0o700)
+    for entry in [*path.iterdir()]:
+        if entry.name == DESCRIPTION:
+            shutil.copy2(entry, leaving)
+        elif entry.name not in (lock, CURVES) and not entry.name.startswith(PREVIOUS) and not _has_checkpoints(entry):
+            os.replace(entry, leaving / entry.name)
+    numbers = sorted(int(entry.name.partition("-")[2]) for entry in path.glob(f"{PREVIOUS}-*"))
+    if _has_finished(leaving) or _has_finished(previous):
+        for entry in (previous, *(path / f"{PREVIOUS}-{number}" for number in numbers)):
+            shutil.rmtree(entry, ignore_errors=True)
+    elif previous.exists():
+        os.replace(previous, path / f"{PREVIOUS}-{max(numbers, default=0) + 1}")
+    os.replace(leaving, previous)
+    return previous
+
+
+def keeps_checkpoints(path: Path) -> bool:
+    """Return whether ``previous/`` contains checkpoints, which older releases moved there."""
+    return (path / PREVIOUS).exists() and any(map(_has_checkpoints, (path / PREVIOUS).iterdir()))
+
+
+def bring_back(path: Path) -> None:
+    """Move any checkpoints from ``previous/`` back into the job folder, where resuming finds them."""
+    if keeps_checkpoints(path):
+        _merge(path / PREVIOUS, path)
+
+
+def _merge(source: Path, target: Path) -> None:
+    for entry in [entry for entry in source.iterdir() if _has_checkpoints(entry)]:
+        destination = target / entry.name
+        if not destination.exists():
+            os.replace(entry, destination)
+        elif not (entry / MANIFEST).exists():
+            _merge(entry, destination)
+
+
+def _has_checkpoints(entry: Path) -> bool:
+    """Return whether `entry` is a directory with a checkpoint manifest at any depth, whatever its name."""
+    return entry.is_dir() and next(entry.rglob(MANIFEST), None) is not None
+
+
+def _has_finished(path: Path) -> bool:
+    try:
+        return bool(json.loads((path / SUMMARY).read_bytes())["status"] == "finished")
+    except (OSError, ValueError, LookupError, TypeError):
+        return False  # the run was killed before it wrote a summary

@@ -1,0 +1,132 @@
+"""Rows of curves in an agent's output, which every launcher backend fetches for the submitting host.
+
+All hosts print their rows, so those that a dying host has not printed yet arrive from the others. Output cannot be
+taken back, so an agent that has printed its allowance prints ever fewer rows. It holds back the newest of the others,
+and prints them when the view changes, because the host that would have printed them may be lost, and when it exits.
+"""
+
+import json
+import logging
+import re
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from orch_core.curves import file_format
+from orch_core.curves.file_format import OPEN, RESUME, STEP, Block
+from orch_runtime.curves.open_files import OpenFiles
+
+MIB = 1024 * 1024
+LEADING_BYTES = 256 * MIB  # the allowance for the steps of a view's first member
+OTHER_BYTES = 16 * MIB  # the allowance for other members' steps, and the one for evaluations
+HALVINGS = 8  # the share of rows that is printed halves with each eighth of an allowance beyond it
+HELD_NUMBERS = 100_000
+LINE_BYTES, NUMBER_BYTES = 3700, 25  # keep lines below the 4 KiB that a pipe passes on in one piece
+LINE = re.compile(rb"^orch: curves ([0-9a-f]+) (.*?)\r?\n", re.MULTILINE)
+
+logger = logging.getLogger(__name__)
+
+
+class CurveSender:
+    """The printer of the rows in the open files of the folder `run`. `offer` returns False if it has no room yet."""
+
+    def __init__(self, run: Path, offer: Callable[[Sequence[str]], bool]) -> None:
+        self._run, self._offer = run, offer
+        self._read: dict[Path, int] = {}  # bytes of each open file
+        self._lines: list[str] = []  # for which there was no room
+        self._printed: Counter[tuple[str, bool]] = Counter()  # bytes, by kind and `leads`
+        self._rows: Counter[int] = Counter()  # beyond the allowance, by a hash of their names, so that none is starved
+        self._held: deque[Block] = deque()
+        self._held_numbers, self._view = 0, 0
+
+    def send(self, *, is_last: bool) -> bool:
+        """Print the rows that are new, and return whether that was possible. Raises OSError and ConfigurationError."""
+        if not self._offer_lines():
+            return False
+        blocks, view = self._new_blocks(), self._view
+        for block in blocks:
+            self._view = max(self._view, block.view)
+            lines = [*self._lines_of(self._thinned(block))]
+            self._printed[block.kind, block.leads] += sum(map(len, lines))
+            self._lines += lines
+        if is_last or self._view > view:
+            self._lines += [line for block in file_format.merge(self._held) for line in self._lines_of(block)]
+            self._held, self._held_numbers = deque(), 0
+        return self._offer_lines()
+
+    def _offer_lines(self) -> bool:
+        if self._lines and self._offer(self._lines):
+            self._lines = []
+        return not self._lines
+
+    def _new_blocks(self) -> list[Block]:
+        new, read = b"", {}
+        for file in self._run.glob(OPEN):
+            with file.open("rb") as opened:
+                begin = opened.seek(self._read.get(file, 0))
+                lines, newline, _ = opened.read().rpartition(b"\n")
+            new, read[file] = new + lines + newline, begin + len(lines + newline)
+        self._read = read
+        return file_format.merge(file_format.decode(new))
+
+    def _thinned(self, block: Block) -> Block:
+        """Return the rows of a block that are printed now. If those are not all, hold the block back."""
+        allowance = LEADING_BYTES if block.kind == STEP and block.leads else OTHER_BYTES
+        beyond = self._printed[block.kind, block.leads] - allowance
+        if beyond < 0 or block.kind == RESUME:
+            return block
+        self._held.append(block)
+        self._held_numbers += _numbers(block)
+        while self._held_numbers - _numbers(self._held[0]) >= HELD_NUMBERS:
+            self._held_numbers -= _numbers(self._held.popleft())
+        every, names = 2 << (beyond * HALVINGS // allowance), hash((block.kind, block.leads, *block.values)) % 4096
+        first = (-1 - self._rows[names]) % every
+        self._rows[names] += len(block.step)
+        return file_format.sliced(block, slice(first, None, every))
+
+    def _lines_of(self, block: Block) -> Iterator[str]:
+        for part in _short_blocks(block):
+            yield f"curves {self._run.name} {_text(json.loads(file_format.encode(part)))}"
+
+
+def _numbers(block: Block) -> int:
+    return len(block.step) * (2 + len(block.values))
+
+
+def _text(value: object) -> str:
+    """Return JSON without spaces or other characters that a display might change."""
+    return json.dumps(value, separators=(",", ":")).replace(" ", "\\u0020")
+
+
+def _short_blocks(block: Block) -> Iterator[Block]:
+    """Split a block by columns and by rows into blocks that each fit on a line."""
+    groups: list[dict[str, list[float]]] = [{}]
+    sizes = [0]  # of each group's names
+    for name, column in block.values.items():
+        size = len(_text(name)) + len(":[],")
+        if groups[-1] and sizes[-1] + size + NUMBER_BYTES * (3 + len(groups[-1])) > LINE_BYTES:
+            groups.append({})
+            sizes.append(0)
+        groups[-1][name] = column
+        sizes[-1] += size
+    for values, size in zip(groups, sizes, strict=True):
+        rows = max(1, (LINE_BYTES - size) // (NUMBER_BYTES * (2 + len(values))))
+        for first in range(0, len(block.step), rows):
+            yield file_format.sliced(msgspec.structs.replace(block, values=values), slice(first, first + rows))
+
+
+class ReceivedCurves:
+    """The submitting host's writer of the rows that other hosts have printed for the run in the folder `run`."""
+
+    def __init__(self, run: Path) -> None:
+        self._run, self._files = run, OpenFiles(run)
+
+    def take(self, output: bytes) -> None:
+        """Record the rows in whole lines of an agent's output. A failure is logged, and leaves a gap."""
+        if lines := [line + b"\n" for run, line in LINE.findall(output) if run.decode() == self._run.name]:
+            try:
+                self._files.append(b"".join(lines))
+            except OSError as error:
+                logger.warning("event=curves-not-kept why=%r", str(error))

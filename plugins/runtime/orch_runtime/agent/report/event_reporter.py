@@ -1,0 +1,115 @@
+"""Delivery of a job's events to ``events.jsonl``, telemetry and plugin hooks.
+
+Disk writes and hooks run on their own threads, so reporting never blocks the agent's loop.
+"""
+
+import functools
+import logging
+import time
+from collections.abc import Iterable
+from typing import Any
+
+from orch_core import plugins, telemetry
+from orch_core.contracts.cluster_state import ClusterState, Event, View
+from orch_core.contracts.ids import MAIN, AgentId, GlobalStep, ViewNumber
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.status import Progress
+from orch_core.contracts.summary import Summary
+from orch_runtime.agent.background_executor import BackgroundExecutor
+from orch_runtime.agent.report.reporter import EventLog
+from orch_runtime.protocol.agent.worker_restarts import Process
+
+TASKS_S, HOOKS_S = 3.0, 5.0  # how long shutdown waits for disk writes and for plugin hooks
+METRICS_LIMIT = 64  # maximum number of logged names that are exported to telemetry
+
+logger = logging.getLogger(__name__)
+
+
+class EventReporter:
+    """The component of an agent that writes the event log, exports events and logged values, and calls plugin hooks.
+
+    Only one agent of a job exports events and logged values. `exports` specifies whether this one does; if it is None,
+    the agent that runs the main worker does. An agent that runs a stand-in dashboard exports them, too. `agent` is this
+    agent's ID, or None if the job has no other agent.
+    """
+
+    def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, exports: bool | None = None) -> None:
+        self._job, self._events, self._agent, self._always = job, events, agent, exports
+        self._reported_view = ViewNumber(0)
+        self.tasks, self._hooks = BackgroundExecutor("agent-chores"), BackgroundExecutor("agent-hooks")
+
+    def start(self) -> None:
+        self.tasks.start()
+        self._hooks.start()
+
+    def close(self) -> None:
+        """Wait up to `TASKS_S` seconds for pending background tasks, such as disk writes."""
+        self.tasks.close(TASKS_S)
+
+    def end(self, summary: Summary) -> None:
+        """Call the plugins' `orch_run_ended` hook, waiting at most `HOOKS_S` seconds for it."""
+        self.call_hooks("orch_run_ended", summary=summary)
+        self._hooks.close(HOOKS_S)
+
+    def call_hooks(self, hook: str, **arguments: Any) -> None:
+        self._hooks.do(plugins.installed().broadcast, hook, **arguments)
+
+    def report_local(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
+        """Log and record an event that only this agent has observed."""
+        logger.warning("event=%s text=%r", kind, text)
+        self.tasks.do(self._events.add, Event(time.time(), kind, text, step=step, took_s=took_s))
+
+    def on_update(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
+        """Record the new events in a cluster state, and report its new views. `processes` are this host's workers."""
+        self.tasks.do(functools.partial(self._events.append, exports=self._exports(cluster_state)), cluster_state)
+        for view in cluster_state.views_from(self._reported_view + 1):
+            self._reported_view = view.number
+            self._export_deaths(cluster_state, view, processes)
+            self.call_hooks("orch_view_changed", view=view)
+
+    def measure(self, cluster_state: ClusterState | None, progress: Progress) -> None:
+        """Export the latest values that the script has logged, if this is the exporting agent.
+
+        Per-step values and the training loss are exported from the workers' journals instead.
+        """
+        if cluster_state is None or not self._exports(cluster_state):
+            return
+        for name, value in list(progress.means.items())[:METRICS_LIMIT]:
+            if value is not None and name != "loss":
+                telemetry.LOGGED.set(value, {"orch.name": name})
+        for name, value in list(progress.evaluated.items())[:METRICS_LIMIT]:
+            if value is not None:
+                telemetry.EVALUATED.set(value, {"orch.name": name})
+
+    def _exports(self, cluster_state: ClusterState) -> bool:
+        """Return whether this is the one agent that exports the job's events and logged values.
+
+        The leader does not export them: if it died, the events of its last half second would be lost, and those matter
+        most.
+        """
+        if self._always is not None:
+            placement = cluster_state.dashboard
+            return self._always or (placement is not None and placement.agent == self._agent)
+        return self._agent is None or any(a.agent == self._agent for a in cluster_state.assignments if a.place == MAIN)
+
+    def _export_deaths(self, cluster_state: ClusterState, view: View, processes: Iterable[Process]) -> None:
+        """Export a span for each dead local worker, from the exit that this agent observed to the view that excludes
+        it.
+        """
+        if not view.cause.is_failure:
+            return
+        trace = telemetry.trace_of(telemetry.RECOVERY, self._job.job, cluster_state.started_at, view.number)
+        before = next((v.workers for v in cluster_state.views_from(view.number - 1) if v.number < view.number), ())
+        now, unix_ns = time.monotonic(), time.time_ns()
+        for process in processes:
+            seen_at = process.exited_at if process.dying_at is None else process.dying_at
+            if seen_at is None or process.left or process.worker not in before or process.worker in view.workers:
+                continue
+            begin = unix_ns - int((now - seen_at) * 1e9)
+            code = process.exit_code if process.dying_of is None else -process.dying_of
+            facts: dict[str, telemetry.Attribute] = {
+                "worker": process.worker,
+                "view": int(view.number),
+                "exit_code": code or 0,
+            }
+            telemetry.past_span(telemetry.DEATH, begin, unix_ns, trace=trace, parent=trace.root, attributes=facts)

@@ -1,0 +1,94 @@
+"""Processing of the output of remote agents, which arrives in one file per agent.
+
+Lines from workers are appended to the job's logs, and logged values to its curves. An agent's own last line is kept as
+the reason for its exit, and the newest :mod:`record <orch_runtime.agent.report.status_lines>` tells where
+the job is. The position in each file is saved, so the next process continues where this one has stopped.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import SlotId, process_name, worker_id
+from orch_core.curves.file_format import run_folder
+from orch_runtime.agent.report import curve_sender, status_lines
+from orch_runtime.agent.report.status_lines import Record
+from orch_runtime.agent.spawn.log_pump import Lines, clean
+
+READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
+POSITIONS = "positions.json"
+OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))?(?::(\d+))? \| (.*)")
+OF_ORCH = "orch: "
+
+
+@dataclass(frozen=True, slots=True)
+class _Positions:
+    read: Mapping[str, int] = field(default_factory=dict)  # agent -> bytes
+    record: Record | None = None
+
+
+class RemoteLogs:
+    """A reader that splits the output files of remote agents into per-worker logs.
+
+    `folder`, in the job's folder, contains one file per agent, named after it. `log_of` returns the path of a worker's
+    log; if it is None, the workers' lines and curves are dropped. `started_at` identifies the run whose records count.
+    """
+
+    def __init__(self, folder: Path, log_of: Callable[[str], Path] | None, started_at: float) -> None:
+        self._folder, self._log_of, self._started_at = folder, log_of, started_at
+        self._curves = curve_sender.ReceivedCurves(run_folder(folder.parent, started_at))
+        self._last_lines: dict[str, str] = {}
+        try:
+            saved = codec.decode(_Positions, (folder / POSITIONS).read_bytes())
+        except (OSError, MalformedMessage):
+            saved = _Positions()
+        self._read = dict(saved.read)
+        self._rebuilt: set[str] | None = None if saved.read else set()  # without positions, logs start afresh
+        self.record = saved.record
+
+    def read(self) -> bool:
+        """Process output that has arrived since the last call, and return whether more may be waiting.
+
+        Raises OSError.
+        """
+        more, before = False, dict(self._read)
+        for path in sorted(self._folder.glob("*.out")):
+            with path.open("rb") as file:
+                file.seek(self._read.get(path.stem, 0))
+                data = file.read(READ_SIZE)
+            is_full = len(data) == READ_SIZE
+            if whole := data[: data.rfind(b"\n") + 1] or (data if is_full else b""):
+                more |= is_full
+                self.record = status_lines.newest(self.record, whole, self._started_at)
+                if self._log_of is not None:
+                    self._curves.take(whole)
+                text = curve_sender.LINE.sub(b"", status_lines.LINE.sub(b"", whole))
+                self._take(path.stem, Lines().feed(text, 0.0))
+                self._read[path.stem] = self._read.get(path.stem, 0) + len(whole)
+        if self._read != before:
+            (new := self._folder / f"{POSITIONS}.new").write_bytes(codec.encode(_Positions(self._read, self.record)))
+            new.replace(self._folder / POSITIONS)
+        return more
+
+    def last_line(self, agent: str) -> str:
+        """Return the last line that an agent itself printed, without its final period, or "" if there is none."""
+        return self._last_lines.get(agent, "")
+
+    def _take(self, agent: str, text: str) -> None:
+        by_worker: dict[str, list[str]] = {}
+        for line in text.splitlines():
+            if found := OF_WORKER.fullmatch(line):
+                name = process_name(worker_id(SlotId(found[1]), int(found[2] or 1)), int(found[3] or 0))
+                by_worker.setdefault(name, []).append(found[4])
+            elif line.strip():
+                self._last_lines[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
+        for worker, lines in by_worker.items() if self._log_of is not None else ():
+            assert self._log_of is not None
+            is_first = self._rebuilt is not None and worker not in self._rebuilt
+            with self._log_of(worker).open("w" if is_first else "a", encoding="utf-8") as log:
+                log.write("".join(f"{line}\n" for line in lines))
+            if self._rebuilt is not None:
+                self._rebuilt.add(worker)

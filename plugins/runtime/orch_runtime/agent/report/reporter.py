@@ -1,0 +1,230 @@
+"""The agent's reports: its status for the leader, the event log, and the job summary."""
+
+import json
+import logging
+import math
+import socket
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_core import telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure
+from orch_core.contracts.dashboard_messages import DashboardStatus
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
+from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
+from orch_core.contracts.summary import Summary
+from orch_core.filesystem import write_atomically
+from orch_runtime.protocol.agent.device_pool import DevicePool, reduced
+from orch_runtime.protocol.agent.worker_restarts import Process, processes_to_report
+from orch_runtime.protocol.job_summary import summary_json
+
+logger = logging.getLogger(__name__)
+
+
+def first_sequence() -> int:
+    """Return a sequence number higher than any that an earlier agent with the same ID has used.
+
+    The number is the time in milliseconds, and no agent sends a thousand statuses per second.
+    """
+    return time.time_ns() // 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class ExitRecord:
+    """The information that a dead worker left in files: its crash note, failure record and latest view number."""
+
+    note: Note | None = None
+    failure: Failure | None = None
+    saw: ViewNumber | None = None  # the newest view that it knew of
+
+
+class Reporter:
+    """The builder of an agent's statuses. Each status is complete, with everything that the leader may still need."""
+
+    def __init__(self, host: str = "", agent: AgentId | None = None, offer: Offer | None = None) -> None:
+        self._host = host or socket.gethostname()
+        self.offer = offer
+        self.coming, self.leaving, self.cannot_launch = 0, False, ""  # these and `ports`: see `AgentStatus`
+        self.ports: tuple[str, str] | None = None
+        self.dashboard: DashboardStatus | None = None
+        self.mode_report = ""
+        self.agent = agent or AgentId(f"agent-{self._host}")
+        self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room)
+        self._sequence = first_sequence()
+        self._last_words: dict[WorkerId, ExitRecord] = {}
+        self._stacks: dict[WorkerId, Stacks] = {}
+
+    def withdraw(self) -> None:
+        """Withdraw this host's offer to run workers from all future statuses."""
+        self.offer, self.leaving = Offer(0), True
+
+    def heard(self, worker: WorkerId, words: ExitRecord) -> None:
+        self._last_words[worker] = words
+
+    def captured(self, worker: WorkerId, stacks: Stacks) -> None:
+        """Store a stuck worker's stack traces. The latest ones are reported for as long as its process is."""
+        self._stacks[worker] = stacks
+
+    def status(
+        self, processes: Iterable[Process], cluster_state: ClusterState | None, failure: Failure | None, stop: str
+    ) -> AgentStatus:
+        self._sequence += 1
+        reported = processes_to_report(tuple(processes), cluster_state)
+        self._last_words = {p.worker: self._last_words[p.worker] for p in reported if p.worker in self._last_words}
+        self._stacks = {p.worker: self._stacks[p.worker] for p in reported if p.worker in self._stacks}
+        room, living = self.devices.room, [p.worker for p in reported if not p.ended]
+        offer = None if self.offer is None else reduced(self.offer, room, living)
+        return AgentStatus(
+            agent=self.agent,
+            sequence=self._sequence,
+            host=self._host,
+            processes=tuple(self._report(p) for p in reported),
+            failure=failure,
+            stop=stop,
+            offer=offer,
+            coming=self.coming,
+            ports=self.ports,
+            leaving=self.leaving,
+            cannot_launch=self.cannot_launch,
+            dashboard=self.dashboard,
+            out_of_service=self.devices.out_of_service,
+            room=room,
+            lost_room=0 if self.offer is None or offer is None else self.offer.room - offer.room,
+            mode_report=self.mode_report,
+        )
+
+    def _report(self, process: Process) -> ProcessReport:
+        words = self._last_words.get(process.worker, ExitRecord())
+        state = ProcessState.STOPPED if process.stopped else ProcessState.RUNNING
+        code = -process.dying_of if process.alive and process.dying_of is not None else process.exit_code
+        return ProcessReport(
+            worker=process.worker,
+            pid=process.pid,
+            state=ProcessState.EXITED if process.ended else state,
+            exit_code=code,
+            note=words.note,
+            failure=words.failure,
+            saw=words.saw,
+            stacks=self._stacks.get(process.worker),
+            agreed=process.leaderless.result,
+            other_pids=process.other_pids,
+            local_rank=process.local_rank,
+        )
+
+
+def read_failure(folder: Path, process: str) -> Failure | None:
+    """Read the record that a worker writes when its script fails, or return None if it is missing or unreadable."""
+    path = folder / "failures" / f"{process}.json"
+    try:
+        return codec.decode(Failure, path.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, MalformedMessage) as error:
+        logger.warning("event=failure-record-unreadable worker=%s why=%r", process, str(error))
+        return None
+
+
+class EventLog:
+    """The writer of ``events.jsonl``, which holds each event of the cluster state once, plus this agent's own events.
+
+    Write errors, such as a full disk, do not stop training. Events that are already in the file come from an earlier
+    agent that exited before the job ended, and are not written again.
+    """
+
+    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
+        self._path = path
+        self._warn = warn
+        self._written = 0
+        self._known_until = _newest(path)  # Unix time, seconds
+        self._warned = False
+
+    def append(self, cluster_state: ClusterState, *, exports: bool = True) -> None:
+        """Write the events that are new in a cluster state. Blocks.
+
+        Call this for each cluster state in order, from one thread at a time. If `exports` is true, the events are also
+        sent to telemetry, which only one agent of a job does.
+        """
+        new = cluster_state.events_total - self._written
+        if new <= 0:
+            return
+        self._written = cluster_state.events_total
+        events = [event for event in cluster_state.events[-new:] if event.at > self._known_until]
+        if exports:
+            for number, event in enumerate(events, cluster_state.events_total - len(events)):
+                _export(event, number)
+        lines = [_line(event) for event in events]
+        if new > len(cluster_state.events):
+            lines.insert(
+                0, json.dumps({"kind": "gap", "text": f"{new - len(cluster_state.events)} events are missing here"})
+            )
+        self._write(lines)
+
+    def add(self, event: Event) -> None:
+        """Write and export an event that only this agent has observed. Blocks."""
+        _export(event, None)
+        self._write([_line(event)])
+
+    def _write(self, lines: list[str]) -> None:
+        try:
+            with self._path.open("a", encoding="utf-8") as file:
+                file.write("".join(f"{line}\n" for line in lines))
+        except OSError as error:
+            if not self._warned:
+                self._warned = True
+                self._warn(
+                    f"events cannot be written to {self._path} ({error.strerror}); training continues without them"
+                )
+
+
+def _newest(path: Path) -> float:
+    """Return the Unix time of the latest event in an event log, or -inf if there is none or the log is unreadable."""
+    try:
+        lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
+        return max((float(json.loads(line)["at"]) for line in lines if '"at"' in line), default=-math.inf)
+    except (OSError, ValueError):
+        return -math.inf
+
+
+def _line(event: Event) -> str:
+    return json.dumps(codec.to_json(event), ensure_ascii=False)
+
+
+def _export(event: Event, number: int | None) -> None:
+    """Export an event to telemetry.
+
+    `number` is its index among the cluster state's events, or None for a local event.
+    """
+    about: dict[str, str | int | float | None] = {
+        "worker": event.worker,
+        "view": event.view,
+        "step": event.step,
+        "took_s": event.took_s,
+        "stacks": event.stacks or None,
+        "ends": ",".join(event.ends) or None,
+    }
+    known = {name: value for name, value in about.items() if value is not None}
+    telemetry.event(event.kind, event.text, at_s=event.at, number=number, **known)
+
+
+def write_summary(summary: Summary, path: Path) -> None:
+    """Write a job summary atomically as JSON. Raises ConfigurationError if the file cannot be written."""
+    try:
+        write_atomically(path, summary_json(summary))
+    except OSError as error:
+        raise ConfigurationError(f"the summary cannot be written to {path}: {error.strerror}") from error
+
+
+def first_failure(cluster_state: ClusterState | None, found: Iterable[Failure]) -> Failure | None:
+    """Return the cluster state's failure, or else the earliest in `found`: later failures usually result from it."""
+    if cluster_state is not None and cluster_state.failure is not None:
+        return cluster_state.failure
+    return min(found, key=lambda f: f.at or float("inf"), default=None)
+
+
+def stamped(failure: Failure, wall: float) -> Failure:
+    """Return the failure with its time set to `wall`, unless it already has a time."""
+    return replace(failure, at=wall) if not failure.at else failure

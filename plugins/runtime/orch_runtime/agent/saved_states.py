@@ -1,0 +1,85 @@
+"""Copies of the cluster state in job folders, by which processes find coordinators that have moved.
+
+Only agents with a coordinator, and that of the submitting host, save a copy. Each writes to its own folder, so the
+newest copy is never overwritten by an older one. On a shared file system all of them are visible to every host.
+"""
+
+import contextlib
+import glob
+import os
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
+from orch_core.filesystem import write_atomically
+from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
+
+REVIVED = "revived-{}.json"
+RECENT = 8  # how many of the most recently written copies suffice to find the coordinators
+
+
+def save(folder: Path, cluster_state: ClusterState) -> None:
+    """Write a cluster state into an agent's folder. Raises OSError."""
+    write_atomically(folder / SAVED_STATE, codec.encode(cluster_state), mode=0o600)
+
+
+def newest(folder: Path, job: JobFile, among: int | None = None) -> ClusterState | None:
+    """Return the newest saved cluster state of this run of the job that is visible from `folder`, or None.
+
+    `among` limits the search to so many recently written copies.
+    """
+    states = []
+    for _, file in sorted(_files(folder, job), reverse=True)[:among]:
+        with contextlib.suppress(OSError, MalformedMessage):
+            states.append(codec.decode(ClusterState, file.read_bytes()))
+    ours = [state for state in states if state.started_at == job.started_at]
+    return max(ours, key=lambda state: state.revision, default=None)
+
+
+def is_visible(folder: Path, job: JobFile, host: str) -> bool:
+    """Return whether the cluster state files of the agent `host` are visible from `folder`, so that none is missed."""
+    own = f"{job.job}@{host}"
+    return any(own in (file.parent.name, file.parent.name.rpartition("-")[0]) for _, file in _files(folder, job))
+
+
+def claim_revival(folder: Path, revived: ClusterState) -> bool:
+    """Save the first state of a new group of coordinators in the submitting host's folder, unless another process has.
+
+    Returns whether this process has won. The file appears with its content, so a winner that dies blocks nobody.
+    """
+    with tempfile.NamedTemporaryFile(dir=folder) as file:
+        file.write(codec.encode(revived))
+        file.flush()
+        os.fsync(file.fileno())
+        try:
+            os.link(file.name, folder / REVIVED.format(revived.revision))
+        except FileExistsError:
+            return False
+    return True
+
+
+def moved(job: JobFile, coordinators: tuple[Replica, ...], revision: int) -> JobFile:
+    """Return the job's description with the coordinators of a cluster state, unless it has newer ones."""
+    if not coordinators or revision < job.revision:
+        return job
+    founder = coordinators[0].id if revision and not revision % REVISIONS else job.founder  # a revival's first state
+    return replace(
+        job,
+        coordinators=tuple(CoordinatorAddress(one.id, one.address, one.peer_address) for one in coordinators),
+        founder=founder if [one.id for one in coordinators] == [founder] else "",
+        revision=revision,
+    )
+
+
+def _files(folder: Path, job: JobFile) -> Iterator[tuple[float, Path]]:
+    assert job.spec.cluster is not None
+    name = glob.escape(job.job)
+    for home in {folder.parent, Path(job.spec.cluster.folder).parent}:
+        for pattern in (f"{name}/{SAVED_STATE}", f"{name}/{REVIVED.format('*')}", f"{name}@*/{SAVED_STATE}"):
+            with contextlib.suppress(OSError):
+                yield from [(file.stat().st_mtime, file) for file in home.glob(pattern)]

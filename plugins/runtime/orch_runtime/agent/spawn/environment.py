@@ -1,0 +1,87 @@
+"""The command lines and environments of a job's processes."""
+
+import sys
+from collections.abc import Mapping, Sequence
+
+from orch_core.contracts.ids import WorkerId
+from orch_core.contracts.job import JobFile, JobSpec
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.spawn import orphan_guardian
+
+#: Variables that children do not inherit. A script would trust a rank in its environment, and it would be wrong.
+FOREIGN_VARIABLES = (
+    *("RANK", "LOCAL_RANK", "GROUP_RANK", "ROLE_RANK", "ROLE_NAME", "WORLD_SIZE", "LOCAL_WORLD_SIZE"),
+    *("GROUP_WORLD_SIZE", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
+    *("TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS", "TORCHELASTIC_RUN_ID", "TORCHELASTIC_ERROR_FILE"),
+    *("TORCHELASTIC_USE_AGENT_STORE", "ORCH_SUMMARY"),
+)
+
+#: glibc settings for workers. Each step frees its gradients and activations. glibc returns blocks larger than 32 MB to
+#: the kernel immediately, and the kernel zeroes them again for the next step, 4 KiB at a time, which can take most of a
+#: large model's step. With these settings workers keep the memory, in huge pages. This costs resident memory (a quarter
+#: more in `benchmarks/allocator.py`), but never more than a step's peak. The last setting makes copies that are larger
+#: than the CPU cache bypass it; glibc's own threshold is too high where caches appear larger than they are, as on
+#: virtual machines. A value set by the user takes precedence.
+LARGE_MODELS = (
+    f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_max=0:glibc.malloc.trim_threshold={2**40}"
+    f":glibc.cpu.x86_non_temporal_threshold={32 << 20}"
+)
+#: FSDP allocates and frees each layer in each pass. With the settings above, the heap would grow past the whole model.
+#: So large blocks go back to the kernel. They consist mostly of huge pages; smaller ones would cost a fault per 4 KiB.
+SHARDED_MODELS = f"glibc.malloc.hugetlb=1:glibc.malloc.mmap_threshold={16 << 20}:glibc.malloc.trim_threshold={64 << 20}"
+FORK_SERVER = WorkerId("nursery" + "." * 25)
+COLD_START = "ORCH_COLD_START"  # if set, no worker is forked; for measuring, and for scripts that cannot be forked
+
+
+def worker_program(spec: JobSpec) -> Sequence[str]:
+    script = ["-m", spec.script] if spec.module else [_as_path(spec.script)]
+    return [sys.executable, "-P", "-m", "orch_runtime.worker.main", *script, *spec.args]
+
+
+def fork_server_program(spec: JobSpec, agent: int, control: int) -> Sequence[str]:
+    """Return the fork server's command line.
+
+    `agent` is the agent's PID and `control` an inherited socket descriptor.
+    """
+    executable, safe, _, _, *target = worker_program(spec)
+    return [executable, safe, "-m", "orch_runtime.worker.fork_server_start", str(agent), str(control), *target]
+
+
+def fork_server_environment(shared: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
+    """Return a worker environment for the fork server, with a placeholder ID that any worker's ID can overwrite."""
+    return worker_environment(shared, spec, FORK_SERVER)
+
+
+def _as_path(script: str) -> str:
+    return f"./{script}" if script.startswith("-") else script
+
+
+def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dict[str, str]:
+    """Return the environment that all processes of a job share, derived from the user's environment `base`."""
+    env = {k: v for k, v in base.items() if k not in FOREIGN_VARIABLES}
+    env.update(
+        ORCH_JOB=job.job,
+        ORCH_HOME=str(folder.path.parent),
+        # Workers find coordinators that move in job.json.
+        ORCH_COORDINATORS="" if job.spec.coordinators_move else ",".join(c.address for c in job.coordinators),
+        PYTHONUNBUFFERED="1",
+        PYTHONUTF8="1",
+        PYTHONIOENCODING="utf-8:backslashreplace",
+        GRPC_ENABLE_FORK_SUPPORT="0",  # see orch_core.network
+    )
+    env.pop(orphan_guardian.WORKER_MARKER, None)
+    return env
+
+
+def worker_environment(shared: Mapping[str, str], spec: JobSpec, worker: WorkerId) -> dict[str, str]:
+    threads = str(spec.threads)
+    return {
+        "OMP_NUM_THREADS": threads,
+        "MKL_NUM_THREADS": threads,
+        "GLIBC_TUNABLES": LARGE_MODELS if spec.procs_per_worker == 1 else SHARDED_MODELS,
+        "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would prevent forking workers
+        "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # required for deterministic matrix products on NVIDIA GPUs
+        **shared,
+        orphan_guardian.WORKER_MARKER: worker,
+        "PYTHONHASHSEED": str(spec.seed % 2**32),
+    }

@@ -1,0 +1,364 @@
+"""The agent's client for :mod:`orch_runtime.worker.fork_server`, which keeps the server running and requests forks.
+
+The fork server is only an optimization. Workers wait while it imports modules, because each of them would otherwise
+import the same ones: on two cores, three workers finish their first step after 3.5 s instead of 7 s.
+
+If the server is dead, refuses, or has been idle for half a second without responding, workers are started as ordinary
+programs, and the log gives the reason (`event=cold-start`). One cause is an import that starts a thread, as numpy's
+libraries do with two threads per worker. A server that only lacks CPU time is waited for, because ordinary programs
+would need much more of it.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import select
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.agent.spawn.log_pump import LogPump
+from orch_runtime.agent.spawn.process import Child, Spawner
+from orch_runtime.local import proc
+from orch_runtime.local.shared_memory import memory_file
+
+NAME = "nursery"  # the fork server's name in logs and log file names
+WARMING_S = 30.0  # workers stop waiting if the server's imports make no progress for this long
+BUSY_S = 300.0  # the longest wait for a server that keeps working
+STEADY_S = 5.0  # a server that exits sooner than this after becoming ready counts as a failed start
+FAILED_STARTS = 3  # consecutive failed starts after which the server is not restarted
+FIRST_DELAY_S = 0.5
+SLOW_S = 0.5  # without progress; a fork takes 50 ms on a busy machine
+UNFIT = 3  # exit code for "cannot fork here", which a retry cannot fix
+MESSAGE_SIZE = 4096
+
+Program = Callable[[int, int], Sequence[str]]  # (pid of this process, number of the control socket)
+OnForked = Callable[[Child | None], None]
+
+logger = logging.getLogger(__name__)
+
+
+class ForkClient:
+    """The agent's handle on the fork server process. Use it only on the event loop's thread, which is the main thread.
+
+    `changed` is called when workers no longer need to wait for the server. `patience` multiplies WARMING_S and
+    SLOW_S.
+    """
+
+    def __init__(
+        self,
+        spawner: Spawner,
+        pump: LogPump,
+        log: Path,
+        program: Program,
+        environment: Mapping[str, str],
+        changed: Callable[[], None],
+        patience: float = 1.0,
+    ) -> None:
+        self._patience = patience
+        self._spawner, self._pump, self._log = spawner, pump, log
+        self._program, self._environment = program, environment
+        self._changed = changed
+        self._child: Child | None = None
+        self._control: socket.socket | None = None
+        self._ready_at: float | None = None
+        self._worked_at = 0.0  # when the server was last seen to be importing
+        self._forked_at = float("-inf")  # when a fork has last succeeded
+        self._failed_starts = 0
+        self._due_at = float("-inf")
+        self._given_up = False
+        self._warned = False  # whether the cold-start warning has been logged
+
+    def is_warming(self, now: float) -> bool:
+        """Return whether the server is still importing, so that new workers should wait. `now` is monotonic time."""
+        child = self._child
+        if child is None or not child.alive or self._ready_at is not None or self._failed_starts > 0:
+            return False
+        return now - self._worked_at < self._patience * WARMING_S
+
+    def reconcile(self, now: float) -> float | None:
+        """Start the server if it is due, and return the monotonic time at which to call this again, if any."""
+        if self._given_up:
+            return None
+        if self._child is None:
+            if now < self._due_at:
+                return self._due_at
+            self._start()
+        if self.is_warming(now):
+            assert self._child is not None
+            if now < self._child.started_at + BUSY_S and proc.wants_cpu(self._child.pid):
+                self._worked_at = now
+            return self._worked_at + self._patience * WARMING_S
+        return None
+
+    def fork(
+        self, worker: str, program: Sequence[str], environment: Mapping[str, str], output: int, on_forked: OnForked
+    ) -> "PendingFork | None":
+        """Ask the server to fork a worker, and return the pending request.
+
+        `on_forked` is called once, soon, with the child. If it receives None, or if this method returns None, the
+        caller must start the worker as an ordinary process.
+        """
+        if self._control is None or self._ready_at is None:
+            self._warn(f"the fork server {'is given up' if self._given_up else 'is not ready'}")
+            return None
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours.setblocking(False)
+        try:
+            with (
+                theirs,
+                _request_file(program, self._spawner.marked(environment)) as request,
+                _working_directory() as folder,
+            ):
+                socket.send_fds(self._control, [b"order"], [request, output, folder, theirs.fileno()])
+        except OSError as error:
+            ours.close()
+            self._warn(f"the fork server cannot be asked: {error.strerror}")
+            return None
+        slow_s, until = self._patience * SLOW_S, time.monotonic() + BUSY_S
+
+        def forked(child: Child | None) -> None:
+            self._forked_at = self._forked_at if child is None else time.monotonic()
+            on_forked(child)
+
+        def is_busy(fork: int | None) -> bool:
+            now, pids = time.monotonic(), (fork, None if self._child is None else self._child.pid)
+            return now < until and (now < self._forked_at + slow_s or any(pid and proc.wants_cpu(pid) for pid in pids))
+
+        return PendingFork(worker, ours, self._spawner, forked, self._warn, slow_s, is_busy)
+
+    def close(self) -> None:
+        """Kill the fork server and do not restart it. Idempotent."""
+        self._given_up = True
+        self._disconnect()
+        if self._child is not None:
+            self._child.kill()
+
+    def _start(self) -> None:
+        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        ours.setblocking(False)
+        try:
+            output = self._pump.open(NAME, self._log, shown=False)
+        except OSError:
+            output = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+        try:
+            with theirs:
+                program = self._program(os.getpid(), theirs.fileno())
+                child = self._spawner.spawn(NAME, program, self._environment, output, [theirs.fileno()])
+        except ConfigurationError as error:
+            ours.close()
+            self._failed(str(error))
+            return
+        finally:
+            os.close(output)
+        self._child, self._control, self._ready_at = child, ours, None
+        self._worked_at = child.started_at
+        asyncio.get_running_loop().add_reader(ours, self._receive)
+        child.watch(self._ended)
+        logger.info("event=nursery-started pid=%d", child.pid)
+
+    def _receive(self) -> None:
+        assert self._control is not None
+        try:
+            message = self._control.recv(MESSAGE_SIZE).decode(errors="replace")
+        except BlockingIOError:
+            return
+        except OSError:
+            message = ""
+        if not message:
+            self._disconnect()  # the server is exiting
+        elif message == "ready":
+            self._ready_at = time.monotonic()
+            self._warned = False
+            assert self._child is not None
+            logger.info("event=nursery-ready after_s=%.2f", self._ready_at - self._child.started_at)
+            self._changed()
+        else:
+            logger.warning("event=nursery-says what=%r", message)
+
+    def _ended(self, child: Child) -> None:
+        self._spawner.forget(child)
+        self._pump.ended(NAME)
+        self._disconnect()
+        self._child = None
+        steady = self._ready_at is not None and time.monotonic() - self._ready_at >= STEADY_S
+        self._ready_at = None
+        if self._given_up:
+            return
+        logger.warning("event=nursery-ended exit_code=%s", child.exit_code)
+        if steady:
+            self._failed_starts = 0
+        elif child.exit_code == UNFIT:
+            self._give_up("workers cannot be forked here")
+        else:
+            self._failed(f"exit code {child.exit_code}")
+        self._changed()
+
+    def _failed(self, why: str) -> None:
+        self._failed_starts += 1
+        if self._failed_starts >= FAILED_STARTS:
+            self._give_up(why)
+        self._due_at = time.monotonic() + FIRST_DELAY_S * 2.0**self._failed_starts
+
+    def _give_up(self, why: str) -> None:
+        self._given_up = True
+        self._warn(f"the fork server is given up: {why}")
+
+    def _disconnect(self) -> None:
+        if self._control is not None:
+            asyncio.get_running_loop().remove_reader(self._control)
+            self._control.close()
+            self._control = None
+
+    def _warn(self, why: str) -> None:
+        """Log why workers cannot be forked and will start slowly. Only one warning is logged until the server is ready
+        again.
+        """
+        if not self._warned:
+            self._warned = True
+            logger.warning("event=cold-start why=%r", why)
+
+
+class PendingFork:
+    """A fork request in progress. It ends either with a running child, or with no process left behind."""
+
+    def __init__(
+        self,
+        worker: str,
+        channel: socket.socket,
+        spawner: Spawner,
+        on_forked: OnForked,
+        warn: Callable[[str], None],
+        slow_s: float,
+        is_busy: Callable[[int | None], bool] = lambda _: False,
+    ) -> None:
+        """Wait for `slow_s`, and again as long as `is_busy`, which receives the new process's pid if it is known."""
+        self._slow_s, self._is_busy = slow_s, is_busy
+        self._worker, self._channel, self._spawner = worker, channel, spawner
+        self._on_forked, self._warn = on_forked, warn
+        self._pid: int | None = None
+        self._over = False
+        loop = asyncio.get_running_loop()
+        loop.add_reader(channel, self._receive)
+        self._timer = loop.call_later(slow_s, self._check_progress)
+
+    def cancel(self) -> None:
+        """Abort the request without calling `on_forked`."""
+        self._on_forked = _ignore
+        self._fail("")
+
+    def _check_progress(self) -> None:
+        if self._is_busy(self._pid) or _is_readable(self._channel):
+            self._timer = asyncio.get_running_loop().call_later(self._slow_s, self._check_progress)
+        else:
+            self._fail("the fork server is slow")
+
+    def _receive(self) -> None:
+        try:
+            word, _, rest = self._channel.recv(MESSAGE_SIZE).decode(errors="replace").partition(" ")
+        except BlockingIOError:
+            return
+        except OSError:
+            word, rest = "", ""
+        match word:
+            case "pid":
+                self._pid = int(rest)
+            case "ready":
+                self._pid = int(rest)
+                self._go()
+            case "no":
+                self._fail(f"the fork server refuses: {rest}")
+            case _:
+                self._fail("the fork has failed")
+
+    def _go(self) -> None:
+        assert self._pid is not None
+        try:
+            child = self._spawner.adopt(self._worker, self._pid)
+        except OSError:
+            self._pid = None
+            self._fail("the fork is not a child of the agent")
+            return
+        try:
+            self._channel.send(b"go")
+        except OSError:
+            pass  # it has died meanwhile, which is detected like any other exit
+        self._end()
+        self._on_forked(child)
+
+    def _fail(self, why: str) -> None:
+        if self._over:
+            return
+        self._end()
+        if why:
+            self._warn(why)
+        if self._pid is not None:
+            self._kill_and_reap(self._pid)
+        self._on_forked(None)
+
+    def _kill_and_reap(self, pid: int) -> None:
+        """Kill and reap a forked process that is still waiting for the `go` message, or has already died."""
+        try:
+            child = self._spawner.adopt(self._worker, pid)
+        except OSError:
+            return
+        child.signal(signal.SIGKILL)
+        child.watch(self._spawner.forget)
+
+    def _end(self) -> None:
+        self._over = True
+        self._timer.cancel()
+        asyncio.get_running_loop().remove_reader(self._channel)
+        _close_read(self._channel)
+
+
+def _is_readable(channel: socket.socket) -> bool:
+    poll = select.poll()
+    poll.register(channel, select.POLLIN)
+    return bool(poll.poll(0))
+
+
+def _close_read(channel: socket.socket) -> None:
+    """Drain a socket and then close it.
+
+    Closing with unread data would make Linux reset the peer, which could lose the last message sent to it. Unread data
+    can exist because, on a busy machine, the server's message about a new process may arrive after the process's own.
+    """
+    with channel, contextlib.suppress(OSError):
+        channel.shutdown(socket.SHUT_RD)  # no more can come
+        while channel.recv(MESSAGE_SIZE):
+            pass
+
+
+def _ignore(_: Child | None) -> None:
+    """Do nothing. This replaces `on_forked` when a fork request is cancelled."""
+
+
+@contextlib.contextmanager
+def _request_file(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[int]:
+    """Yield the descriptor of an in-memory file that holds a worker's command line and environment.
+
+    A file is needed because an environment can exceed the size limit of a socket message.
+    """
+    fd = memory_file("order")
+    try:
+        with open(fd, "wb", closefd=False) as file:
+            file.write(json.dumps({"program": list(program), "environment": dict(environment)}).encode())
+        yield fd
+    finally:
+        os.close(fd)
+
+
+@contextlib.contextmanager
+def _working_directory() -> Iterator[int]:
+    """Yield a descriptor for the working directory, which works even if the directory has been deleted."""
+    fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        yield fd
+    finally:
+        os.close(fd)

@@ -1,0 +1,280 @@
+"""Capture of worker output: every byte goes to the worker's log file, and cleaned lines go to the display.
+
+One thread reads all pipes, so a worker never waits for a terminal. The file is complete, while the display may drop
+lines. Carriage returns, unterminated lines, megabytes per second and binary output are all handled.
+"""
+
+import errno
+import fcntl
+import logging
+import os
+import re
+import selectors
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from orch_runtime.local.priority import lower_priority
+
+READ_SIZE = 256 * 1024
+PIPE_SIZE = 1024 * 1024
+LINE_LIMIT = 4096  # bytes shown per line; the log file has the whole line
+# An unterminated line is shown after IDLE_S without new output, or every REFRESH_S if it keeps changing, as a progress
+# bar does.
+IDLE_S = 1.0
+REFRESH_S = 5.0
+TICK_S = 0.25
+DRAIN_S = 1.0  # longest time a pipe is read after its worker exits, if another process keeps writing
+
+ESCAPES = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|\x1b[\]PX^_][^\x07\x1b]*(?:\x07|\x1b\\)?|\x1b[ -/]*[0-~]?")
+CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069]")
+
+Show = Callable[[str, str], None]  # (worker's id, text of whole lines)
+
+logger = logging.getLogger(__name__)
+
+
+def clean(text: str) -> str:
+    """Remove the control characters and escape sequences that could confuse a terminal. Tabs and newlines are kept."""
+    if "\x1b" in text:
+        text = ESCAPES.sub("", text)
+    return CONTROLS.sub("", text)
+
+
+@dataclass(slots=True)
+class Lines:
+    """An incremental splitter of raw output into printable lines. It does no I/O; the caller passes in the time."""
+
+    tail: bytes = b""  # the unterminated line
+    skipped: int = 0  # bytes of that line beyond the limit
+    fed_at: float = 0.0
+    shown_at: float = 0.0  # when that line began or was last shown
+
+    def feed(self, data: bytes, now: float) -> str:
+        """Add output, and return the lines that it completes, each with a trailing newline."""
+        self.fed_at = now
+        if not self.tail:
+            self.shown_at = now
+        head, newline, rest = data.rpartition(b"\n")
+        text = ""
+        if newline:
+            first, *more = head.split(b"\n")
+            self._extend(first)
+            text = self._take(now) + _block(more)
+        self._extend(rest)
+        return text
+
+    def overdue(self, now: float) -> str:
+        """Return the unterminated line if it has waited long enough to be shown, otherwise ""."""
+        idle = now - self.fed_at >= IDLE_S
+        if self.tail.strip() and (idle or now - self.shown_at >= REFRESH_S) and not self.skipped:
+            return self._take(now)
+        return ""
+
+    def end(self) -> str:
+        """Return the remaining unterminated line at the end of the output, or "" if there is none."""
+        return self._take(self.fed_at) if self.tail else ""
+
+    def _extend(self, data: bytes) -> None:
+        """Append bytes to the current line.
+
+        A carriage return discards the text before it, unless it is the last byte: then a newline may still follow.
+        """
+        body, returned, new = data.rpartition(b"\r")
+        if returned and new:
+            self.tail, self.skipped = new[:LINE_LIMIT], max(0, len(new) - LINE_LIMIT)
+            return
+        if returned:
+            self._extend(body)
+            if not self.tail.endswith(b"\r"):
+                self.tail += b"\r"
+            return
+        if data and self.tail.endswith(b"\r"):
+            self.tail, self.skipped = b"", 0
+        room = max(0, LINE_LIMIT - len(self.tail))
+        self.skipped += max(0, len(data) - room)
+        self.tail += data[:room]
+
+    def _take(self, now: float) -> str:
+        tail, skipped = self.tail, self.skipped
+        self.tail, self.skipped, self.shown_at = b"", 0, now
+        return _line(tail, skipped)
+
+
+def _block(lines: list[bytes]) -> str:
+    """Decode and clean complete lines. Plain text, which is most of any large output, is processed in a single call."""
+    joined = b"\n".join(lines)
+    if not lines or b"\r" in joined or b"\x1b" in joined or max(map(len, lines)) > LINE_LIMIT:
+        return "".join([_line(line) for line in lines])
+    return clean(joined.decode("utf-8", "replace")) + "\n"
+
+
+def _line(line: bytes, skipped: int = 0) -> str:
+    line = line.rstrip(b"\r")
+    if b"\r" in line:
+        line = line.rpartition(b"\r")[2]
+    skipped += max(0, len(line) - LINE_LIMIT)
+    text = clean(line[:LINE_LIMIT].decode("utf-8", "replace"))
+    return f"{text} [... {skipped} more bytes, see the log]\n" if skipped else f"{text}\n"
+
+
+@dataclass(slots=True)
+class _Source:
+    worker: str
+    pipe: int
+    files: tuple[int, ...]
+    shown: bool = True  # whether the output is also displayed
+    lines: Lines = field(default_factory=Lines)
+    ended_at: float | None = None  # when the worker exited
+
+
+class LogPump:
+    """The thread that copies the output of all child processes from their pipes to log files and to the display.
+
+    `show` is called on that thread and must not block. `warn` is called at most once, when a log cannot be written.
+    """
+
+    def __init__(self, show: Show, warn: Callable[[str], None]) -> None:
+        self._show = show
+        self._warn = warn
+        self._warned = False
+        self._selector = selectors.DefaultSelector()
+        self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        self._selector.register(self._wake_read, selectors.EVENT_READ)
+        self._lock = threading.Lock()
+        self._coming: list[_Source] = []
+        self._ended: set[str] = set()
+        self._closing = False
+        self._thread = threading.Thread(target=self._run, name="log-pump", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def open(self, worker: str, path: Path, *, shown: bool = True, copy: Path | None = None) -> int:
+        """Start capturing a new worker's output to `path`, and return the write end of its pipe.
+
+        `copy` is a second file to write. The caller closes the descriptor after spawning the worker. Raises OSError.
+        """
+        files: list[int] = []
+        try:
+            for one in (path,) if copy is None else (path, copy):
+                files.append(os.open(one, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600))
+            read, write = os.pipe2(os.O_CLOEXEC)
+        except OSError:
+            for file in files:
+                os.close(file)
+            raise
+        os.set_blocking(read, False)
+        try:
+            fcntl.fcntl(write, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
+        except OSError:
+            pass  # the user's limit on pipe memory is reached; the default size works too
+        with self._lock:
+            self._coming.append(_Source(worker, read, tuple(files), shown))
+        self._poke()
+        return write
+
+    def ended(self, worker: str) -> None:
+        """Record that a worker has exited, so that its pipe is drained and closed without waiting for more output."""
+        with self._lock:
+            self._ended.add(worker)
+        self._poke()
+
+    def close(self, timeout_s: float = 5.0) -> None:
+        """Drain all pipes and stop the thread. Idempotent."""
+        with self._lock:
+            self._closing = True
+        self._poke()
+        if self._thread.ident is not None:
+            self._thread.join(timeout_s)
+        if not self._thread.is_alive() and self._wake_write >= 0:
+            os.close(self._wake_write)
+            self._wake_write = -1
+
+    def _poke(self) -> None:
+        if self._wake_write >= 0:
+            try:
+                os.write(self._wake_write, b"x")
+            except (BlockingIOError, BrokenPipeError):
+                pass  # the thread is already awake, or has exited
+
+    def _run(self) -> None:
+        lower_priority()
+        sources: dict[int, _Source] = {}
+        while not self._closing or sources or self._coming:
+            closing = self._closing  # read before the pipes, or output that arrives just before close() would be lost
+            self._admit(sources)
+            busy = self._turn(sources)
+            now = time.monotonic()
+            for source in list(sources.values()):
+                self._display(source, source.lines.overdue(now))
+                drained = source.ended_at is not None and (source.pipe not in busy or now - source.ended_at > DRAIN_S)
+                if drained or (closing and source.pipe not in busy):
+                    self._finish(source, sources)
+        self._selector.close()
+        os.close(self._wake_read)
+
+    def _turn(self, sources: dict[int, _Source]) -> set[int]:
+        """Read once from every pipe that is ready, and return the descriptors that had data."""
+        busy = set()
+        for key, _ in self._selector.select(TICK_S):
+            if key.fd == self._wake_read:
+                _empty(self._wake_read)
+                continue
+            source = sources[key.fd]
+            try:
+                data = os.read(source.pipe, READ_SIZE)
+            except BlockingIOError:
+                continue
+            if data:
+                busy.add(source.pipe)
+                self._write(source, data)
+                self._display(source, source.lines.feed(data, time.monotonic()))
+            else:
+                self._finish(source, sources)
+        return busy
+
+    def _admit(self, sources: dict[int, _Source]) -> None:
+        with self._lock:
+            coming, self._coming = self._coming, []
+            ended, self._ended = self._ended, set()
+        for source in coming:
+            sources[source.pipe] = source
+            self._selector.register(source.pipe, selectors.EVENT_READ)
+        for source in sources.values():
+            if source.worker in ended and source.ended_at is None:
+                source.ended_at = time.monotonic()
+
+    def _finish(self, source: _Source, sources: dict[int, _Source]) -> None:
+        if sources.pop(source.pipe, None) is None:
+            return
+        self._selector.unregister(source.pipe)
+        self._display(source, source.lines.end())
+        for descriptor in (source.pipe, *source.files):
+            os.close(descriptor)
+
+    def _display(self, source: _Source, text: str) -> None:
+        if text and source.shown:
+            self._show(source.worker, text)
+
+    def _write(self, source: _Source, data: bytes) -> None:
+        try:
+            for file in source.files:
+                view = memoryview(data)
+                while view:
+                    view = view[os.write(file, view) :]
+        except OSError as error:
+            if not self._warned:
+                self._warned = True
+                why = "the disk is full" if error.errno == errno.ENOSPC else (error.strerror or str(error))
+                self._warn(f"the log of {source.worker} cannot be written ({why}); training continues without it")
+
+
+def _empty(pipe: int) -> None:
+    try:
+        while os.read(pipe, 4096):
+            pass
+    except BlockingIOError:
+        pass

@@ -1,0 +1,114 @@
+"""A helper process that kills all of a job's remaining processes when the agent exits, for whatever reason.
+
+It runs as ``python -I -S orphan_guardian.py FOLDER``, without installed packages, with a pipe from the agent as its
+stdin. The pipe closes when the agent exits, even on SIGKILL. The guardian then kills the process groups that the agent
+registered on the pipe (with ``+PGID`` and ``-PGID`` lines), and every process that has the job folder in its
+environment, which also catches helpers that started their own session. Workers and coordinators die with the agent
+anyway (see :mod:`orch_runtime.agent.spawn.exec_wrapper`); the guardian is for the processes that they have
+started.
+"""
+
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+
+if __name__ == "__main__":
+    sys.path.append(__file__.rsplit("/", 4)[0])  # the directory that contains orch_runtime
+from orch_runtime.local import syscalls
+from orch_runtime.local.priority import ordinary_policy
+
+MARKER = "ORCH_JOB_FOLDER"
+WORKER_MARKER = "ORCH_WORKER"
+PATIENCE_S = 3.0
+PAUSE_S = 0.05
+
+
+def main() -> None:
+    for name in ("SIGINT", "SIGTERM", "SIGHUP"):
+        signal.signal(getattr(signal, name), signal.SIG_IGN)
+    os.sched_setscheduler(0, ordinary_policy(), os.sched_param(0))
+    groups = _listen()
+    until = time.monotonic() + PATIENCE_S
+    clean = 0
+    while clean < 2 and time.monotonic() < until:
+        for group in groups:
+            _kill_group(group)
+        clean = 0 if sweep(sys.argv[1]) else clean + 1
+        time.sleep(PAUSE_S)
+
+
+def sweep(folder: str, worker: str = "") -> int:
+    """Send SIGKILL to all processes of a job, or of one of its workers, except this one, and return their number."""
+    return sum(_kill(pid, folder, worker) for pid in list(members(folder, worker)))
+
+
+def members(folder: str, worker: str = "") -> Iterator[int]:
+    """Yield the PIDs of other live processes whose environment marks them as part of a job or of one worker."""
+    for name in os.listdir("/proc"):
+        if name.isdigit() and int(name) != os.getpid() and _belongs(int(name), folder, worker):
+            yield int(name)
+
+
+def _listen() -> set[int]:
+    groups: set[int] = set()
+    for line in sys.stdin.buffer:
+        try:
+            sign, group = line[:1], int(line[1:])
+        except ValueError:
+            continue  # the agent died in the middle of a line
+        if sign == b"+":
+            groups.add(group)
+        else:
+            groups.discard(group)
+    return groups
+
+
+def _belongs(pid: int, folder: str, worker: str) -> bool:
+    try:
+        with open(f"/proc/{pid}/environ", "rb") as file:
+            environ = file.read().split(b"\0")
+        with open(f"/proc/{pid}/stat", "rb") as file:
+            state = file.read().rpartition(b")")[2].split()[0]
+    except (OSError, IndexError):
+        return False
+    wanted = {f"{MARKER}={folder}", *([f"{WORKER_MARKER}={worker}"] if worker else [])}
+    return state not in b"ZX" and {os.fsencode(text) for text in wanted} <= set(environ)
+
+
+def _kill(pid: int, folder: str, worker: str) -> bool:
+    """Send SIGKILL to a process if it still belongs to the job or worker, and return whether the signal was sent.
+
+    A pidfd guards against PID reuse. Where pidfds are unavailable, the PID is signaled immediately after the check.
+    """
+    try:
+        handle = syscalls.pidfd_open(pid)
+    except ProcessLookupError:
+        return False
+    except OSError:
+        handle = None
+    try:
+        if not _belongs(pid, folder, worker):
+            return False
+        if handle is None:
+            os.kill(pid, signal.SIGKILL)
+        else:
+            syscalls.pidfd_send_signal(handle, signal.SIGKILL)
+        return True
+    except OSError:
+        return False
+    finally:
+        if handle is not None:
+            os.close(handle)
+
+
+def _kill_group(group: int) -> None:
+    try:
+        os.killpg(group, signal.SIGKILL)
+    except OSError:
+        pass
+
+
+if __name__ == "__main__":
+    main()

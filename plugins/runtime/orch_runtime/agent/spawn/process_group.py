@@ -1,0 +1,129 @@
+"""Supervision of the processes on one host that belong to one ``torch.distributed`` world, and so end together."""
+
+import logging
+import os
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.agent.spawn.fork_client import ForkClient, PendingFork
+from orch_runtime.agent.spawn.process import Child, Spawner
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class World:
+    """One host's part of a ``torch.distributed`` world, and the address of the world's store."""
+
+    size: int
+    first_rank: int
+    local_size: int
+    store_host: str
+    store_port: int
+
+    def variables(self, local_rank: int) -> dict[str, str]:
+        """Return the environment variables from which ``init_process_group`` configures one process."""
+        return {
+            "RANK": str(self.first_rank + local_rank),
+            "WORLD_SIZE": str(self.size),
+            "LOCAL_RANK": str(local_rank),
+            "LOCAL_WORLD_SIZE": str(self.local_size),
+            "MASTER_ADDR": self.store_host,
+            "MASTER_PORT": str(self.store_port),
+        }
+
+
+class ProcessGroup:
+    """Child processes that are started one by one and ended together. Use it only on the agent's event loop.
+
+    `started(child)` and `exited(child)` are called once for each process, and `failed(name, error)` instead for one
+    that cannot be created. The caller decides what the exit of one process means for the others.
+
+    The rest of a process's group is killed when it exits. With `keeps_descendants`, the caller must end them instead,
+    and then call :meth:`Spawner.forget`.
+    """
+
+    def __init__(
+        self,
+        spawner: Spawner,
+        fork_server: ForkClient | None,
+        *,
+        started: Callable[[Child], None],
+        exited: Callable[[Child], None],
+        failed: Callable[[str, ConfigurationError], None],
+        keeps_descendants: bool = False,
+    ) -> None:
+        self._spawner, self._fork_server, self._keeps_descendants = spawner, fork_server, keeps_descendants
+        self._on_start, self._on_exit, self._on_failure = started, exited, failed
+        self._forks: dict[str, tuple[PendingFork, int]] = {}  # with the descriptor for the output
+        self._children: dict[str, Child] = {}
+        self._kill_at: float | None = None
+
+    @property
+    def busy(self) -> bool:
+        """Whether any process is alive or is being forked."""
+        return bool(self._children or self._forks)
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether the processes have been signaled to exit."""
+        return self._kill_at is not None
+
+    def start(self, name: str, program: Sequence[str], environment: Mapping[str, str], output: int) -> None:
+        """Fork a process, or start it as an ordinary program if that fails. This closes the descriptor `output`."""
+
+        def on_forked(child: Child | None) -> None:
+            self._forks.pop(name, None)
+            try:
+                child = self._children[name] = child or self._spawner.spawn(name, program, environment, output)
+            except ConfigurationError as error:
+                self._on_failure(name, error)
+                return
+            finally:
+                os.close(output)
+            child.watch(self._exited, kills_group=not self._keeps_descendants)
+            logger.info("event=process-started name=%s pid=%d", name, child.pid)
+            self._on_start(child)
+
+        server = self._fork_server
+        if server is None or (pending := server.fork(name, program, environment, output, on_forked)) is None:
+            on_forked(None)
+        else:
+            self._forks[name] = pending, output
+
+    def end(self, now: float, grace_s: float, number: int = signal.SIGTERM) -> float | None:
+        """Send all processes a signal at the first call, and SIGKILL at a call after `grace_s`.
+
+        A stopped process cannot handle a signal, so it is killed at once. Returns when to call this again, if at all.
+        """
+        if self._kill_at is None:
+            self._kill_at = now + grace_s
+            self._cancel_forks()
+            for child in self._children.values():
+                child.signal_group(signal.SIGKILL if child.stopped else number)
+        if now < self._kill_at:
+            return self._kill_at if self.busy else None
+        self.kill()
+        return None
+
+    def kill(self) -> None:
+        """Send SIGKILL to all processes and to those that they have started."""
+        self._kill_at = float("-inf")
+        self._cancel_forks()
+        for child in self._children.values():
+            child.kill()
+
+    def _cancel_forks(self) -> None:
+        forks, self._forks = self._forks, {}
+        for pending, output in forks.values():
+            pending.cancel()
+            os.close(output)
+
+    def _exited(self, child: Child) -> None:
+        if not self._keeps_descendants:
+            self._spawner.forget(child)
+        del self._children[child.name]
+        logger.info("event=process-ended name=%s exit_code=%s", child.name, child.exit_code)
+        self._on_exit(child)

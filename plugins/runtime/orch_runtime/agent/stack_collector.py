@@ -1,0 +1,107 @@
+"""Collection of stack traces from the workers that the cluster state marks as stuck."""
+
+import logging
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import Stuck
+from orch_core.contracts.ids import WorkerId, process_name
+from orch_core.contracts.status import STACKS_LIMIT, Stacks
+from orch_runtime.agent.spawn.process import Child
+from orch_runtime.local import stack_dumps
+from orch_runtime.local.crash_note import read_note
+
+ANSWER_S = 1.0  # timeout; a stopped process or one in an uninterruptible call does not respond
+SETTLE_S = 0.05  # a dump is complete when its file has not grown for this long
+LEAST_SHOWN = 1024  # characters of each process's stacks; the files in the job folder are complete
+
+logger = logging.getLogger(__name__)
+
+OnStacks = Callable[[Stuck, Stacks], None]
+
+
+@dataclass(slots=True)
+class _Request:
+    hang: tuple[object, ...]  # see `_identity`
+    asked_at: float
+    began: Sequence[int]  # the size of each process's file before the request
+    sizes: Sequence[int]
+    grew_at: float
+    answered: bool = False
+
+
+class StackCollector:
+    """A collector that signals all `processes` of each stuck worker to dump their stacks, and reads the dumps.
+
+    `on_stacks(entry, stacks)` is called once for each `Stuck` entry, with empty stacks if the worker does not respond.
+    """
+
+    def __init__(self, folder: Path, on_stacks: OnStacks, processes: int = 1) -> None:
+        self._folder, self._on_stacks, self._processes = folder, on_stacks, processes
+        self._requests: dict[WorkerId, _Request] = {}
+
+    def look(self, stuck: Iterable[Stuck], children: Mapping[str, Child], now: float) -> float | None:
+        """Request dumps from newly stuck workers and read finished dumps. Return when to call this again, if needed.
+
+        `children` has the host's processes by name. It is safe to call this at any time.
+        """
+        due = None
+        entries = {entry.worker: entry for entry in stuck if entry.worker in children}
+        self._requests = {w: q for w, q in self._requests.items() if w in entries}
+        for worker, entry in entries.items():
+            request = self._requests.get(worker)
+            if request is None or request.hang != _identity(entry):
+                request = self._requests[worker] = self._ask(entry, children, now)
+            if not request.answered and not self._is_answered(entry, request, now):
+                due = now + SETTLE_S
+        return due
+
+    def _names(self, entry: Stuck) -> list[str]:
+        return [process_name(entry.worker, rank) for rank in range(self._processes)]
+
+    def _paths(self, entry: Stuck) -> list[Path]:
+        return [stack_dumps.path_of(self._folder, name) for name in self._names(entry)]
+
+    def _ask(self, entry: Stuck, children: Mapping[str, Child], now: float) -> _Request:
+        sizes = [stack_dumps.size(path) for path in self._paths(entry)]
+        for child in map(children.get, self._names(entry)):
+            if child is not None and stack_dumps.answers(child.pid):
+                child.signal(stack_dumps.SIGNAL)
+        logger.info("event=worker-stuck worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
+        return _Request(_identity(entry), now, sizes, sizes, now)
+
+    def _is_answered(self, entry: Stuck, request: _Request, now: float) -> bool:
+        paths = self._paths(entry)
+        if (sizes := [stack_dumps.size(path) for path in paths]) != request.sizes:
+            request.sizes, request.grew_at = sizes, now
+        settled = all(map(operator.gt, sizes, request.began)) and now - request.grew_at >= SETTLE_S
+        if not settled and now - request.asked_at < ANSWER_S:
+            return False
+        request.answered = True
+        dumps = list(map(stack_dumps.read, paths, request.began))
+        rank, frame, text = (0, *dumps[0]) if len(dumps) == 1 else _combined(dumps)
+        note = read_note(self._folder / "notes" / process_name(entry.worker, rank))
+        self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text))
+        return True
+
+
+def _combined(dumps: Sequence[tuple[str, str]]) -> tuple[int, str, str]:
+    """Return the local rank that is most likely stuck, a phrase that names it and its frame, and all ranks' stacks.
+
+    The others wait for that rank. On a GPU they do so in the script, but then usually all at one line. So the best
+    guess is a rank that is not visibly waiting, at a line with the fewest other ranks.
+    """
+    places = [(stack_dumps.waits_for_others(text), frame) for frame, text in dumps]
+    order = sorted(range(len(dumps)), key=lambda rank: (places[rank][0], places.count(places[rank])))
+    first, share = places[order[0]], max(LEAST_SHOWN, STACKS_LIMIT // len(dumps))
+    ranks = [str(rank) for rank, place in enumerate(places) if place == first]
+    frame = f"{first[1] or 'an unknown line'} (local rank{'s' * (len(ranks) > 1)} {', '.join(ranks)})"
+    text = "\n\n".join(f"Local rank {rank}:\n{dumps[rank][1] or 'no answer'}"[:share] for rank in order)
+    return order[0], frame, text[:STACKS_LIMIT]
+
+
+def _identity(entry: Stuck) -> tuple[object, ...]:
+    """Return the fields that distinguish two entries of one worker. A hang may be reported first and acted on later."""
+    return entry.step, entry.shard, entry.replaced, entry.device

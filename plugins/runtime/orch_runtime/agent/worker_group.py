@@ -1,0 +1,189 @@
+"""The processes of one worker, which the agent starts, watches and ends as a unit.
+
+A worker has one process, or several with ``--procs-per-worker``. Local rank 0 starts first, and stands for the worker:
+the worker has its PID, and is over when it exits. When any process dies or fails, the others are killed, and the worker
+ends with that process's exit code. A process that exits with code 0 may simply be done. So the others are only
+notified, and fail if they still need it.
+"""
+
+import logging
+import secrets
+import signal
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import WorkerId, process_name, worker_and_local_rank
+from orch_runtime.agent.spawn.death_watch import DeathWatch
+from orch_runtime.agent.spawn.fork_client import ForkClient
+from orch_runtime.agent.spawn.process import Child, Spawner
+from orch_runtime.agent.spawn.process_group import ProcessGroup
+from orch_runtime.local import local_ranks
+from orch_runtime.local.exit_report import ExitReport
+from orch_runtime.local.lifeline import VARIABLE as LIFELINE
+from orch_runtime.local.lifeline import Lifeline
+
+logger = logging.getLogger(__name__)
+
+
+class GroupOwner(Protocol):
+    """The receiver of a :class:`WorkerGroup`'s events."""
+
+    def open_log(self, process: str) -> int:
+        """Return a new descriptor for the output of the process with this name."""
+
+    def started(self, group: "WorkerGroup") -> None:
+        """Record that one more process exists. Local rank 0 is the first."""
+
+    def dies(self, group: "WorkerGroup", number: int) -> None:
+        """Record that the signal `number` ends the worker, although some of its processes are not reaped yet."""
+
+    def ended(self, group: "WorkerGroup") -> None:
+        """Record that all processes have been reaped. This is never called unless one has started."""
+
+    def cannot_start(self, group: "WorkerGroup", error: ConfigurationError) -> None:
+        """Record that a process cannot be created. Those that exist are being killed."""
+
+
+class WorkerGroup:
+    """One incarnation of a worker, with one process for each of `environments`. Use it only on the agent's loop."""
+
+    def __init__(
+        self,
+        worker: WorkerId,
+        program: Sequence[str],
+        environments: Sequence[Mapping[str, str]],
+        spawner: Spawner,
+        fork_server: ForkClient | None,
+        owner: GroupOwner,
+    ) -> None:
+        self.worker, self.size = worker, len(environments)
+        self.exit_code: int | None = None  # of the process that has ended the worker
+        self.ended_by: int | None = None  # its local rank; None if it is the only one, or if the agent has killed it
+        self.children: dict[int, Child] = {}  # by local rank
+        self._program, self._environments, self._owner = program, environments, owner
+        self._group = ProcessGroup(
+            spawner, fork_server, started=self._started, exited=self._exited, failed=self._failed
+        )
+        self._address = f"orch-{worker}-{secrets.token_hex(16)}"
+        self._holds_first = False  # see `follow_stops`
+        self._lifelines: dict[int, Lifeline] = {}  # of the processes that have not started yet
+        self._watches: dict[int, DeathWatch] = {}
+        self._exits: ExitReport | None = None  # names a local rank that has exited with code 0
+
+    @property
+    def pid(self) -> int:
+        return self.children[0].pid
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        """The PIDs of all processes by local rank, or nothing until all have started."""
+        return tuple(self.children[rank].pid for rank in range(self.size)) if len(self.children) == self.size else ()
+
+    @property
+    def names(self) -> list[str]:
+        """The names of the processes by local rank."""
+        return [process_name(self.worker, rank) for rank in range(self.size)]
+
+    def start(self) -> None:
+        try:
+            self._exits = ExitReport() if self.size > 1 else None
+        except OSError as error:
+            logger.warning("event=no-exit-report why=%r", str(error))  # an early exit is noticed later
+        self._start(0)
+
+    def follow_stops(self) -> int | None:
+        """Return the local rank of a process that is stopped by a signal or frozen by its cgroup, if there is one.
+
+        Local rank 0 is kept stopped for as long as any other rank is. The worker then falls silent, and is left out and
+        replaced like a worker whose only process is frozen. Call this regularly.
+        """
+        stopped = [rank for rank, child in self.children.items() if child.alive and child.stopped]
+        other = next(filter(None, stopped), None)
+        if other is not None and 0 not in stopped:
+            self._holds_first = True
+            self.children[0].signal(signal.SIGSTOP)
+        elif other is None and self._holds_first:
+            self._holds_first = False
+            self.children[0].signal(signal.SIGCONT)
+            return None
+        return other or next(iter(stopped), None)
+
+    def signal(self, number: int) -> None:
+        """Send a signal to all processes, so that a handler of the script runs in each of them."""
+        for child in self.children.values():
+            child.signal(number)
+
+    def kill(self) -> None:
+        """Send SIGKILL to all processes and to those that they have started, and start no more."""
+        self._group.kill()
+        while self._lifelines:
+            self._lifelines.popitem()[1].close()
+        if self._exits is not None:
+            self._exits.close()
+            self._exits = None
+
+    def close(self) -> None:
+        """Kill the processes, and stop watching them."""
+        self.kill()
+        while self._watches:
+            self._watches.popitem()[1].close()
+
+    def _start(self, rank: int) -> None:
+        if self._group.is_ending:
+            return
+        name, env = process_name(self.worker, rank), dict(self._environments[rank])
+        if self.size > 1:
+            env |= {local_ranks.RANK_VARIABLE: str(rank), local_ranks.ADDRESS_VARIABLE: self._address}
+        if self._exits is not None:
+            env[local_ranks.EXITS_VARIABLE] = self._exits.path
+        try:
+            self._lifelines[rank] = Lifeline()
+            env[LIFELINE] = self._lifelines[rank].path
+        except OSError as error:
+            logger.warning("event=no-lifeline why=%r", str(error))  # a death is noticed when the memory is freed
+        self._group.start(name, self._program, env, self._owner.open_log(name))
+
+    def _started(self, child: Child) -> None:
+        rank = _rank_of(child)
+        self.children[rank] = child
+        if (lifeline := self._lifelines.pop(rank, None)) is not None:
+            self._watches[rank] = DeathWatch(child, lifeline, self._dies)
+            self._watches[rank].start()
+        self._owner.started(self)
+        for other in () if rank else range(1, self.size):
+            self._start(other)
+
+    def _failed(self, _: str, error: ConfigurationError) -> None:
+        self.kill()
+        self._owner.cannot_start(self, error)
+
+    def _dies(self, child: Child, number: int) -> None:
+        if self.exit_code is None:
+            self._end_with(child, -number)
+            self._owner.dies(self, number)
+
+    def _exited(self, child: Child) -> None:
+        rank, code = _rank_of(child), child.exit_code or 0
+        if (watch := self._watches.pop(rank, None)) is not None:
+            watch.close()
+        if code < 0 and self._group.busy:
+            self._dies(child, -code)  # if the watch has not been faster
+        if self.exit_code is None and (code or rank == 0):
+            self._end_with(child, code)
+        elif self.exit_code == 0 and code not in (0, -signal.SIGKILL):  # rank 0 has exited while this one was failing
+            self.exit_code, self.ended_by = code, rank
+        elif self._exits is not None and not self._exits.read():
+            self._exits.write(str(rank).encode())
+        if not self._group.busy:
+            self._owner.ended(self)
+
+    def _end_with(self, child: Child, code: int) -> None:
+        self.exit_code = code
+        if code and self.size > 1 and not self._group.is_ending:
+            self.ended_by = _rank_of(child)
+        self.kill()
+
+
+def _rank_of(child: Child) -> int:
+    return worker_and_local_rank(child.name)[1]

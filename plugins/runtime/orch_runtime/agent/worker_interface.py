@@ -1,0 +1,84 @@
+"""The interface between an agent's main loop and the component that starts and ends the workers of its host.
+
+That component is :class:`orch_runtime.agent.workers.Workers`, unless `JobSpec.mode` names a plugin.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Protocol
+
+from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.ids import AgentId, GlobalStep
+from orch_core.contracts.job import JobFile
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.report.journals import Journals
+from orch_runtime.agent.report.reporter import Reporter
+from orch_runtime.agent.spawn.log_pump import LogPump
+from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.protocol.agent.worker_restarts import Intent, Process
+
+
+class Supervisor(Protocol):
+    """The callbacks through which `LocalWorkers` report to the agent that owns them."""
+
+    def changed(self) -> None:
+        """Handle the start or exit of a worker."""
+
+    def failed(self, failure: Failure, *, own: bool) -> None:
+        """Record a failure of the job. `own` is true if only the agent can report it, because no worker can."""
+
+    def announce(self, sentence: str) -> None:
+        """Show a message to the user."""
+
+    def in_background(self, task: Callable[..., object], *arguments: object) -> None:
+        """Queue a call on a background thread that is allowed to block on the disk."""
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """The parts of an agent with which a plugin runs workers."""
+
+    folder: JobFolder
+    job: JobFile
+    address: str  # at which the job's other hosts reach this one
+    spawner: Spawner
+    pump: LogPump
+    reporter: Reporter
+    supervisor: Supervisor
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """The agent's inputs to one round of reconciliation (`worker_restarts.reconcile`)."""
+
+    cluster_state: ClusterState | None
+    intent: Intent
+    heard_at: float | None
+    agent: AgentId | None
+    until: float
+
+
+class LocalWorkers(Protocol):
+    """The workers of one host. All times are monotonic, and a returned time is when to call the method again."""
+
+    journals: Journals
+
+    @property
+    def processes(self) -> tuple[Process, ...]:
+        """The records of the workers that the agent displays and reports."""
+
+    @property
+    def busy(self) -> bool:
+        """Whether any worker is alive or is being forked."""
+
+    def refresh(self, now: float) -> None:
+        """Examine the live workers. Called once per heartbeat."""
+
+    def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
+        """Update the records from the newest cluster state."""
+
+    def reconcile(self, situation: Situation, now: float) -> float | None:
+        """Start, signal and kill workers as the situation requires."""
+
+    def close(self) -> None:
+        """Kill all workers."""

@@ -1,0 +1,335 @@
+"""The worker processes of one host: starting them, tracking their state, and collecting what they leave on exit.
+
+:func:`orch_runtime.protocol.agent.worker_restarts.reconcile` decides which workers should run.
+"""
+
+import logging
+import os
+import signal
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, assert_never
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, Failure, Stuck
+from orch_core.contracts.device_messages import VARIABLE as DEVICE_BRIEF
+from orch_core.contracts.device_messages import DeviceState
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId, worker_and_local_rank
+from orch_core.contracts.job import JobFile, JobSpec
+from orch_core.contracts.status import Stacks
+from orch_runtime.agent.device_reports import DeviceReports, check_timeout_s
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.report.curve_keeper import CurveKeeper
+from orch_runtime.agent.report.journals import Journals
+from orch_runtime.agent.report.reporter import ExitRecord, Reporter, first_failure, read_failure
+from orch_runtime.agent.spawn import orphan_guardian
+from orch_runtime.agent.spawn.environment import worker_environment
+from orch_runtime.agent.spawn.fork_client import ForkClient
+from orch_runtime.agent.spawn.log_pump import LogPump
+from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.agent.stack_collector import StackCollector
+from orch_runtime.agent.worker_group import WorkerGroup
+from orch_runtime.agent.worker_interface import Situation, Supervisor
+from orch_runtime.curves.shared_buffer import VARIABLE as CURVES
+from orch_runtime.local.crash_note import read_note, read_view
+from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
+from orch_runtime.local.exit_report import ExitReport
+from orch_runtime.local.step_journal import VARIABLE as JOURNAL
+from orch_runtime.protocol.agent.device_pool import free_device_for_main
+from orch_runtime.protocol.agent.worker_restarts import Action, Kill, Process, Signal, Start, observe, prune, reconcile
+from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
+
+UNKILLABLE_S = 60.0  # a worker that SIGKILL has not ended by then is blocked in the driver of its failed device
+
+WorkerProgram = Callable[[JobSpec], Sequence[str]]
+
+logger = logging.getLogger(__name__)
+
+
+class Workers:
+    """The worker processes on this host. `processes` lists the incarnations that the agent already knows at startup.
+
+    This is the :class:`~orch_runtime.agent.worker_group.GroupOwner` of each worker. Only local rank 0's output is
+    displayed, except with `shows_all_ranks`: a submitting host takes all logs from the output of its agents.
+    """
+
+    def __init__(
+        self,
+        folder: JobFolder,
+        job: JobFile,
+        program: WorkerProgram,
+        environment: Mapping[str, str],
+        spawner: Spawner,
+        pump: LogPump,
+        fork_server: ForkClient | None,
+        reporter: Reporter,
+        curves: CurveKeeper,
+        supervisor: Supervisor,
+        processes: tuple[Process, ...] = (),
+        *,
+        shows_all_ranks: bool = False,
+    ) -> None:
+        self.processes, self._shows_all_ranks = processes, shows_all_ranks
+        self._folder, self._job, self._program, self._environment = folder, job, program, environment
+        self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
+        self._reporter, self._curves, self._supervisor = reporter, curves, supervisor
+        self._groups: dict[WorkerId, WorkerGroup] = {}  # alive or being forked
+        self._exit_reports: dict[WorkerId, ExitReport] = {}
+        self._devices, self._device_reports = reporter.devices, DeviceReports()
+        self._devices.check_s, self._devices.per_worker = check_timeout_s(environment), job.spec.procs_per_worker
+        self._cluster_state: ClusterState | None = None
+        self._has_failed = False
+        self._stack_collector = StackCollector(folder.path, self._captured, job.spec.procs_per_worker)
+        self.journals = Journals(job.job, job.started_at)
+
+    @property
+    def busy(self) -> bool:
+        """Whether any worker is alive or is being forked."""
+        return bool(self._groups)
+
+    # ---------------------------------------------------------------- process records
+
+    def refresh(self, now: float) -> None:
+        """Update the records of live workers, and drop those that are no longer needed. Call once per heartbeat."""
+        for process in self.processes:
+            group = self._groups.get(process.worker)
+            stopped = None if group is None else group.follow_stops()
+            if group is not None and (stopped is not None) != process.stopped:
+                self._change(process, stopped=not process.stopped)
+                if group.size > 1 and stopped is not None:
+                    self._supervisor.announce(f"{process.worker} is frozen, because its local rank {stopped} is")
+            self._read_exit_report(process)
+            if group is not None and stopped is None:
+                self._watch_device(process, group, now)
+        self.processes = prune(self.processes, now)
+
+    def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
+        """Update the process records from a cluster state, and request stack dumps from stuck workers.
+
+        Returns the time at which to call this again if a dump is pending, otherwise None.
+        """
+        children = {child.name: child for group in self._groups.values() for child in group.children.values()}
+        due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), children, now)
+        self.processes = observe(self.processes, cluster_state, step, now)
+        self._cluster_state = cluster_state
+        if self._reporter.offer is None:
+            spec = self._job.spec
+            self._devices.expect(spec.workers + spec.servers if cluster_state is None else len(cluster_state.seats))
+        for rejection in () if cluster_state is None else cluster_state.rejected:
+            if rejection.worker in self._groups and not self._devices.is_blamed(rejection.worker):
+                self._devices.retire(rejection.worker, rejection.why)
+                self.dies(self._groups[rejection.worker], signal.SIGKILL)
+        return due
+
+    def _watch_device(self, process: Process, group: WorkerGroup, now: float) -> None:
+        """Kill a worker whose device check has timed out, and stop waiting for one that cannot be killed."""
+        if process.dying_at is None:
+            report = self._read_device_report(process.worker)
+            if report is DeviceState.CHECKING and self._devices.is_blamed(process.worker):
+                self.dies(group, signal.SIGKILL)
+        elif process.device_failed and now - process.dying_at >= UNKILLABLE_S:
+            for rank, child in group.children.items():
+                if child.alive:
+                    why = f"process {child.pid} hangs in its driver, and cannot be killed"
+                    self._devices.retire(process.worker, why, rank)
+            group.close()
+            self.ended(group)
+
+    def _read_device_report(self, worker: WorkerId) -> DeviceState | None:
+        if (found := self._device_reports.read(worker)) is None:
+            return None
+        rank, report = found
+        self._devices.hear(worker, report, time.monotonic(), rank)
+        return report.state
+
+    def _process(self, worker: WorkerId) -> Process:
+        return next(process for process in self.processes if process.worker == worker)
+
+    def _change(self, process: Process, **changes: Any) -> None:
+        worker = process.worker
+        self.processes = tuple(replace(p, **changes) if p.worker == worker else p for p in self.processes)
+
+    # ---------------------------------------------------------------- actions
+
+    def reconcile(self, situation: Situation, now: float) -> float | None:
+        """Start, signal and kill workers as the situation requires, and return when to call this again, if at all."""
+        verdict = reconcile(
+            situation.cluster_state,
+            self._job.spec,
+            self.processes,
+            now,
+            situation.intent,
+            situation.heard_at,
+            situation.agent,
+            situation.until,
+        )
+        if verdict.failure is not None and not self._has_failed:
+            self._has_failed = True
+            self._supervisor.failed(verdict.failure, own=True)
+        self.carry_out(verdict.actions, now)
+        return verdict.next_look
+
+    def carry_out(self, actions: Iterable[Action], now: float) -> None:
+        for action in actions:
+            match action:
+                case Start(worker):
+                    self._start(worker, now)
+                case Signal(pid, number):
+                    for process in self._living(pid):
+                        self._groups[process.worker].signal(number)
+                        self._change(process, asked_at=now)
+                case Kill(pid):
+                    self._kill(pid)
+                case _:
+                    assert_never(action)
+
+    def _living(self, pid: int) -> list[Process]:
+        return [process for process in self.processes if process.pid == pid and process.alive]
+
+    def _kill(self, pid: int) -> None:
+        for process in self._living(pid):
+            self._groups[process.worker].kill()
+
+    def close(self) -> None:
+        """Kill all workers and the fork server, and cancel pending forks."""
+        if self._fork_server is not None:
+            self._fork_server.close()
+        for group in self._groups.values():
+            group.kill()
+        for worker, group in self._groups.items():
+            group.close()
+            self._close_reports(worker)
+        self.journals.close()
+
+    # ---------------------------------------------------------------- starting a worker
+
+    def _start(self, worker: WorkerId, now: float) -> None:
+        if worker in self._groups or (self._fork_server is not None and self._fork_server.is_warming(now)):
+            return  # `reconcile` will request this start again
+        cluster_state = self._cluster_state
+        if self._devices.give(worker) is None:  # the leader removes or moves a slot
+            if cluster_state is not None:
+                self.carry_out(free_device_for_main(worker, cluster_state, self.processes, now), now)
+            return
+        program = self._program(self._job.spec)
+        group = WorkerGroup(worker, program, self._environments(worker), self._spawner, self._fork_server, self)
+        self._groups[worker] = group
+        group.start()
+
+    def _environments(self, worker: WorkerId) -> list[dict[str, str]]:
+        """Open the channels from a new worker's processes to the agent, and return their environments."""
+        shared, indices = worker_environment(self._environment, self._job.spec, worker), self._devices.indices(worker)
+        joins = self._cluster_state is not None and bool(self._cluster_state.living_members)
+        environments = []
+        for rank, index in enumerate(indices):
+            siblings = (*indices[:rank], *indices[rank + 1 :])
+            brief = self._devices.brief(self._device_reports.open(worker, rank), joins=joins, siblings=siblings)
+            environments.append(shared | {"ORCH_SLOT": str(index), DEVICE_BRIEF: codec.encode(brief).decode()})
+        first = environments[0]
+        first[CURVES] = self._curves.open(worker)
+        if (journal := self.journals.open(worker)) is not None:
+            first[JOURNAL] = journal
+        try:
+            self._exit_reports[worker] = ExitReport()
+            first[EXIT_REPORT] = self._exit_reports[worker].path
+        except OSError as error:
+            logger.warning("event=no-exit-report why=%r", str(error))  # it is needed only without a leader
+        return environments
+
+    def cannot_start(self, group: WorkerGroup, error: ConfigurationError) -> None:
+        if not group.children:  # otherwise the worker ends when those have been reaped
+            self.journals.ended(group.worker)
+            self._close_reports(group.worker)
+            self._devices.release(group.worker)
+            del self._groups[group.worker]
+        self._supervisor.failed(Failure(group.worker, "configuration", str(error), exit_code=2), own=True)
+
+    def open_log(self, process: str) -> int:
+        shown = self._shows_all_ranks or not worker_and_local_rank(process)[1]
+        try:
+            return self._pump.open(process, self._folder.log_of(process), shown=shown)
+        except OSError as error:
+            self._supervisor.announce(f"the output of {process} is lost: its log cannot be opened ({error.strerror})")
+            return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
+
+    def started(self, group: WorkerGroup) -> None:
+        if len(group.children) == 1:
+            self.processes = (*self.processes, Process(group.worker, group.pid, time.monotonic()))
+            logger.info("event=worker-started worker=%s pid=%d", group.worker, group.pid)
+        if pids := group.pids:
+            self.journals.began(group.worker, pids[0], pids[1:])
+            self._change(self._process(group.worker), other_pids=pids[1:])
+        self._supervisor.changed()
+
+    # ---------------------------------------------------------------- worker exit
+
+    def dies(self, group: WorkerGroup, number: int) -> None:
+        """Mark a worker as dead as soon as a signal is killing it, while its memory is still being freed.
+
+        Only the next incarnation of its slot has to wait until the process is reaped.
+        """
+        group.kill()  # and the processes that it has started
+        process, _ = self._read_exit_files(group)
+        self._change(process, dying_of=number, dying_at=process.dying_at or time.monotonic())
+        self._supervisor.changed()
+
+    def ended(self, group: WorkerGroup) -> None:
+        worker = group.worker
+        if worker not in self._groups:
+            return  # it could not be killed, and has been recorded as dead already
+        process, failure = self._read_exit_files(group)
+        failure = self._read_exit_report(process).failure or failure
+        self._close_reports(worker)
+        self._devices.release(worker)
+        code = -signal.SIGKILL if group.exit_code is None else group.exit_code
+        if failure is not None and group.exit_code != 0:
+            self._supervisor.failed(failure, own=False)
+        self._change(process, exited_at=time.monotonic(), exit_code=code, failed=failure is not None)
+        for name in group.names:
+            self._pump.ended(name)
+        del self._groups[worker]
+        self._supervisor.in_background(orphan_guardian.sweep, str(self._folder.path), worker)
+        logger.info("event=worker-ended worker=%s exit_code=%s", worker, group.exit_code)
+        self._supervisor.changed()
+
+    def _read_exit_files(self, group: WorkerGroup) -> tuple[Process, Failure | None]:
+        """Read a dead worker's crash note and failure record for the status, and return its process and failure."""
+        worker = group.worker
+        process = self._process(worker)
+        self.journals.ended(worker)
+        self._read_device_report(worker)
+        self._change(process, device_failed=self._devices.is_blamed(worker), local_rank=group.ended_by)
+        notes = self._folder.path / "notes"
+        note, saw = read_note(notes / group.names[group.ended_by or 0]), read_view(notes / f"{worker}.view")
+        failure = first_failure(None, filter(None, (read_failure(self._folder.path, name) for name in group.names)))
+        if failure is not None and process.asked_at is not None:
+            failure = None  # it was signaled to exit, which can raise an exception anywhere
+        self._reporter.heard(worker, ExitRecord(note, failure, None if saw is None else ViewNumber(saw)))
+        return process, failure
+
+    def _read_exit_report(self, process: Process) -> LeaderlessEnd:
+        """Record and return what a worker has reported about its end without a leader, which is usually nothing."""
+        end, report = process.leaderless, self._exit_reports.get(process.worker)
+        if report is not None and (data := report.read()):
+            with suppress(MalformedMessage):  # the worker is writing, or was killed while it wrote
+                end = codec.decode(LeaderlessEnd, data)
+            self._change(process, leaderless=end)
+        return end
+
+    def _close_reports(self, worker: WorkerId) -> None:
+        self._device_reports.close(worker)
+        self._curves.ended(worker)
+        if (report := self._exit_reports.pop(worker, None)) is not None:
+            report.close()
+
+    def _captured(self, entry: Stuck, stacks: Stacks) -> None:
+        """Store a stuck worker's stacks, which are empty if it did not respond, and kill it if it is to be replaced."""
+        self._reporter.captured(entry.worker, stacks)
+        if entry.replaced and entry.worker in self._groups:
+            self._change(self._process(entry.worker), stuck=True)
+            if entry.device:
+                self._devices.count_fault(entry.worker, "the device hung", time.monotonic())
+            self.dies(self._groups[entry.worker], signal.SIGKILL)  # a hung driver can delay its exit

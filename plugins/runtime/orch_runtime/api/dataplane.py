@@ -1,0 +1,13 @@
+"""The gradient exchange without a job around it, for conformance suites and simulated devices."""
+
+from orch_runtime.dataplane.device.backends import gloo
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.strategy.comm import Request
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
+from orch_runtime.dataplane.wire.link_ends import Link
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Kind
+from orch_runtime.local import local_ranks
+from orch_runtime.local.peer_memory import Window, reach

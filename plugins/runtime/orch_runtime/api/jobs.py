@@ -1,0 +1,7 @@
+"""Job folders and checkpoints, read as `orch status` reads them."""
+
+from orch_runtime.agent import folder
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli import submit_host_state
+from orch_runtime.cli.output import job_history, job_outcome
+from orch_runtime.cli.output.display import lasted

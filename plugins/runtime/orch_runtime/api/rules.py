@@ -1,0 +1,16 @@
+"""The pure decisions from which a mode builds its leader's rules. Nothing here does I/O."""
+
+from orch_runtime.protocol.agent.worker_restarts import (
+    FIRST_DELAY_S,
+    FORGIVING_STEPS,
+    LONGEST_DELAY_S,
+    WINDOW_S,
+    Intent,
+    Process,
+)
+from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.protocol.leader import dashboard_placement, fleet_placement, next_cluster_state
+from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALE_S, Observed
+from orch_runtime.protocol.leader.next_cluster_state import NextClusterState, initial_cluster_state
+from orch_runtime.protocol.leader.pluggable_rules import Rules
+from orch_runtime.protocol.leader.slot_assignment import LOST_S, heard_agents

@@ -1,0 +1,105 @@
+"""Export of a checkpoint's weights to one safetensors file, or to a folder for Hugging Face's `from_pretrained`."""
+
+import json
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from pathlib import Path
+from typing import IO, Any, Final
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.filesystem import write_atomically
+from orch_runtime.checkpoints import tensors
+from orch_runtime.checkpoints.tensors import Layout, Stored
+from orch_runtime.checkpoints.verified_reads import OnProgress
+
+SHARD_BYTES = 5_000_000_000  # the size limit per file in a folder; the default of transformers
+WEIGHTS_FILE: Final = "model.safetensors"
+INDEX_FILE: Final = "model.safetensors.index.json"
+
+
+def write_file(
+    store: CheckpointStore, manifest: Mapping[str, Any], path: Path, on_progress: OnProgress
+) -> dict[str, str]:
+    """Write the weights of all models in a checkpoint to one safetensors file.
+
+    A shared tensor is written under each of its names, as `load_state_dict` expects. Returns the name and dtype of each
+    tensor whose dtype safetensors lacks. Raises MalformedMessage for a damaged checkpoint, and OSError.
+    """
+    models = tensors.weights(manifest)
+    names: dict[str, list[str]] = {}
+    for index, model in enumerate(models):
+        for name, key in model.items():
+            names.setdefault(key, []).append(f"{index}:{name}" if len(models) > 1 else name)
+    parts = tensors.parts(store, manifest)
+    layout = Layout.of((tensor for tensor in tensors.contents(parts).values() if tensor.key in names), names)
+
+    def write(file: IO[bytes]) -> None:
+        tensors.write([(file, layout)], tensors.read(store, parts, names.__contains__, on_progress))
+
+    write_atomically(path, write)
+    return layout.missing
+
+
+def write_folder(
+    store: CheckpointStore,
+    manifest: Mapping[str, Any],
+    folder: Path,
+    on_progress: OnProgress,
+    *,
+    shard_bytes: int = SHARD_BYTES,
+) -> dict[str, str]:
+    """Write the weights of a checkpoint's only model to a folder that `from_pretrained` can read.
+
+    A file holds at most `shard_bytes`, unless a single tensor is larger. A shared tensor is written once, because
+    `from_pretrained` ties weights itself. Returns and raises the same as :func:`write_file`, and raises
+    ConfigurationError if the job has several models or the folder already has weights.
+    """
+    models = tensors.weights(manifest)
+    if len(models) > 1:
+        raise ConfigurationError(f"a folder for from_pretrained has one model, and this job has {len(models)}")
+    if found := sorted(path.name for path in folder.glob("*.safetensors*")):
+        raise ConfigurationError(f"{folder} has weights already ({found[0]}): delete them, or name another folder")
+    names: dict[str, list[str]] = {}
+    for name, key in models[0].items():
+        names.setdefault(key, [name])
+    parts = tensors.parts(store, manifest)
+    shards = list(_shards((t for t in tensors.contents(parts).values() if t.key in names), shard_bytes))
+    folder.mkdir(parents=True, exist_ok=True)
+    scratch = folder / f".{os.getpid()}.tmp"
+    scratch.mkdir()
+    try:
+        files = [f"model-{number:05}-of-{len(shards):05}.safetensors" for number in range(1, len(shards) + 1)]
+        files = files if len(shards) > 1 else [WEIGHTS_FILE]
+        with ExitStack() as stack:  # all at once, because the local shards of a tensor are in different parts
+            opened = [stack.enter_context((scratch / file).open("wb")) for file in files]
+            layouts = [(one, Layout.of(shard, names)) for one, shard in zip(opened, shards, strict=True)]
+            tensors.write(layouts, tensors.read(store, parts, names.__contains__, on_progress))
+            for one in opened:
+                one.flush()
+                os.fsync(one.fileno())
+        for file in files:
+            os.replace(scratch / file, folder / file)
+        if len(files) > 1:
+            where = {names[t.key][0]: file for file, shard in zip(files, shards, strict=True) for t in shard}
+            whole = sum(tensor.size for shard in shards for tensor in shard)
+            index = {"metadata": {"total_size": whole}, "weight_map": where}
+            write_atomically(folder / INDEX_FILE, json.dumps(index, indent=2).encode())
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+    return {names[t.key][0]: t.missing for shard in shards for t in shard if t.missing}
+
+
+def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
+    """Split the tensors into consecutive groups of at most `limit` bytes. A larger tensor forms its own group."""
+    shard: list[Stored] = []
+    size = 0
+    for tensor in found:
+        if shard and size + tensor.size > limit:
+            yield shard
+            shard, size = [], 0
+        shard.append(tensor)
+        size += tensor.size
+    yield shard

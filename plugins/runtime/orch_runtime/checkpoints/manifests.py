@@ -1,0 +1,256 @@
+"""Functions for checkpoint names and manifests, which inspect a store without reading any tensor.
+
+:mod:`orch_runtime.worker.checkpoint.storage_format` describes the layout of a checkpoint.
+"""
+
+import hashlib
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import GlobalStep, Step
+from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.checkpoints.tensor_pool import POOL
+from orch_runtime.protocol.keep_best import Metric
+
+FORMAT = 1
+SHARDED_FORMAT = 2  # written by workers with several processes: a tensor may be spread over several files
+POOLED_FORMAT = 3  # either of the two, with references to tensors in the store's pool
+MANIFEST = "manifest.json"
+LAST = "last"  # a manifest's first entry: whether its writers have saved the state because they end
+FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
+WEIGHTS = "model/"  # the key prefix of parameters and buffers
+
+
+def found(store: CheckpointStore) -> list[str]:
+    """Return the names of all complete checkpoints (those with a manifest) in `store`, oldest first."""
+    return sorted(whole(store.list("")), key=age_of)
+
+
+def whole(keys: Iterable[str]) -> list[str]:
+    """Return the names of the checkpoints whose manifest is among the store keys `keys`, in the order of the keys."""
+    return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}")]
+
+
+def exists(store: CheckpointStore, name: str, *, listing: bool = False, last: bool = False) -> bool:
+    """Return whether the checkpoint `name` is complete, with one request whatever the number of its parts.
+
+    With `listing`, its files are listed first, which bypasses a network file system's cache. With `last`, only a final
+    checkpoint counts, and not an earlier save of the same step.
+    """
+    if listing and name not in whole(store.list(f"{name}/")):
+        return False
+    mark = json.dumps({LAST: True}).removesuffix("}").encode()
+    try:
+        return store.get(f"{name}/{MANIFEST}", 0, len(mark)) == mark or not last
+    except KeyError:
+        return False
+
+
+def halves(keys: Iterable[str]) -> dict[str, list[str]]:
+    """Return the keys of each checkpoint that has no manifest, because it is being written or its writers died."""
+    found: dict[str, list[str]] = {}
+    for key in keys:
+        if not key.startswith(POOL):
+            found.setdefault(key.partition("/")[0], []).append(key)
+    return {name: inside for name, inside in found.items() if f"{name}/{MANIFEST}" not in inside}
+
+
+def at_least_as_new(store: CheckpointStore, name: str, *, last: bool = False) -> str:
+    """Return a complete checkpoint of the same run whose step and view are at least those of `name`, or "".
+
+    A checkpoint of an earlier view does not count: it may be damaged, so that the run has since gone back to an older
+    one. `last` is as for :func:`exists`.
+    """
+    run, view, step = age_of(name)
+    ages = ((other, age_of(other)) for other in reversed(found(store)))
+    newer = (other for other, age in ages if age[0] == run and age[1] >= view and age[2] >= step)
+    return next((other for other in newer if not last or exists(store, other, last=True)), "")
+
+
+def jobs(store: CheckpointStore) -> list[str]:
+    """Return the jobs that have a checkpoint in a store shared by several jobs, the most recently started first."""
+    keys = [key.split("/") for key in store.list("") if key.endswith(f"/{MANIFEST}")]
+    newest = {job: name for job, name, _ in sorted(key for key in keys if len(key) == 3)}
+    return sorted(newest, key=newest.__getitem__, reverse=True)
+
+
+def name_of(started_at: float, step: int, view: int) -> str:
+    """Return the name of a run's checkpoint at global step `step` in view `view`.
+
+    `started_at` is the run's start time in Unix seconds, so the names of a resumed run sort after those of earlier
+    runs.
+    """
+    return f"{int(1000 * started_at):011x}-step-{step:09d}-{view}"
+
+
+def step_of(name: str) -> int | None:
+    """Return the global step in a checkpoint name, or None if the name was not made by :func:`name_of`."""
+    found = re.search(r"-step-(\d+)-", name)
+    return None if found is None else int(found[1])
+
+
+def age_of(name: str) -> tuple[str, int, int]:
+    """Return the key (run, view, step), which sorts checkpoint names in the order in which they were written.
+
+    The step alone is not enough: a run whose newest checkpoints were unreadable repeats steps in a later view.
+    """
+    found = re.search(r"-step-(\d+)-(\d+)", name)
+    return (run_of(name), int(found[2]), int(found[1])) if found is not None else (run_of(name), 0, 0)
+
+
+def run_of(name: str) -> str:
+    """Return the run id in a checkpoint name or key. It is the same for all checkpoints from one start of a job."""
+    return name.partition("-")[0]
+
+
+def origins(manifest: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the checkpoints from which this manifest's run and its predecessors were resumed, oldest first."""
+    found = manifest["header"].get("origins")
+    # older releases list all they knew in "resumed"
+    return tuple(manifest.get("resumed", ()) if found is None else found)
+
+
+def digest(data: bytes | Sequence[str]) -> str:
+    """Return a short hash of a script or its arguments.
+
+    Manifests store only the hash, as both may contain passwords.
+    """
+    return hashlib.sha256(data if isinstance(data, bytes) else json.dumps(list(data)).encode()).hexdigest()[:16]
+
+
+def is_continued(name: str, origins: Iterable[str]) -> bool:
+    """Return whether a run resumed from `origins` includes the training up to `name`, a checkpoint of another run.
+
+    Checkpoints that the other run wrote after the origin are not included: that run may still be alive elsewhere.
+    """
+    return any(run_of(name) == run_of(origin) and age_of(name) <= age_of(origin) for origin in origins)
+
+
+def read(store: CheckpointStore, name: str) -> Mapping[str, Any]:
+    """Read the manifest of the checkpoint `name`.
+
+    Raises:
+        KeyError: The checkpoint has no manifest.
+        MalformedMessage: The manifest is damaged or has another format version.
+    """
+    try:
+        manifest: Any = json.loads(store.get(f"{name}/{MANIFEST}"))
+        known = manifest["format"]
+    except (ValueError, TypeError, LookupError) as error:
+        if isinstance(error, KeyError) and error.args == (f"{name}/{MANIFEST}",):
+            raise
+        raise MalformedMessage(f"the manifest of checkpoint {name} cannot be read: {error!r}") from error
+    if known not in (FORMAT, SHARDED_FORMAT, POOLED_FORMAT):
+        raise MalformedMessage(f"checkpoint {name} has format {known}; this program reads {FORMAT} to {POOLED_FORMAT}")
+    return dict(manifest)
+
+
+def is_sharded(manifest: Mapping[str, Any]) -> bool:
+    """Return whether workers with several processes have written the checkpoint."""
+    return "procs_per_worker" in manifest
+
+
+def own_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the size of the checkpoint's parts, without the pooled tensors that they refer to."""
+    return sum(int(row["bytes"]) for row in manifest["parts"])
+
+
+def pooled_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the size of the pooled tensors that the checkpoint refers to."""
+    return sum(int(row["references"]["pooled_bytes"]) for row in manifest["parts"] if "references" in row)
+
+
+def added_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the size of the tensors that were added to the pool for the checkpoint."""
+    return sum(int(row["references"]["added_bytes"]) for row in manifest["parts"] if "references" in row)
+
+
+def total_bytes(manifest: Mapping[str, Any]) -> int:
+    """Return the number of bytes that reading the whole checkpoint takes."""
+    return own_bytes(manifest) + pooled_bytes(manifest)
+
+
+def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
+    """Summarize a manifest as a `Checkpoint`. Manifests of older releases never mark their weights as non-finite."""
+    return Checkpoint(
+        name,
+        made(manifest),
+        own_bytes(manifest),
+        not spoilt(manifest),
+        is_beginning(manifest),
+        manifest.get("measured", {}),
+        manifest.get("logged", {}),
+    )
+
+
+def metric(manifest: Mapping[str, Any]) -> Metric | None:
+    """Return the ``--keep-best`` metric of the job that wrote the manifest, or None if it had none."""
+    return Metric.of(manifest["keep_best"]) if manifest.get("keep_best") else None
+
+
+def values(manifest: Mapping[str, Any]) -> dict[str, float]:
+    """Return the values that the script logged for a checkpoint's state.
+
+    For each name, a measurement of these weights takes precedence over the mean of recent steps, and that over the last
+    step's value.
+    """
+    header = manifest["header"]
+    return {
+        **header.get("means", {}),
+        **header.get("outer", {}),
+        **manifest.get("logged", {}),
+        **manifest.get("measured", {}),
+    }
+
+
+def spoilt(manifest: Mapping[str, Any]) -> str:
+    """Return the name of a weight in the checkpoint that contains NaN or infinity, or "" if none is known."""
+    return next((str(row["spoilt"]) for row in manifest["parts"] if row.get("spoilt")), "")
+
+
+def delete(store: CheckpointStore, name: str) -> None:
+    """Delete a checkpoint, starting with its manifest so that no reader uses the remaining files.
+
+    Its pooled tensors stay until the next sweep (:class:`orch_runtime.checkpoints.tensor_pool.Sweeper`).
+    """
+    delete_keys(store, [f"{name}/{MANIFEST}", *store.list(f"{name}/")])
+
+
+def delete_keys(store: CheckpointStore, keys: Iterable[str]) -> None:
+    """Delete files of checkpoints, and all manifests among them before any other file."""
+    unique = dict.fromkeys(keys)
+    for_each(store.delete, [key for key in unique if key.endswith(f"/{MANIFEST}")])
+    for_each(store.delete, [key for key in unique if not key.endswith(f"/{MANIFEST}")])
+
+
+def is_beginning(manifest: Mapping[str, Any]) -> bool:
+    """Return whether a job can resume from the checkpoint.
+
+    A job with irregular epochs can resume only at the start of an epoch. If it was stopped in the middle of one, that
+    checkpoint is only good for export.
+    """
+    header = manifest["header"]
+    return not header["irregular"] or Cursor.of(header["cursor"]).is_epoch_start
+
+
+def made(manifest: Mapping[str, Any]) -> GlobalStep:
+    """Return the number of global steps that were done when the checkpoint was taken."""
+    return Cursor.of(manifest["header"]["cursor"]).made(Step(int(manifest["step"])))
+
+
+def is_end(manifest: Mapping[str, Any]) -> bool:
+    """Return whether the checkpoint was taken after all epochs or steps that the script asked for."""
+    header = manifest["header"]
+    limit = Training(*header["training"]).limit
+    return header["over"] == FINISHED or (limit is not None and made(manifest) >= limit)
+
+
+def planned(manifest: Mapping[str, Any]) -> int | None:
+    """Return the total number of global steps that the job plans, or None if that cannot be known."""
+    return Training(*manifest["header"]["training"]).steps

@@ -1,0 +1,172 @@
+"""The pool of a checkpoint store: tensors that are stored once, and to which any number of checkpoints refer.
+
+::
+
+    tensors/SHA256-BYTES-NONCE              the bytes of one tensor
+    tensors/SHA256-BYTES-NONCE.deleting     a mark: nobody may begin to refer to this tensor
+    NAME/part-0-of-3.NONCE.references       the pooled tensors of one part of the checkpoint NAME
+
+Invariant: once :func:`refer` has returned, its tensors are not deleted as long as its reference file exists. That file
+is deleted only with its checkpoint.
+
+Writers and sweepers share nothing but the store, and each may be killed or frozen between any two requests. As in
+Dekker's algorithm, each side announces itself before it looks for the other:
+
+* A writer puts its reference file. Then it checks that each tensor that it reuses has no mark, and after that, that it
+  exists. It uploads the others under new keys.
+* A sweeper marks a tensor. Then it reads all reference files. If none names the tensor, it deletes the tensor, and
+  after that the mark.
+
+If the file was put before the mark, the sweeper sees the file. Otherwise the writer sees the mark, or that the tensor
+is gone. A key is never used again, so a deletion that arrives late hits nothing else. A listing need not be atomic: it
+only has to show the keys that exist from its start to its end.
+"""
+
+import json
+import re
+import secrets
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import msgspec
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints.concurrent_requests import for_each
+
+POOL = "tensors/"
+MARK = ".deleting"
+REFERENCES = ".references"
+_KEY = re.compile(rf"{POOL}([0-9a-f]{{64}})-(\d+)-[0-9a-f]{{12}}")
+
+
+class Reference(NamedTuple):
+    """An entry of a reference file: the store key of a pooled tensor's bytes, and how to read them."""
+
+    key: str
+    crc32: int
+    stored: str  # these three are as in `tensors.Stored`
+    dims: tuple[int, ...]
+    missing: str
+
+
+@dataclass(frozen=True, slots=True)
+class Referred:
+    """The result of :func:`refer`."""
+
+    file: Mapping[str, Any]  # the `key`, `bytes` and `crc32` of the reference file
+    keys: Mapping[str, str]  # the store key for each SHA-256
+    new: frozenset[str]  # the SHA-256 of the tensors that the caller must upload
+
+
+def size_of(key: str) -> int:
+    """Return the number of bytes of the pooled tensor with the store key `key`."""
+    return int(key.split("-")[1])
+
+
+def sha256_of(key: str) -> str:
+    """Return the SHA-256 of the pooled tensor with the store key `key`, or "" if the key is not one of the pool."""
+    found = _KEY.fullmatch(key)
+    return found[1] if found else ""
+
+
+def why_missing(key: str) -> str:
+    """Return the error message for a file of a checkpoint that is not in the store."""
+    advice = ": a checkpoint needs the folder `tensors` beside it, unless `orch checkpoint copy` has written it"
+    return f"{key} is missing{advice if key.startswith(POOL) else ''}"
+
+
+def refer(
+    store: CheckpointStore,
+    stem: str,
+    sizes: Mapping[str, int],
+    entries: Callable[[Mapping[str, str]], Mapping[str, Reference]],
+) -> Referred:
+    """Write a reference file, and reuse as many tensors of the pool as is safe.
+
+    Args:
+        store: The store.
+        stem: The beginning of the file's key.
+        sizes: The number of bytes of each tensor, by its SHA-256.
+        entries: Returns the file's entries, given the store key for each SHA-256.
+    """
+    there = {*store.list(POOL)}
+    # The lowest key wins, so that writers that have uploaded one tensor at the same time agree afterwards.
+    usable = {sha256_of(key): key for key in sorted(there - _marked(there), reverse=True)}
+    reused = {sha256: usable[sha256] for sha256 in sizes if sha256 in usable}
+    while True:
+        keys = {sha256: f"{POOL}{sha256}-{size}-{secrets.token_hex(6)}" for sha256, size in sizes.items()} | reused
+        file, data = f"{stem}.{secrets.token_hex(6)}{REFERENCES}", json.dumps(entries(keys)).encode()
+        store.put(file, data)
+        marked = _marked(store.list(POOL))
+        safe = {*store.list(POOL)} - marked
+        if safe.issuperset(reused.values()):
+            row = {"key": file, "bytes": len(data), "crc32": zlib.crc32(data)}
+            return Referred(row, keys, frozenset(sizes.keys() - reused.keys()))
+        reused = {sha256: key for sha256, key in reused.items() if key in safe}
+        store.delete(file)
+
+
+def references(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Reference]:
+    """Return the pooled tensors of the part with the manifest entry `row`, by their keys in the state.
+
+    Raises MalformedMessage if its reference file is missing or damaged.
+    """
+    if (file := row.get("references")) is None:
+        return {}
+    try:
+        data = store.get(file["key"])
+    except KeyError as error:
+        raise MalformedMessage(f"{file['key']} is missing") from error
+    if zlib.crc32(data) != file["crc32"]:
+        raise MalformedMessage(f"{file['key']} is damaged")
+    return msgspec.json.decode(data, type=dict[str, Reference])
+
+
+class Sweeper:
+    """The deletion of pooled tensors to which no checkpoint refers. It caches reference files, which never change."""
+
+    def __init__(self, store: CheckpointStore) -> None:
+        self._store = store
+        self._files: dict[str, frozenset[str]] = {}
+
+    def sweep(self) -> None:
+        """Delete the tensors that no reference file names, and the marks that killed sweepers have left of them."""
+        unused = {found[0] for key in self._store.list(POOL) if (found := _KEY.match(key))}
+        if not (unused and (unused := unused - self._in_use())):
+            return
+        for_each(lambda key: self._store.put(f"{key}{MARK}", b""), sorted(unused))
+        # The mark of a tensor that is in use after all must stay: another sweeper may rely on it.
+        for_each(self._delete, sorted(unused - self._in_use()))
+
+    def users(self, keys: Iterable[str]) -> dict[str, set[str]]:
+        """Return the pooled tensors that each checkpoint refers to, given all `keys` of the store."""
+        files = [key for key in keys if key.endswith(REFERENCES)]
+        self._files = dict(zip(files, for_each(self._named_in, files), strict=True))
+        found: dict[str, set[str]] = {}
+        for file, named in self._files.items():
+            found.setdefault(file.partition("/")[0], set()).update(named)
+        return found
+
+    def _in_use(self) -> set[str]:
+        return set[str]().union(*self.users(self._store.list("")).values())
+
+    def _named_in(self, file: str) -> frozenset[str]:
+        """Return the keys in a reference file. It is searched and not parsed, so that a damaged one stops nothing."""
+        if known := self._files.get(file):
+            return known
+        try:
+            text = self._store.get(file).decode(errors="replace")
+        except KeyError:
+            return frozenset()
+        return frozenset(found[0] for found in _KEY.finditer(text))
+
+    def _delete(self, key: str) -> None:
+        self._store.delete(key)
+        self._store.delete(f"{key}{MARK}")
+
+
+def _marked(keys: Iterable[str]) -> set[str]:
+    return {key.removesuffix(MARK) for key in keys if key.endswith(MARK)}

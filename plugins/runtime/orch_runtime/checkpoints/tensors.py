@@ -1,0 +1,272 @@
+"""Streaming access to a checkpoint's tensors as bytes: reading, verifying, and writing safetensors files.
+
+Only a few pieces are in memory at a time, so memory use does not grow with the state, and torch is not needed.
+
+https://github.com/huggingface/safetensors#format
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from math import prod
+from typing import IO, Any
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints import manifests, tensor_pool, verified_reads
+from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.checkpoints.regions import Box, is_partition, runs
+from orch_runtime.checkpoints.verified_reads import OnProgress, Span
+from orch_runtime.local.parameter_names import exported
+
+PIECE = 16 << 20  # bytes per read. For larger pieces the C library maps new memory each time
+ALIGNED = 8  # a file's header is padded to a multiple of this many bytes
+METADATA = "__metadata__"  # the header entry that holds arbitrary strings
+MISSING = "dtype of "  # prefix of the metadata key that names a tensor's dtype if the format lacks it
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """The description of one tensor in a checkpoint part: its key, dtype, shape and byte range.
+
+    If the part has only a local shard, `region` and the byte range describe that, and the rest the whole tensor.
+    """
+
+    key: str
+    stored: str  # the dtype in the file, as safetensors names it
+    dims: tuple[int, ...]  # the shape in the file
+    begin: int  # byte offset in the part's file
+    end: int
+    missing: str = ""  # torch's name of the dtype if the format lacks it; each value is then several numbers
+    region: Box | None = None  # in the dimensions of `dims`
+
+    @property
+    def dtype(self) -> str:
+        return self.missing or self.stored
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.dims[:-1] if self.missing else self.dims
+
+    @property
+    def size(self) -> int:
+        return self.end - self.begin if self.region is None else prod(self.dims) * self.item_bits // 8
+
+    @property
+    def box(self) -> Box:
+        """The region of the tensor that is in this part."""
+        return self.region or Box.around(self.dims)
+
+    def box_of(self, region: Box) -> Box:
+        """Convert a region of the tensor to the dimensions of the file."""
+        return Box((*region.offsets, 0), (*region.shape, self.dims[-1])) if self.missing else region
+
+    @property
+    def item_bits(self) -> int:
+        found = re.search(r"\d+", self.stored)
+        return int(found[0]) if found else 8  # BOOL
+
+
+Part = tuple[Mapping[str, Any], Sequence[Stored]]  # a file's row in the manifest, and its tensors
+
+
+def parts(store: CheckpointStore, manifest: Mapping[str, Any]) -> list[Part]:
+    """List the tensors in each file of a checkpoint, reading only headers and references. Raises MalformedMessage."""
+    each = for_each(lambda row: [(row, _stored(store, row)), *pooled(store, row)], manifest["parts"])
+    found = [part for files in each for part in files]
+    return _with_regions(found, manifest) if manifests.is_sharded(manifest) else found
+
+
+def pooled(store: CheckpointStore, row: Mapping[str, Any]) -> list[Part]:
+    """List the pooled tensors of the part `row`, each as a file with one tensor. Raises MalformedMessage."""
+    found: list[Part] = []
+    for name, (key, crc32, stored, dims, missing) in tensor_pool.references(store, row).items():
+        size = tensor_pool.size_of(key)
+        file = {"key": key, "bytes": size, "crc32": crc32, "offsets": row.get("offsets", {})}
+        found.append((file, [Stored(name, stored, dims, 0, size, missing)]))
+    return found
+
+
+def contents(all_parts: Iterable[Part]) -> dict[str, Stored]:
+    """Return one description of each tensor by its key, also if several parts have a local shard of it."""
+    return {tensor.key: tensor for _, inside in all_parts for tensor in inside}
+
+
+def _with_regions(found: Iterable[Part], manifest: Mapping[str, Any]) -> list[Part]:
+    """Add to each local shard its place in the whole tensor. Raise MalformedMessage if that leaves gaps or overlaps."""
+
+    def placed(tensor: Stored, offsets: Sequence[int] | None) -> Stored:
+        if offsets is None:
+            return tensor
+        dims = (*manifest["shapes"].get(tensor.key, ()), *tensor.dims[len(offsets) :])
+        return replace(tensor, dims=dims, region=tensor.box_of(Box(tuple(offsets), tensor.shape)))
+
+    done: list[Part] = [(row, [placed(t, row["offsets"].get(t.key)) for t in inside]) for row, inside in found]
+    shards: dict[str, list[Stored]] = {key: [] for key in manifest["tensors"]}
+    for _, inside in done:
+        for tensor in inside:
+            shards.setdefault(tensor.key, []).append(tensor)
+    for key, each in shards.items():
+        if len({(t.stored, t.dims) for t in each}) != 1 or not is_partition([t.box for t in each], each[0].dims):
+            raise MalformedMessage(f"the local shards of {key} do not add up to the whole tensor")
+    return done
+
+
+def _stored(store: CheckpointStore, row: Mapping[str, Any]) -> list[Stored]:
+    key = row["key"]
+    try:
+        length = int.from_bytes(store.get(key, 0, 8), "little")
+        header = json.loads(store.get(key, 8, 8 + min(length, row["bytes"])))
+        missing = header.pop(METADATA, {})
+        found = []
+        for name, of in header.items():
+            begin, end = (8 + length + at for at in of["data_offsets"])
+            dtype = missing.get(f"{MISSING}{name}", "")
+            found.append(Stored(name, of["dtype"], tuple(of["shape"]), begin, end, dtype))
+        is_whole = all(8 * t.size == prod(t.dims) * t.item_bits and t.end <= row["bytes"] for t in found)
+    except KeyError as error:
+        raise MalformedMessage(f"{key} is {'missing' if error.args == (key,) else 'damaged'}") from error
+    except (ValueError, TypeError, AttributeError) as error:
+        raise MalformedMessage(f"{key} is damaged") from error
+    if not is_whole:
+        raise MalformedMessage(f"{key} is damaged")
+    return sorted(found, key=lambda tensor: (tensor.begin, tensor.end))
+
+
+def read(
+    store: CheckpointStore,
+    all_parts: Iterable[Part],
+    wanted: Callable[[str], bool],
+    on_progress: OnProgress = lambda _: None,
+    regions: Mapping[str, Box] | None = None,
+) -> Iterator[tuple[Stored, int, memoryview]]:
+    """Yield (tensor, byte offset in the tensor, bytes) for each piece of the tensors whose key is `wanted`.
+
+    Of a tensor in `regions` only that region is read, and the offsets count within the region. Parts without wanted
+    bytes are skipped. MalformedMessage for a wrong checksum may be raised only at the end of a part, so do not trust
+    any piece before that.
+    """
+    cut = regions or {}
+    for row, inside in all_parts:
+        targets = [(t, t.box_of(cut[t.key]) if t.key in cut else Box.around(t.dims)) for t in inside if wanted(t.key)]
+        if chosen := [(tensor, target) for tensor, target in targets if (tensor.box & target).elements]:
+            yield from _read(store, row, chosen, on_progress)
+
+
+def _read(
+    store: CheckpointStore, row: Mapping[str, Any], chosen: Sequence[tuple[Stored, Box]], on_progress: OnProgress
+) -> Iterator[tuple[Stored, int, memoryview]]:
+    coming = _pieces_with(store, row, [_span(tensor, target) for tensor, target in chosen])
+    at, piece = 0, memoryview(b"")
+    for tensor, target in chosen:
+        item = tensor.item_bits // 8
+        for source, destination, length in runs(tensor.box, target):
+            begin = first = tensor.begin + source * item
+            while begin < (end := first + length * item):
+                while begin >= at + len(piece):
+                    at, piece = next(coming)
+                    on_progress(len(piece))
+                if begin < at:  # the header lets two tensors overlap
+                    raise MalformedMessage(f"{row['key']} is damaged")
+                yield tensor, destination * item + begin - first, piece[begin - at : end - at]
+                begin = at + len(piece)
+    for _, piece in coming:  # the checksum of a whole file is verified at its end
+        on_progress(len(piece))
+
+
+def _span(tensor: Stored, target: Box) -> Span:
+    first, end = tensor.box.span(tensor.box & target)
+    return tensor.begin + first * tensor.item_bits // 8, tensor.begin + end * tensor.item_bits // 8
+
+
+def _pieces_with(
+    store: CheckpointStore, row: Mapping[str, Any], spans: Sequence[Span]
+) -> Iterator[tuple[int, memoryview]]:
+    """Yield pieces of a part, with their offsets, that cover its header and `spans`: all if it has one checksum."""
+    if "running_crc32" in row:
+        blocks = verified_reads.blocks(store, row, [(0, row["header_bytes"]), *spans])
+        yield from ((at, memoryview(block)) for at, block in blocks)
+        return
+    at = 0
+    for piece in pieces(store, row):
+        yield at, memoryview(piece)
+        at += len(piece)
+
+
+def check(store: CheckpointStore, manifest: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> None:
+    """Read a whole checkpoint, and raise MalformedMessage if a file is missing or has the wrong size or checksum."""
+    for row in manifest["parts"]:
+        for file in (row, *(file for file, _ in pooled(store, row))):
+            for _ in pieces(store, file, on_progress):
+                pass
+
+
+def pieces(store: CheckpointStore, row: Mapping[str, Any], on_progress: OnProgress = lambda _: None) -> Iterator[bytes]:
+    """Yield the bytes of one checkpoint part, reading ahead in background threads.
+
+    Raises MalformedMessage if the part is missing, or at the end if its size or checksum is wrong.
+    """
+    for piece in verified_reads.whole_file(store, row, PIECE):
+        on_progress(len(piece))
+        yield piece
+
+
+# ---- writing
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The header of a safetensors file to be written, and the position of each tensor in that file."""
+
+    header: bytes
+    offsets: Mapping[str, Sequence[int]]  # a stored tensor's key -> its byte offsets in the file, one per name
+    size: int  # of the file
+    missing: dict[str, str]  # exported name -> dtype, for tensors whose dtype the format lacks
+
+    @classmethod
+    def of(cls, tensors: Iterable[Stored], names: Mapping[str, Sequence[str]]) -> "Layout":
+        """Lay out `tensors` in a file. `names` maps each key to its exported names; a shared tensor may have several.
+
+        Tensors with larger items come first, as in the safetensors library, so each tensor is aligned to its item size.
+        """
+        missing: dict[str, str] = {}
+        header: dict[str, Any] = {METADATA: {"format": "pt"}}  # transformers requires this entry
+        end, positions = 0, dict[str, list[int]]()
+        for tensor in sorted(tensors, key=lambda tensor: -tensor.item_bits):
+            for name in names[tensor.key]:
+                begin, end = end, end + tensor.size
+                header[name] = {"dtype": tensor.stored, "shape": tensor.dims, "data_offsets": [begin, end]}
+                if tensor.missing:
+                    header[METADATA][f"{MISSING}{name}"] = missing[name] = tensor.missing
+                positions.setdefault(tensor.key, []).append(begin)
+        text = json.dumps(header, separators=(",", ":")).encode()
+        text += b" " * (-len(text) % ALIGNED)
+        start = 8 + len(text)
+        offsets = {key: [start + at for at in found] for key, found in positions.items()}
+        return cls(len(text).to_bytes(8, "little") + text, offsets, start + end, missing)
+
+
+def write(files: Sequence[tuple[IO[bytes], Layout]], pieces: Iterable[tuple[Stored, int, memoryview]]) -> None:
+    """Write the header of each file's layout and then each piece at its offsets. The files must be seekable."""
+    places = {key: (file, offsets) for file, layout in files for key, offsets in layout.offsets.items()}
+    for file, layout in files:
+        file.write(layout.header)
+        file.truncate(layout.size)
+    for tensor, at, piece in pieces:
+        file, offsets = places[tensor.key]
+        for offset in offsets:
+            file.seek(offset + at)
+            file.write(piece)
+
+
+def weights(manifest: Mapping[str, Any]) -> list[dict[str, str]]:
+    """Return, for each model in a checkpoint, a map from `state_dict()` names to the keys of stored tensors.
+
+    A shared tensor has several names.
+    """
+    there = {*manifest["tensors"]}
+    return [
+        {exported(name): key for name, stored in model.items() if (key := f"{manifests.WEIGHTS}{stored}") in there}
+        for model in manifest["models"]
+    ]

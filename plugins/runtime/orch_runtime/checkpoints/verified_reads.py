@@ -1,0 +1,61 @@
+"""Reading the files of a checkpoint piece by piece, with their checksums. `row` is a file's entry in the manifest."""
+
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from typing import Any
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints.tensor_pool import why_missing
+
+AHEAD = 2  # pieces that are read ahead
+
+OnProgress = Callable[[int], None]  # a progress callback: gets the number of bytes read since the last call
+Span = tuple[int, int]  # the first byte, and the one after the last
+
+
+def whole_file(store: CheckpointStore, row: Mapping[str, Any], piece_size: int) -> Iterator[bytes]:
+    """Yield a file's bytes. Raises MalformedMessage if it is missing, or at the end if it is damaged."""
+    key, size = row["key"], int(row["bytes"])
+    starts = range(0, size or 1, piece_size)
+    spans = zip(starts, [*starts[1:], size + 1], strict=True)  # one more byte shows a file that is too long
+    seen = crc = 0
+    for piece in _fetched(store, key, spans):
+        seen, crc = seen + len(piece), zlib.crc32(piece, crc)
+        if piece and seen <= size:
+            yield piece
+    if seen != size or crc != row["crc32"]:
+        raise MalformedMessage(f"{key} is damaged")
+
+
+def blocks(store: CheckpointStore, row: Mapping[str, Any], wanted: Iterable[Span]) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and the bytes of each block that overlaps a `wanted` span, in order. Raises MalformedMessage.
+
+    ``row["running_crc32"]`` has the checksum of the file up to the end of each block, so a block can be verified alone.
+    """
+    key, size, block, crcs = row["key"], int(row["bytes"]), int(row["block_bytes"]), [0, *row["running_crc32"]]
+    numbers = sorted({number for begin, end in wanted for number in range(begin // block, -(-end // block))})
+    if numbers and numbers[-1] + 1 >= len(crcs):
+        raise MalformedMessage(f"{key} is damaged")
+    spans = [(number * block, min((number + 1) * block, size)) for number in numbers]
+    for number, piece in zip(numbers, _fetched(store, key, spans), strict=True):
+        if zlib.crc32(piece, crcs[number]) != crcs[number + 1]:
+            raise MalformedMessage(f"{key} is damaged")
+        yield number * block, piece
+
+
+def _fetched(store: CheckpointStore, key: str, spans: Iterable[Span]) -> Iterator[bytes]:
+    """Yield the bytes of each span, reading ahead in background threads."""
+    spans = iter(spans)
+    with ThreadPoolExecutor(AHEAD, "orch-reads") as pool:
+        coming = deque(pool.submit(store.get, key, *span) for span in islice(spans, AHEAD))
+        try:
+            while coming:
+                piece = coming.popleft().result()
+                coming.extend(pool.submit(store.get, key, *span) for span in islice(spans, 1))
+                yield piece
+        except KeyError as error:
+            raise MalformedMessage(why_missing(key)) from error

@@ -1,0 +1,1 @@
+"""The subcommands of `orch` that start, show and steer jobs."""

@@ -1,0 +1,159 @@
+"""Foreground execution of an agent, with terminal output and a log file, for `orch run`, `agent` and `worker`."""
+
+import asyncio
+import contextlib
+import logging
+import logging.handlers
+import queue
+import sys
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.local.resource_limits import raise_file_limit
+
+if TYPE_CHECKING:
+    from orch_core.contracts.cluster_state import Failure
+    from orch_core.contracts.job import JobFile
+    from orch_core.contracts.summary import Summary
+    from orch_runtime.agent.agent import Agent, Outcome, Part
+    from orch_runtime.agent.cluster.cluster_duties import ClusterHost
+    from orch_runtime.agent.folder import JobFolder
+    from orch_runtime.agent.report.display_interface import JobDisplay
+
+    Run = Callable[[Coroutine[Any, Any, Outcome | None]], Outcome | None]
+
+SWITCH_S = 0.001  # longest time for which a log-reading thread keeps the GIL from the event loop
+FLUSH_S = 5.0  # time to export the workers' last steps; an unreachable receiver is not waited for
+LOG_LIMIT = 10_000  # maximum number of log records queued for the disk
+SLOWER = (
+    "this container forbids process_vm_readv, so workers exchange gradients through sockets, which is slower; with"
+    " Docker --cap-add SYS_PTRACE allows it"
+)
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
+
+
+def run_agent(
+    folder: "JobFolder",
+    job: "JobFile",
+    summary_path: Path | None,
+    part: "Part | None" = None,
+    words: Sequence[str] = (),
+    *,
+    cluster: "ClusterHost | None" = None,
+    hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
+    run: "Run" = asyncio.run,
+) -> int:
+    """Run this host's agent to its end, print and save the job summary, and return the exit code.
+
+    Args:
+        folder: The job folder, which the caller has locked.
+        job: The job's description.
+        summary_path: Where to write a second copy of the summary, if anywhere.
+        part: This host's share of a multi-host job. None if this command started the job.
+        words: Messages to print at startup.
+        cluster: What the agent needs if `orch run --on` has submitted the job.
+        hint: Returns advice about a failure, which is printed instead of the instructions for resuming.
+        run: Runs the agent's coroutine in an event loop.
+    """
+    from orch_runtime.agent.agent import Agent
+    from orch_runtime.cli.output.display import Display
+    from orch_runtime.local import peer_memory
+
+    known_until = 0.0 if part is None else max((event.at for event in part.cluster_state.events), default=0.0)
+    display = Display(folder.path, since=known_until)
+    display.start()
+    final_text = ""
+    try:
+        workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
+        workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
+        what = workers if part is None else f"{part.offer.workers} of {workers} can run here"
+        display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
+        if folder.previous is not None:
+            display.announce(f"the files of the previous run are now in {folder.previous}")
+        here = job.spec.workers if part is None else part.offer.workers
+        if here > 1 and not job.spec.mode and peer_memory.is_forbidden():
+            display.announce(SLOWER)
+        for word in words:
+            display.announce(word)
+        agent = partial(Agent, folder, job, display, part=part, cluster=cluster)
+        outcome = supervise(agent, "agent" if part is None else part.agent, folder, job, summary_path, display, run)
+        assert outcome is not None, "only the submitting host leaves without one"
+        final_text = closing_text(folder.path, outcome.summary, display.width, advice=hint(outcome.failure))
+    finally:
+        display.close(final_text)
+    return outcome.exit_code
+
+
+def supervise(
+    make_agent: "Callable[[], Agent]",
+    name: str,
+    folder: "JobFolder",
+    job: "JobFile",
+    summary_path: Path | None,
+    display: "JobDisplay",
+    run: "Run" = asyncio.run,
+) -> "Outcome | None":
+    """Run an agent with telemetry under the name `name`, save the job's summary, and return the agent's outcome.
+
+    Returns None, without saving a summary, if the submitting host's agent exits while the job continues.
+    """
+    from orch_runtime.agent.report.reporter import write_summary
+
+    exporter = plugins.make_exporter(job.spec, name, "agent")
+    sys.setswitchinterval(SWITCH_S)
+    raise_file_limit()
+    agent = make_agent()
+    with plugins.exporting(exporter, FLUSH_S):
+        if (outcome := run(agent.run())) is None:
+            return None
+        for path in filter(None, (folder.path / "summary.json", summary_path)):
+            try:
+                write_summary(outcome.summary, path)
+            except ConfigurationError as error:
+                display.announce(str(error))
+    agent.close(outcome.summary)
+    return outcome
+
+
+def closing_text(
+    path: Path, summary: "Summary", width: int, *, advice: Sequence[str] = (), is_submitted: bool = False
+) -> str:
+    """Return the text that ends a job's output: its summary, its failure, and `advice` or how to resume it."""
+    from orch_core.contracts import codec
+    from orch_core.contracts.ids import process_name
+    from orch_runtime.cli.output import job_outcome
+    from orch_runtime.cli.output.display import failure_text, summary_text
+
+    text, failure = summary_text(summary, path, width), summary.failure
+    if failure is not None:
+        text += failure_text(failure, path / "logs" / f"{process_name(failure.worker, failure.local_rank)}.out")
+    if is_submitted and failure is not None and failure.exit_code == 2 and not summary.views:
+        return text  # the command itself is wrong
+    return text + "".join(
+        f"orch: {line}\n" for line in advice or job_outcome.read(path, codec.to_json(summary)).words()
+    )
+
+
+@contextlib.contextmanager
+def log_to(path: Path) -> Iterator[None]:
+    """Write this process's log records to a file from a background thread, so the event loop never blocks on disk."""
+    logging.raiseExceptions = False  # a full disk must not print a traceback for every record
+    waiting: queue.Queue[logging.LogRecord] = queue.Queue(LOG_LIMIT)
+    handler = logging.FileHandler(path, encoding="utf-8", delay=True)
+    handler.setFormatter(logging.Formatter(LOG_FORMAT))
+    listener = logging.handlers.QueueListener(waiting, handler)
+    root = logging.getLogger()
+    entry = logging.handlers.QueueHandler(waiting)
+    root.addHandler(entry)
+    root.setLevel(logging.INFO)
+    listener.start()
+    try:
+        yield
+    finally:
+        root.removeHandler(entry)
+        listener.stop()
+        handler.close()

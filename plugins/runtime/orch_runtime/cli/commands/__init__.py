@@ -1,0 +1,19 @@
+"""The subcommands of `orch`, one in each module. `orch --help` imports this file, so it imports nothing."""
+
+COMMANDS = {
+    "run": "Train a script on several workers, here or on other hosts.",
+    "attach": "Show a job on other hosts again, after --detach or a reboot.",
+    "status": "Show how a job is doing.",
+    "scale": "Change the number of workers while a job runs.",
+    "drain": "Remove a worker without pausing the others.",
+    "evict": "Declare an unreachable worker dead, or a coordinator's disk lost.",
+    "stop": "End a job after its current step.",
+    "logs": "Show what workers have printed.",
+    "checkpoint": "List, verify, export, delete or request checkpoints.",
+    "dashboard": "Serve a live web page for a job.",
+    "alerts": "Check a file of alert rules.",
+    "coordinator": "Run one coordinator of a multi-host job.",
+    "agent": "Run workers of a multi-host job on this host.",
+    "worker": "Run a single worker of a multi-host job, for batch schedulers.",
+    "doctor": "Check this host's PyTorch, devices, limits and plugins.",
+}

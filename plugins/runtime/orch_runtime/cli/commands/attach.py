@@ -1,0 +1,42 @@
+"""The `orch attach` subcommand, which shows a job of `orch run --on` again."""
+
+import contextlib
+import os
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.cli.options.shared import shown_job_option
+
+
+@click.command("attach")
+@click.option("--detach", is_flag=True, help="Only restart this host's background process, and return.")
+@shown_job_option
+def command(detach: bool, job: str | None) -> int:
+    """Show the progress, output and dashboard of a job that `orch run --on` has started. Ctrl-C detaches.
+
+    If the job's background process on the submitting host is gone, as after a reboot, this starts it again. If the job
+    has ended, this fetches its logs and prints its summary. The exit code is then that of `orch run`.
+    """
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_runtime.agent import folder
+    from orch_runtime.cli import submit_host_state
+    from orch_runtime.cli.multihost import attached_terminal, submit_host_daemon
+    from orch_runtime.cli.output import job_outcome, resume_command
+
+    path = folder.submitting_folder(folder.to_show(folder.home(), job))
+    described = folder.read_description(path)
+    if described.spec.cluster is None:
+        if folder.is_unfinished(path):  # submitted by an earlier release
+            raise ConfigurationError(f"to attach to job {described.job}, type: {resume_command.typed(described)}")
+        raise ConfigurationError(f"job {described.job} was not started with --on: use orch status --watch, or logs -f")
+    if submit_host_state.is_unattended(path):
+        with contextlib.suppress(folder.InUse):  # another command was faster
+            with contextlib.closing(folder.reclaim(path)) as claimed:
+                if folder.is_unfinished(path):
+                    with contextlib.suppress(OSError):
+                        os.chdir(described.directory)  # the backend's options may name files
+                    submit_host_daemon.start(claimed, folder.read_description(path))
+    if not folder.is_living(path) and job_outcome.read_summary(path) is not None:
+        return attached_terminal.show_ended(path)
+    return attached_terminal.attach(path, owns=False, detaches=detach)

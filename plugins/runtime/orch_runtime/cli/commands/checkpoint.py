@@ -1,0 +1,287 @@
+"""The `orch checkpoint` subcommands, which list, show, verify, export, copy, delete and request checkpoints."""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_runtime.cli.options.shared import job_option, json_option, location_of, location_option
+
+if TYPE_CHECKING:
+    from orch_core.contracts.checkpoint import CheckpointStore
+    from orch_runtime.checkpoints.tensors import Stored
+
+    Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]
+
+Callback = TypeVar("Callback", bound=Callable[..., Any])
+
+METRICS_SHOWN = 3
+FORMATS = ("safetensors", "pt", "hf", "dcp")
+ENDINGS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt"}
+name_argument = click.argument("name", required=False)
+
+
+def store_options(subcommand: Callback) -> Callback:
+    """Add the `--job` and `--checkpoint` options, which select the checkpoint store, to a click command."""
+    return click.option("--job", metavar="NAME", default=None, help="Name of the job. Default: the newest.")(
+        location_option(subcommand)
+    )
+
+
+@click.group("checkpoint")
+def command() -> None:
+    """List, verify, export, copy, delete or request checkpoints.
+
+    NAME is a checkpoint's name as `orch checkpoint ls` shows it, a step number, or `best`. Default: the newest
+    checkpoint whose weights are finite.
+    """
+
+
+@command.command("ls")
+@json_option
+@store_options
+def ls(as_json: bool, job: str | None, location: str | None) -> None:
+    """List the complete checkpoints, newest last.
+
+    Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
+    """
+    from orch_runtime.cli.resume.checkpoint_choice import NONE_YET, listed
+
+    store = _store(job, location)
+    rows = listed(store, lambda text: click.echo(f"orch: {text}", err=True))
+    if as_json:
+        click.echo(json.dumps(rows, indent=2))
+        return
+    for row in rows:
+        at = datetime.fromtimestamp(row["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
+        size = _size(row["bytes"], row["parts"], row["pooled_bytes"])
+        text = f"{row['name']}  step {row['step']}  {size}  {at}"
+        worth = "not finite" if row["finite"] is False else "best" if row["best"] else ""
+        click.echo("  ".join(filter(None, (text, _shown(row["metrics"]), worth))))
+    if not rows:
+        click.echo(NONE_YET)
+
+
+@command.command("show")
+@name_argument
+@json_option
+@store_options
+def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
+    """Show a checkpoint's contents. With --json, print its manifest and the tensors in its parts."""
+    from orch_runtime.checkpoints import manifests, tensors
+    from orch_runtime.cli.resume.checkpoint_choice import choose
+
+    store = _store(job, location)
+    chosen = choose(store, name)
+    manifest = manifests.read(store, chosen)
+    inside = tensors.contents(tensors.parts(store, manifest))
+    if as_json:
+        found = {t.key: {"dtype": t.dtype, "shape": t.shape, "bytes": t.size} for t in inside.values()}
+        click.echo(json.dumps({"name": chosen, **manifest, "contents": found}, indent=2))
+        return
+    for label, text in _described(manifest, inside):
+        click.echo(f"{label:<12} {text}".rstrip())
+
+
+@command.command("verify")
+@name_argument
+@store_options
+def verify(name: str | None, job: str | None, location: str | None) -> int:
+    """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged."""
+    from orch_runtime.checkpoints import manifests, tensors
+    from orch_runtime.cli.output.read_progress import ReadProgress
+    from orch_runtime.cli.resume.checkpoint_choice import choose
+
+    store = _store(job, location)
+    chosen = choose(store, name)
+    try:
+        manifest = manifests.read(store, chosen)
+        with ReadProgress(chosen, manifests.total_bytes(manifest)) as progress:
+            tensors.check(store, manifest, progress)
+    except MalformedMessage as error:
+        click.echo(f"{chosen}: {error}")
+        return 1
+    click.echo(f"{chosen} is good")
+    return 0
+
+
+@command.command("export")
+@click.argument("path", metavar="FILE", type=click.Path(path_type=Path))
+@name_argument
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice([*FORMATS]),
+    help="safetensors: the weights. pt: weights and optimizers, for torch.load. hf: a folder with the weights for "
+    "from_pretrained; add your config.json yourself. dcp: a folder with weights and optimizers for "
+    "torch.distributed.checkpoint.  [by FILE's ending]",
+)
+@store_options
+def export(path: Path, name: str | None, form: str | None, job: str | None, location: str | None) -> None:
+    """Export a checkpoint to FILE for other programs: .safetensors, .pt, .pth, or a folder."""
+    from orch_runtime.checkpoints import manifests
+    from orch_runtime.cli.output.read_progress import ReadProgress
+    from orch_runtime.cli.resume.checkpoint_choice import choose
+
+    write, what = _exporter(form or ENDINGS.get(path.suffix.lower(), ""), path)
+    store = _store(job, location)
+    chosen = choose(store, name)
+    manifest = manifests.read(store, chosen)
+    with ReadProgress(f"{chosen} to {path}", manifests.total_bytes(manifest)) as progress:
+        try:
+            missing = write(store, manifest, path, progress)
+        except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
+            raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
+    click.echo(f"{what} of {chosen} are in {path}")
+    for tensor, dtype in (missing or {}).items():
+        click.echo(f"{tensor} has an extra dimension, because the format lacks {dtype}; export to .pt to avoid that")
+
+
+def _exporter(form: str, path: Path) -> "tuple[Exporter, str]":
+    """Return the function that exports to the given format, and a phrase that describes what it exports."""
+    from orch_runtime.checkpoints import exports
+
+    match form:
+        case "safetensors":
+            return exports.write_file, "the weights"
+        case "hf":
+            return exports.write_folder, "the weights"
+        case "pt" | "dcp":
+            from orch_runtime.worker.checkpoint import torch_exports  # loads torch, which nothing else here needs
+
+            return torch_exports.write_file if form == "pt" else torch_exports.write_folder, "weights and optimizers"
+    raise ConfigurationError(
+        f"the ending of {path.name} names no format: use .safetensors, .pt or .pth, or for a folder --format hf or dcp"
+    )
+
+
+def _why(error: BaseException) -> str:
+    while error.__context__ is not None and not isinstance(error, OSError):
+        error = error.__context__
+    return (error.strerror if isinstance(error, OSError) else None) or str(error)
+
+
+@command.command("copy")
+@click.argument("destination", metavar="FOLDER|URL")
+@name_argument
+@store_options
+def copy(destination: str, name: str | None, job: str | None, location: str | None) -> None:
+    """Write a self-contained copy of a checkpoint, with its frozen tensors, to another folder or bucket.
+
+    `orch run --resume --checkpoint FOLDER|URL` continues from the copy.
+    """
+    from orch_core.contracts.job import JobSpec
+    from orch_runtime.checkpoints import checkpoint_copy, manifests
+    from orch_runtime.cli.output.read_progress import ReadProgress
+    from orch_runtime.cli.resume.checkpoint_choice import choose
+    from orch_runtime.cli.resume.find_checkpoints import store_of
+
+    store = _store(job, location)
+    chosen = choose(store, name)
+    manifest = manifests.read(store, chosen)
+    target = store_of(Path(), JobSpec(manifest["job"], checkpoint=location_of(destination)))
+    with ReadProgress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
+        try:
+            checkpoint_copy.copy(store, chosen, target, progress)
+        except OSError as error:
+            raise ConfigurationError(f"{chosen} cannot be copied to {destination}: {_why(error)}") from error
+    click.echo(f"{chosen} is copied to {destination.rstrip('/')}/{manifest['job']}/{chosen}")
+
+
+@command.command("rm")
+@click.argument("name", metavar="NAME|RUN")
+@store_options
+def rm(name: str, job: str | None, location: str | None) -> None:
+    """Delete one checkpoint, or all checkpoints of a run, and the pooled tensors that no other one refers to."""
+    from orch_runtime.checkpoints import manifests, tensor_pool
+    from orch_runtime.cli.resume.checkpoint_choice import choose, is_unique
+
+    if not is_unique(name):
+        raise ConfigurationError(f"{name} is not the name of a checkpoint or a run: orch checkpoint ls shows them")
+    store = _store(job, location)
+    incomplete = manifests.halves(store.list(""))  # their references keep tensors in the pool, too
+    matching = [each for each in (*manifests.found(store), *incomplete) if name in (each, manifests.run_of(each))]
+    try:
+        for chosen in matching or [choose(store, name)]:
+            manifests.delete(store, chosen)
+            click.echo(f"{chosen} is deleted")
+    finally:  # also if an earlier command was interrupted after it had deleted the checkpoint
+        tensor_pool.Sweeper(store).sweep()
+
+
+@command.command("now")
+@job_option
+def now(job: str | None) -> None:
+    """Ask a running job to write a checkpoint after its current step."""
+    from orch_runtime.cli.job_client import running, send_command
+
+    click.echo(f"job {send_command(running(job), 'checkpoint', {})} writes a checkpoint")
+
+
+def _store(job: str | None, location: str | None) -> "CheckpointStore":
+    """Return the checkpoint store that `--job` and `--checkpoint` select.
+
+    If a job has used several locations, prefer the first one that contains a checkpoint.
+    """
+    from orch_runtime.agent import folder
+    from orch_runtime.checkpoints import manifests
+    from orch_runtime.cli.resume.find_checkpoints import locations, store_in, store_of
+
+    if location is not None:
+        return store_in(location_of(location), job)
+    path = folder.find(folder.home(), job, living=False)
+    stores = [store_of(path, spec) for spec in locations(path)]
+    if not stores:
+        return store_of(path, folder.read_description(path).spec)
+    return next((store for store in stores if manifests.found(store)), stores[0])
+
+
+def _size(own: int, parts: int, pooled: int) -> str:
+    from orch_runtime.cli.output.read_progress import sized
+
+    return f"{sized(own)} in {parts} parts" + (f" + {sized(pooled)} pooled" if pooled else "")
+
+
+def _shown(metrics: Mapping[str, float | None]) -> str:
+    texts = [f"{name} {'not finite' if value is None else f'{value:.4g}'}" for name, value in metrics.items()]
+    return ", ".join(texts[:METRICS_SHOWN])
+
+
+def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "Iterator[tuple[str, str]]":
+    """Yield the (label, text) rows that `orch checkpoint show` prints."""
+    from math import prod
+
+    from orch_core.contracts.cursor import Cursor, shown
+    from orch_runtime.checkpoints import manifests, tensors
+    from orch_runtime.cli.output.read_progress import sized
+
+    header = manifest["header"]
+    cursor, (epochs, samples, batch_size, *_) = Cursor.of(header["cursor"]), header["training"]
+    written = datetime.fromtimestamp(manifest["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
+    yield "job", f"{manifest['job']}, seed {manifest['seed']}, shards {shown(header['cuts'])}, {manifest['script']}"
+    step = cursor.made(manifest["step"])
+    data = f"{samples:,} samples" if samples else "a stream"
+    yield "step", f"{step}: {cursor}, of {epochs} epochs of {data} in batches of {batch_size}"
+    yield "logged", ", ".join(f"{name} {value:.4g}" for name, value in manifests.values(manifest).items()) or "nothing"
+    yield "written", f"{written} with torch {manifest['torch']}"
+    yield "size", _size(manifests.own_bytes(manifest), len(manifest["parts"]), manifests.pooled_bytes(manifest))
+    if "procs_per_worker" in manifest:
+        yield "sharded", f"between {manifest['procs_per_worker']} processes per worker"
+    for index, model in enumerate(tensors.weights(manifest)):
+        found = [inside[key] for key in dict.fromkeys(model.values())]
+        dtypes = ", ".join(sorted({tensor.dtype for tensor in found}))
+        count = sum(prod(tensor.shape) for tensor in found)
+        yield (
+            f"model {index}",
+            f"{count:,} numbers in {len(found)} tensors ({dtypes}), {sized(sum(t.size for t in found))}",
+        )
+    for index, optimizer in enumerate(header["state"]["optimizers"]):
+        for members, options in optimizer["groups"]:
+            settings = ", ".join(f"{k} {v:.4g}" for k, v in options["dict"] if isinstance(v, float))
+            yield f"optimizer {index}", f"{len(members)} parameters" + (f", {settings}" if settings else "")
+    for name in header["state"]["others"]:
+        yield "also", name

@@ -1,0 +1,179 @@
+"""The `orch coordinator` subcommand, which runs one coordinator replica of a multi-host job in the foreground.
+
+Every coordinator is started with the same replicas, options and script; only `--id` differs. The command exits when the
+job ends, with the same exit code as `orch run`. On Ctrl-C or SIGTERM it exits early with code 130, so that a supervisor
+that restarts failed processes starts it again. It then recovers from its log.
+"""
+
+import asyncio
+import logging
+import os
+import time
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from orch_core.contracts.address import joined, split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import CoordinatorId
+from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
+from orch_runtime.cli.multihost.network_options import check_addresses, option, token, token_options
+from orch_runtime.cli.options import launcher_options
+from orch_runtime.cli.options.run_options import RunCommand
+from orch_runtime.cli.output import resume_command
+
+if TYPE_CHECKING:
+    from orch_core.contracts.cluster_state import ClusterState
+
+RESUME_OPTIONS = ("resume", "resume_from", "auto_resume")  # redefined below, because the workers search for checkpoints
+EXCLUDED_OPTIONS = (
+    "coordinators",
+    "summary",
+    "dashboard",
+    "dashboard_port",
+    "dashboard_host",
+    "dashboard_url",
+    *RESUME_OPTIONS,
+    *launcher_options.NAMES,
+)  # options of `orch run` that are not inherited
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
+
+
+class CoordinatorCommand(RunCommand):
+    """The click command for `orch coordinator`: the job options of `orch run`, plus replica addresses and a token."""
+
+    def __init__(self) -> None:
+        super().__init__(lambda _: 0)
+        self.name = "coordinator"
+        self.help = "Run one coordinator of a multi-host job. `orch agent` starts the workers."
+        self.params = [param for param in self.params if param.name not in EXCLUDED_OPTIONS]
+        self.params += [
+            option("--id", metavar="ID", help="The ID of this coordinator, as in --replica."),
+            option(
+                "--replica",
+                multiple=True,
+                metavar="ID=HOST:PORT,PORT",
+                help="A coordinator's address, and its port for the other coordinators. Give it for every coordinator.",
+            ),
+            click.Option(
+                ["--resume", "resumes"],
+                is_flag=True,
+                help="Continue from the newest checkpoint of a job with this name, on whichever host it is.",
+            ),
+            click.Option(
+                ["--auto-resume", "may_resume"],
+                is_flag=True,
+                help="As --resume, but begin the job if no host has a checkpoint: for platforms that repeat the same "
+                "command after each failure.",
+            ),
+            *token_options(),
+        ]
+
+    def invoke(self, ctx: click.Context) -> int:
+        given: dict[str, Any] = ctx.params
+        options = self.checked(ctx)
+        replicas = [_replica(text) for text in given["replica"]]
+        ids = [replica.id for replica in replicas]
+        if len(set(ids)) < len(ids) or len(replicas) % 2 == 0 < len(replicas):
+            raise ConfigurationError(
+                f"the replicas are {', '.join(ids)}: give each once, and an odd number of them: 4 coordinators survive "
+                f"one failure, just like 3"
+            )
+        if given["id"] not in ids:
+            known = ", ".join(ids) or "none"
+            raise ConfigurationError(
+                f"--id {given['id']} is not one of the replicas ({known}): give --replica ID=HOST:PORT,PORT for each "
+                f"coordinator, and the --id of this one"
+            )
+        if options.job is None:
+            raise ConfigurationError("a job on several hosts needs a name: give --job NAME, the same on every host")
+        secret = token(given["token_file"], make=True)
+        check_addresses([replica.address for replica in replicas], secret, insecure=given["insecure"])
+        spec = options.spec(options.job)
+        if given["resumes"] and given["may_resume"]:
+            raise ConfigurationError("--resume and --auto-resume exclude each other: give one of them")
+        if given["resumes"] or given["may_resume"]:
+            if not spec.checkpoint:
+                raise ConfigurationError("a resumed job needs checkpoints: leave out --checkpoint off")
+            spec = replace(spec, resume=(NEWEST,), auto_resume=given["may_resume"])
+        job = JobFile(
+            spec.name,
+            0,
+            tuple(replicas),
+            secret,
+            spec,
+            time.time(),
+            given["insecure"],
+            resume_command.resumed("coordinator", options, spec.name),
+            os.getcwd(),
+        )
+        return _serve(job, CoordinatorId(given["id"]))
+
+
+def _replica(text: str) -> CoordinatorAddress:
+    name, equals, addresses = text.partition("=")
+    address, comma, peer_port = addresses.partition(",")
+    if not (name and equals and comma and peer_port.isdigit()):
+        raise ConfigurationError(f"--replica {text} is wrong: it should look like c0=10.0.0.5:4711,4712")
+    host, _ = split(address)
+    return CoordinatorAddress(CoordinatorId(name), address, joined(host, int(peer_port)))
+
+
+def _serve(job: JobFile, me: CoordinatorId) -> int:
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_core import failpoints
+    from orch_core.contracts import codec
+    from orch_core.filesystem import write_atomically
+    from orch_runtime.agent.folder import held, home
+    from orch_runtime.agent.previous_runs import DESCRIPTION, OUTCOME
+    from orch_runtime.agent.report.reporter import write_summary
+    from orch_runtime.coordinator.main import run_replica
+    from orch_runtime.coordinator.status_document import unheard
+    from orch_runtime.local.priority import raise_priority
+    from orch_runtime.local.resource_limits import prepare_host
+    from orch_runtime.protocol.job_summary import INTERRUPTED, exit_code, summarize
+
+    prepare_host(0, job.spec.workers + job.spec.servers, coordinators=1)
+    folder = home() / f"{job.job}@{me}"
+    with held(folder):
+        try:
+            (folder / OUTCOME).unlink(missing_ok=True)  # left by the previous run
+            write_atomically(folder / DESCRIPTION, codec.encode(job), mode=0o600)
+        except OSError as error:
+            raise ConfigurationError(f"the folder {folder} cannot be used: {error.strerror or error}") from error
+        logging.basicConfig(filename=folder / "coordinator.log", level=logging.INFO, format=LOG_FORMAT)
+        click.echo(f"orch: coordinator {me} of job {job.job}, in {folder}", err=True)
+        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), me)
+        raise_priority(inherit=True)
+        cluster_state = asyncio.run(run_replica(job, me, folder / "replica"))
+        if cluster_state is None or not cluster_state.status.final:
+            click.echo(f"orch: coordinator {me} ends before the job {job.job}: start it again", err=True)
+            return INTERRUPTED
+        click.echo(f"orch: job {job.job} {_ended(cluster_state, folder, before=job.started_at)}", err=True)
+        ended_at, failure = max(event.at for event in cluster_state.events), cluster_state.failure
+        summary = summarize(
+            cluster_state.job,
+            cluster_state,
+            unheard(cluster_state),
+            cluster_state.status,
+            cluster_state.started_at,
+            ended_at,
+            failure=failure,
+        )
+        write_summary(summary, folder / OUTCOME)
+    return exit_code(cluster_state.status, failure)
+
+
+def _ended(cluster_state: "ClusterState", folder: Path, *, before: float) -> str:
+    """Describe how the job ended, with advice if it had already ended before this coordinator started at `before`."""
+    if not cluster_state.had_ended(before):
+        return f"has ended: {cluster_state.status}"
+    return (
+        f"had ended before this start ({cluster_state.status}): continue it with --resume, or empty each "
+        f"coordinator's folder (here {folder}) to start over"
+    )
+
+
+command = CoordinatorCommand()

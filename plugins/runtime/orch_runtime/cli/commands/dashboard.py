@@ -1,0 +1,60 @@
+"""The `orch dashboard` subcommand, which serves the web page of a running or ended job until it is interrupted."""
+
+import contextlib
+import signal
+
+import click
+
+from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, shown_job_option
+
+
+@click.command("dashboard")
+@shown_job_option
+@click.option(
+    "--port",
+    metavar="PORT",
+    type=click.IntRange(0, 65_535),
+    default=DASHBOARD_PORT,
+    help=f"Port of the page. If it is in use, the next free one. 0: any free port.  [{DASHBOARD_PORT}]",
+)
+@click.option(
+    "--host",
+    metavar="ADDRESS",
+    default=DASHBOARD_HOST,
+    help="Address on which the page can be reached, such as 0.0.0.0 for all of this host. It then asks for a token, "
+    f"which is printed.  [{DASHBOARD_HOST}]",
+)
+@click.option(
+    "--url",
+    metavar="URL",
+    help="Where a reverse proxy shows the page: https://cluster.example/jobs/demo/",
+)
+def command(job: str | None, port: int, host: str, url: str | None) -> None:
+    """Serve a live web page for a job until Ctrl-C, even if the job has ended.
+
+    If the job was started with --dashboard, this command only prints the address of its page.
+    """
+    from orch_core import plugins
+    from orch_runtime.agent import folder
+    from orch_runtime.cli.options import run_checks
+    from orch_runtime.cli.output import job_outcome
+
+    path = folder.to_show(folder.home(), job)
+    described = folder.read_description(path)
+    dashboard = plugins.installed().make_dashboard(
+        DASHBOARD_PLUGIN, described.spec, path, port, host, run_checks.page_url("--url", url) if url else ""
+    )
+    if dashboard is None:
+        return
+    dashboard.show_all_jobs()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        click.echo(f"dashboard of job {path.name}: {dashboard.start()}")
+        if dashboard.note:
+            click.echo(dashboard.note)
+        if not folder.is_living(path):
+            click.echo("\n".join(job_outcome.describe(path)))
+        with contextlib.suppress(KeyboardInterrupt):
+            dashboard.wait()
+    finally:
+        dashboard.close()

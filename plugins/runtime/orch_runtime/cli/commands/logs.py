@@ -1,0 +1,85 @@
+"""The `orch logs` subcommand, which prints or follows the workers' output during or after a job."""
+
+import os
+import re
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_runtime.cli.options.shared import shown_job_option
+
+FOLLOW_S = 0.2
+COLLECT_S = 3.0  # between two requests to a launcher backend
+
+
+@click.command("logs")
+@click.argument("worker", required=False)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until the job ends.")
+@shown_job_option
+def command(worker: str | None, follow: bool, job: str | None) -> None:
+    """Show what workers have printed.
+
+    WORKER: w1, or w1.2 for the second incarnation of w1, or a coordinator such as c0. Default: all workers. With
+    --procs-per-worker that is the output of local rank 0, and w1:3 or w1.2:3 is that of local rank 3.
+    """
+    from orch_runtime.agent import folder
+    from orch_runtime.cli import submit_host_state
+    from orch_runtime.cli.output.log_tail import LogTail, worker_logs
+
+    def show(name: str, text: str) -> None:
+        click.echo(text if worker else "".join(f"{name} | {line}\n" for line in text.split("\n")[:-1]), nl=False)
+
+    shown = folder.submitting_folder(folder.to_show(folder.home(), job))
+    path, tail = folder.with_logs(shown), LogTail(show)
+    _collect(path)
+    if worker is not None and not _paths(path, worker):
+        known = ", ".join(one.stem for one in worker_logs(path, all_ranks=True)) or "none yet"
+        raise ConfigurationError(f"there is no log of {worker!r} in {path}; there are: {known}")
+    tail.read(_paths(path, worker))
+    while follow and (folder.is_living(path) or folder.is_unfinished(path)):
+        time.sleep(COLLECT_S if submit_host_state.is_unattended(path) else FOLLOW_S)
+        _collect(path)
+        tail.read(_paths(path, worker))
+    if follow:
+        tail.read(_paths(path, worker))  # output written between the last read and the end of the job
+    tail.end()
+    for line in _about(shown, job):
+        click.echo(f"orch: {line}", err=True)
+
+
+def _collect(path: Path) -> None:
+    from orch_runtime.cli import submit_host_state
+
+    try:
+        submit_host_state.collect(path)
+    except OrchError as error:
+        click.echo(f"orch: newer output cannot be fetched: {error}", err=True)
+
+
+def _about(path: Path, job: str | None) -> list[str]:
+    """Return the notes to print after the logs: how the job ended, or which other jobs are running too."""
+    from orch_runtime.agent import folder
+
+    if not folder.is_living(path) and not folder.is_unfinished(path):
+        from orch_runtime.cli.output import job_outcome
+
+        return job_outcome.describe(path)
+    others = [folder.job_of(one) for one in folder.living(path.parent)] if job is None else []
+    name = folder.job_of(path)
+    others = [other for other in others if other != name]
+    return [f"these are the logs of {name}; also running: {', '.join(others)} (--job NAME shows one)"] if others else []
+
+
+def _paths(path: Path, which: str | None) -> Sequence[Path]:
+    """Return the log of the worker or coordinator `which`, if there is one, or the logs of all workers."""
+    from orch_runtime.cli.output.log_tail import worker_logs
+
+    if which is None:
+        return worker_logs(path)
+    if (path / f"coordinator-{which}" / "log").is_file() and os.sep not in which:
+        return [path / f"coordinator-{which}" / "log"]
+    logs, which = worker_logs(path, all_ranks=True), which.removesuffix(":0")
+    return [one for one in logs if which in (one.stem, re.sub(r"\.\d+", "", one.stem))][-1:]

@@ -1,0 +1,96 @@
+"""The `orch run` subcommand, which starts a job and runs its agent in the command's own process.
+
+The exit code is 0 (finished, or stopped by `orch stop`), 1 (the script failed), 2 (a usage or configuration error) or
+130 (interrupted). SIGTERM and SIGHUP act like Ctrl-C: the job finishes its step and exits cleanly with 130. A second
+signal kills the job. With `--on`, the agent runs in the background instead: see
+:mod:`orch_runtime.cli.multihost.launch`.
+"""
+
+import os
+from functools import partial
+from typing import TYPE_CHECKING
+
+from orch_core import failpoints, plugins
+from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_runtime.cli.agent_runner import log_to, run_agent
+from orch_runtime.cli.job_dashboard import show_dashboard
+from orch_runtime.cli.options.run_checks import enough_gpus, visible_processes
+from orch_runtime.cli.options.run_options import RunOptions, run_command
+
+if TYPE_CHECKING:
+    from orch_runtime.agent.folder import JobFolder
+
+NAME_TRIES = 5  # generated job names can collide
+TRIAL = "written-to-see-whether-it-works"
+
+
+def execute(options: RunOptions) -> int:
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
+    failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
+    if options.on is not None:
+        from orch_runtime.cli.multihost import launch
+
+        return launch.execute(options, options.on)
+    from orch_runtime.cli import old_checkpoints
+    from orch_runtime.cli.options import flags_after_script
+    from orch_runtime.cli.output import resume_command
+    from orch_runtime.local import resource_limits
+
+    visible_processes()
+    workers = options.asked.workers + options.asked.servers
+    enough_gpus(options.asked.procs_per_worker)
+    resource_limits.prepare_host(workers, workers, options.coordinators, options.asked.procs_per_worker)
+    messages = [
+        *old_checkpoints.startup_messages(options),
+        *_check_location(options),
+        *flags_after_script.unknown(options),
+    ]
+    folder = _claim(options)
+    try:
+        old_checkpoints.tidy(folder.path, options.resumed)
+        name = folder.path.name
+        continued = resume_command.resumed("run", options, name)
+        job = folder.describe(options.spec(name), options.coordinators, continued, os.getcwd())
+        with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
+            hint = partial(flags_after_script.refused, options)
+            return run_agent(folder, job, options.summary, words=[*messages, *shown.words], hint=hint)
+    finally:
+        folder.close()
+
+
+def _check_location(options: RunOptions) -> list[str]:
+    """Test that a shared checkpoint location is writable, so that a problem shows now and not after a power cut.
+
+    Returns a warning if the store is unreachable. Raises ConfigurationError if it rejects the write.
+    """
+    words = []
+    location = options.asked.checkpoint
+    if options.asked.shares_place:
+        store = plugins.installed().make_checkpoint_store(location)
+        try:
+            store.put(TRIAL, b"")
+            store.delete(TRIAL)
+        except Unreachable as error:
+            words.append(f"training begins without checkpoints: {error}")
+        except OSError as error:
+            raise ConfigurationError(
+                f"checkpoints cannot be written to {location}: {error.strerror or error}; choose another folder or "
+                f"bucket with --checkpoint"
+            ) from error
+    return words
+
+
+def _claim(options: RunOptions) -> "JobFolder":
+    from orch_core.contracts.ids import JobName
+    from orch_runtime.agent import folder
+
+    if named := options.job if options.resumed is None else options.resumed.job:
+        return folder.claim(folder.home(), JobName(named))
+    for _ in range(NAME_TRIES):
+        name = folder.made_up_name(options.asked.script)
+        if not (folder.home() / name).exists():
+            break
+    return folder.claim(folder.home(), name)
+
+
+command = run_command(execute)

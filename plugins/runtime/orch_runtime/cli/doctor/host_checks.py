@@ -1,0 +1,99 @@
+"""The checks of `orch doctor` that need no PyTorch: Python, the operating system's limits, and the plugins."""
+
+import fcntl
+import platform
+import resource
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from orch_core import __version__, cgroups, extras, plugins
+from orch_core.contracts.errors import OrchError
+from orch_core.filesystem import free_bytes
+from orch_runtime.agent import folder
+from orch_runtime.cli.doctor.finding import Finding, Level, size
+from orch_runtime.local import peer_memory, proc
+
+SHARED_MEMORY = Path("/dev/shm")
+LEAST_SHARED_BYTES = 2**30  # containers have 64 MiB by default
+LEAST_FREE_BYTES = 2**30
+LEAST_FILES = 4096
+DEFAULT_PLUGINS = (("consensus", "raft"), ("sync", "allreduce"), ("checkpoint", "local"))
+
+
+def system() -> Iterator[Finding]:
+    """Yield the versions of orch, Python and Linux, and the processors and memory that this process may use."""
+    python, cpus, memory = platform.python_version(), cgroups.cpus(), cgroups.memory_limit()
+    yield Finding("orch", __version__, facts={"version": __version__})
+    yield Finding("python", f"{python}, {sys.executable}", facts={"version": python, "executable": sys.executable})
+    facts = {"kernel": platform.release(), "machine": platform.machine(), "cpus": cpus, "memory_bytes": memory}
+    yield Finding("host", f"Linux {facts['kernel']}, {facts['machine']}, {cpus:g} CPUs, {size(memory)}", facts=facts)
+    if not proc.is_ours():
+        text = "/proc is missing, or shows another container's processes"
+        yield Finding("processes", text, Level.PROBLEM, "mount this container's: mount -t proc proc /proc")
+
+
+def limits() -> Iterator[Finding]:
+    """Yield the state of shared memory, of the limit on open files, and of the folder for jobs."""
+    free = free_bytes(SHARED_MEMORY) or 0
+    text, facts = f"{size(free)} free in {SHARED_MEMORY}", {"free_bytes": free}
+    if free < LEAST_SHARED_BYTES:
+        remedy = "enlarge it, with Docker by --shm-size 8g"
+        yield Finding(
+            "shared memory", f"{text}; NCCL and DataLoader workers may need more", Level.WARNING, remedy, facts
+        )
+    else:
+        yield Finding("shared memory", text, facts=facts)
+
+    if peer_memory.is_forbidden():
+        text = "process_vm_readv is forbidden, so workers on CPUs exchange gradients through sockets, which is slower"
+        yield Finding("peer memory", text, Level.WARNING, "allow it, with Docker by --cap-add SYS_PTRACE")
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    text, facts = f"{soft} per process, at most {hard}", {"soft": soft, "hard": hard}
+    if 0 <= hard < LEAST_FILES:  # a job raises its soft limit by itself
+        remedy = f"ulimit -n {LEAST_FILES}, after root has raised the hard limit"
+        yield Finding("open files", f"{text}; too few for large jobs", Level.WARNING, remedy, facts)
+    else:
+        yield Finding("open files", text, facts=facts)
+    yield _job_folders()
+
+
+def _job_folders() -> Finding:
+    home = folder.home()
+    existing = next(path for path in (home, *home.parents) if path.exists())
+    remedy = "set ORCH_HOME to another folder"
+    try:
+        with tempfile.TemporaryFile(dir=existing) as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        text = f"files in {home} cannot be created and locked: {error.strerror or error}"
+        return Finding("job folders", text, Level.PROBLEM, remedy, {"path": str(home)})
+    free = free_bytes(existing)
+    facts = {"path": str(home), "free_bytes": free}
+    text = f"{home}" + ("" if free is None else f", {size(free)} free")
+    if free is not None and free < LEAST_FREE_BYTES:
+        return Finding(
+            "job folders", f"{text}; checkpoints may not fit", Level.WARNING, f"free space, or {remedy}", facts
+        )
+    return Finding("job folders", text, facts=facts)
+
+
+def installed_plugins() -> Iterator[Finding]:
+    """Yield the installed plugins, and a finding for each default plugin that is missing or fails to load."""
+    installed = plugins.installed()
+    found = installed.available()
+    names = {kind: [one.name for one in found if one.kind == kind] for kind in sorted({one.kind for one in found})}
+    text = "; ".join(f"{kind}: {', '.join(each)}" for kind, each in names.items()) or "none"
+    yield Finding("plugins", text, facts={f"{one.kind}.{one.name}": f"{one.dist} {one.version}" for one in found})
+    for kind, name in DEFAULT_PLUGINS:
+        remedy = extras.install_command(extras.EXTRAS[kind, name])
+        if name not in names.get(kind, ()):
+            level = Level.WARNING if names.get(kind) else Level.PROBLEM  # another one can be selected
+            yield Finding("plugins", f"the default {kind} plugin, {name}, is not installed", level, remedy)
+        elif kind != "sync":  # a sync plugin imports PyTorch
+            try:
+                installed.load(kind, name)
+            except OrchError as error:
+                yield Finding("plugins", str(error), Level.PROBLEM, remedy)

@@ -1,0 +1,114 @@
+"""Helpers that find a running job and send its leader a user's command, such as `orch scale 5`."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.launch import AgentState
+
+Inspect = Callable[[Sequence[str], str, str], dict[str, Any]]
+
+
+class OnlyAgents(Unreachable):
+    """The error for a job whose coordinators do not answer, although its launcher backend lists `agents`."""
+
+    def __init__(self, message: str, agents: Mapping[str, AgentState]) -> None:
+        super().__init__(message)
+        self.agents = agents
+
+
+def running(job: str | None) -> Path:
+    """Return the folder of the running job named `job`, or of the only running job if `job` is None.
+
+    Raises ConfigurationError if the job is not running, or if no name is given and several jobs are running.
+    """
+    from orch_runtime.agent import folder
+
+    if job is None and len(names := [folder.job_of(path) for path in folder.living(folder.home())]) > 1:
+        raise ConfigurationError(
+            f"{len(names)} jobs are running: say which one you mean, with --job {' or '.join(names)}"
+        )
+    path = folder.find(folder.home(), job)
+    if not folder.is_living(path) and not folder.is_unfinished(path):
+        raise ConfigurationError(f"job {path.name} is not running")
+    return path
+
+
+def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
+    """Send a command to the leader of the job in the folder `path`, and return the job's name once it is committed."""
+    from orch_runtime.agent import folder
+    from orch_runtime.cli import submit_host_state
+    from orch_runtime.cli.output import resume_command
+    from orch_runtime.rpc import client
+
+    if submit_host_state.is_unattended(path):
+        with suppress(Unreachable):
+            inspect(path)  # finds coordinators that have moved
+        if not folder.is_unfinished(path):
+            raise ConfigurationError(f"job {path.name} is not running")
+    described = folder.read_description(path)
+    addresses = [c.address for c in described.coordinators]
+    try:
+        client.command(addresses, described.token, name, args, tls_token=described.tls_token)
+    except Unreachable as error:
+        if submit_host_state.is_unattended(own := folder.submitting_folder(path)):
+            again = resume_command.attaching(folder.read_description(own))
+            raise Unreachable(f"job {own.name} has no leader, but its workers may train on; type: {again}") from error
+        raise
+    return described.job
+
+
+def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
+    """Return the status that the coordinators of the job in the folder `path` report. Raises Unreachable.
+
+    If a job of `orch run --on` has no agent here and no leader at the known addresses, this asks its launcher backend,
+    and may find that it has ended. `ask(addresses, token, tls_token)` defaults to `client.inspect`.
+    """
+    from orch_runtime.agent import folder
+    from orch_runtime.cli import submit_host_state
+    from orch_runtime.rpc import client
+
+    def query() -> dict[str, Any]:
+        job = folder.read_description(path)
+        return (ask or client.inspect)([one.address for one in job.coordinators], job.token, job.tls_token)
+
+    agents: Mapping[str, AgentState] = {}
+    if submit_host_state.is_unattended(path):
+        with suppress(Unreachable):
+            if not (status := query())["stale"] and not JobStatus(status["status"]).final:
+                return status
+        try:
+            agents = submit_host_state.collect(path)
+        except OrchError as error:
+            click.echo(f"orch: the hosts of job {path.name} cannot be asked: {error}", err=True)
+        if not folder.is_unfinished(path):
+            raise Unreachable(f"job {path.name} has ended")
+    try:
+        return query()
+    except Unreachable as error:
+        if agents:
+            raise OnlyAgents(str(error), agents) from error
+        raise
+
+
+def current_incarnation(path: Path, worker: str) -> str:
+    """Resolve a slot such as `w2` to its current incarnation, such as `w2.3`. Other names are returned unchanged.
+
+    A command that is delivered twice then refers to the same process both times.
+    """
+    return next((name for name in _ids(path, "workers") if name.rpartition(".")[0] == worker), worker)
+
+
+def coordinators(path: Path) -> list[str]:
+    """Ask a running job for its coordinators' IDs. The folder of a remote agent records only their addresses."""
+    return _ids(path, "coordinators")
+
+
+def _ids(path: Path, kind: str) -> list[str]:
+    return [str(row["id"]) for row in inspect(path).get(kind, ())]

@@ -1,0 +1,100 @@
+"""The dashboard that `orch run --dashboard` starts, and the OpenTelemetry variables that send telemetry to it."""
+
+import contextlib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Protocol
+
+from orch_core import plugins
+from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
+
+if TYPE_CHECKING:
+    from orch_core.contracts.exporter import Dashboard
+    from orch_core.contracts.job import JobFile
+    from orch_runtime.agent.folder import JobFolder
+
+OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # standard OpenTelemetry variables
+ENDPOINT, PROTOCOL, TIMEOUT = f"{OTLP}ENDPOINT", f"{OTLP}PROTOCOL", f"{OTLP}TIMEOUT"
+HISTOGRAMS, EXPONENTIAL = f"{OTLP}METRICS_DEFAULT_HISTOGRAM_AGGREGATION", "base2_exponential_bucket_histogram"
+PATIENCE_MS = "10000"  # the dashboard has a lower priority than training, so it may respond slowly
+
+
+class DashboardOptions(Protocol):
+    """The values of `--dashboard-port` (None without `--dashboard`), `--dashboard-host` and `--dashboard-url`."""
+
+    @property
+    def dashboard_port(self) -> int | None: ...
+
+    @property
+    def dashboard_host(self) -> str: ...
+
+    @property
+    def dashboard_url(self) -> str: ...
+
+
+@dataclass(frozen=True, slots=True)
+class DashboardInfo:
+    """The startup messages and remote telemetry address of a job's dashboard.
+
+    All fields are empty if there is no dashboard.
+    """
+
+    words: Sequence[str] = ()  # messages to print at startup
+    receiver_for_hosts: str = ""  # see `Dashboard.receiver_for_hosts`
+    dashboard: "Dashboard | None" = None
+
+
+@contextlib.contextmanager
+def show_dashboard(
+    options: DashboardOptions, folder: "JobFolder", job: "JobFile", host: str = ""
+) -> Iterator[DashboardInfo]:
+    """Run the job's dashboard in a separate process during the `with` block, if `--dashboard` was given.
+
+    Unless the user has set an OTLP endpoint, `os.environ` is updated so that the job's processes on this host send
+    their telemetry to the dashboard. `host` is the address at which other hosts reach this one, if it is known.
+    """
+    if options.dashboard_port is None:
+        yield DashboardInfo()
+        return
+    where = options.dashboard_port, options.dashboard_host, options.dashboard_url
+    dashboard = plugins.installed().make_dashboard(DASHBOARD_PLUGIN, job.spec, folder.path, *where)
+    if dashboard is None:
+        yield DashboardInfo()
+        return
+    try:
+        if host:
+            dashboard.receive_at(host)
+        words = [f"dashboard: {dashboard.start()}", *filter(None, [dashboard.note])]
+        configured = {name: os.environ[name] for name in _endpoints() if os.environ.get(name)}
+        words += [
+            f"telemetry is sent to {to} because {name} is set; unset it to see this job in the dashboard"
+            for name, to in configured.items()
+        ]
+        if ENDPOINT not in configured and (receiver := dashboard.receiver()):
+            os.environ.update(sending_to(receiver, os.environ))
+        yield DashboardInfo(words, dashboard.receiver_for_hosts(), dashboard)
+    finally:
+        dashboard.close()
+
+
+def _endpoints() -> list[str]:
+    return [ENDPOINT, *(f"{OTLP}{signal}_ENDPOINT" for signal in SIGNALS)]
+
+
+def sending_to(receiver: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return the OTLP environment variables that send metrics, traces and logs to the dashboard at `receiver`.
+
+    A signal that has its own endpoint in `environment` keeps that endpoint and its protocol.
+    """
+    configured = {name: value for name, value in environment.items() if value}  # an empty variable counts as unset
+    changed = {ENDPOINT: receiver, PROTOCOL: "grpc", TIMEOUT: configured.get(TIMEOUT, PATIENCE_MS)}
+    for signal in SIGNALS:
+        own = f"{OTLP}{signal}_PROTOCOL"
+        if f"{OTLP}{signal}_ENDPOINT" in configured:
+            changed[own] = configured.get(own) or configured.get(PROTOCOL, "grpc")
+        elif own in configured:
+            changed[own] = "grpc"
+    if f"{OTLP}METRICS_ENDPOINT" not in configured:
+        changed[HISTOGRAMS] = configured.get(HISTOGRAMS, EXPONENTIAL)
+    return changed

@@ -1,0 +1,186 @@
+"""The terminal's side of `orch run --on` and `orch attach`, which shows a job and can leave without affecting it.
+
+Progress and events come from the leader. The workers' output, the agent's messages and the summary come from the job's
+folder, where the agent of this host writes them.
+"""
+
+import asyncio
+import contextlib
+import os
+import signal
+import time
+from pathlib import Path
+from types import FrameType
+
+import click
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.summary import Summary
+from orch_runtime.agent import folder
+from orch_runtime.cli.agent_runner import closing_text
+from orch_runtime.cli.output import job_outcome
+from orch_runtime.cli.output.display import Display
+from orch_runtime.cli.output.log_tail import LogTail, worker_logs
+from orch_runtime.cli.submit_host_state import MESSAGES
+from orch_runtime.protocol.job_summary import exit_code
+
+LOOK_S = 0.1
+SPREAD_S = 10.0  # `--detach` waits this long for new coordinators to get their votes
+FAILED, HUNG_UP, INTERRUPTED = 1, 129, 130
+DASHBOARD = "dashboard: "  # the message that a client shows even if it is old
+
+
+def attach(path: Path, *, owns: bool, detaches: bool = False, is_new: bool = False) -> int:
+    """Show the job in the folder `path` until it ends or this client detaches, and return the exit code.
+
+    Args:
+        path: The folder of an agent that is running.
+        owns: Whether Ctrl-C and SIGTERM end the job. Otherwise they detach, as SIGHUP always does.
+        detaches: Whether to return as soon as training has begun.
+        is_new: Whether the job has just been submitted, so that nothing about it has been shown yet.
+    """
+    return _Client(path, folder.read_description(path), owns=owns, is_new=is_new).run(detaches=detaches)
+
+
+class _Client:
+    def __init__(self, path: Path, job: JobFile, *, owns: bool, is_new: bool) -> None:
+        self._path, self._job, self._owns, self._is_new = path, job, owns, is_new
+        self._display = Display(path, since=0.0 if is_new else time.time())
+        self._logs = LogTail(self._display.output)
+        self._messages = LogTail(self._announce)
+        self._is_child = _is_child(job.agent_pid)
+        self._detached: int | None = None  # the exit code
+        self._is_stopping = False
+
+    def run(self, *, detaches: bool) -> int:
+        job, display = self._job, self._display
+        numbers = [signal.SIGINT, signal.SIGTERM]
+        numbers += [] if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [signal.SIGHUP]  # nohup ignores it
+        for number in numbers:
+            signal.signal(number, self._on_signal)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, (*numbers, signal.SIGHUP))
+        display.start()
+        text = ""
+        try:
+            self._introduce()
+            asyncio.run(self._watch(detaches=detaches))
+            self._read()
+            if self._detached is not None:
+                stays = f"job {job.job} continues in the background"
+                display.announce(f"{stays}; see it with: orch attach --job {job.job}, end it with: orch stop")
+                return self._detached
+            text, code = self._ending()
+            return code
+        finally:
+            display.close(text)
+
+    def _introduce(self) -> None:
+        job = self._job
+        workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
+        workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
+        self._display.announce(
+            f"job {job.job}: {job.spec.script}, {workers} on {job.spec.cluster}, folder {self._path}"
+        )
+        if not self._owns:
+            self._display.announce("Ctrl-C detaches; orch stop ends the job")
+        if not self._is_new:
+            self._logs.skip(worker_logs(self._path))
+        if not self._is_child:
+            earlier: list[str] = []
+            LogTail(lambda _, text: earlier.extend(text.splitlines())).read(self._message_files())
+            self._messages.skip(self._message_files())
+            self._announce("", "\n".join(line for line in earlier if line.startswith(DASHBOARD)))
+
+    def _on_signal(self, number: int, _: FrameType | None) -> None:
+        if number == signal.SIGHUP or not self._owns:
+            self._detached = HUNG_UP if number == signal.SIGHUP else INTERRUPTED
+        elif folder.is_held_here(self._path):
+            self._is_stopping = True
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self._job.agent_pid, signal.SIGINT)
+
+    async def _watch(self, *, detaches: bool) -> None:
+        from orch_runtime.agent.leader_connection import LeaderConnection
+        from orch_runtime.agent.report.display_interface import JobSnapshot
+        from orch_runtime.agent.report.reporter import Reporter
+        from orch_runtime.rpc.leader_stream import LeaderStream
+
+        job = self._job
+        leader = LeaderConnection(Reporter(), {one.address: one.id for one in job.coordinators}, None)
+        async with LeaderStream(self._addresses(), job.token, "client", job.tls_token, self._addresses) as leader.line:
+            listener = asyncio.create_task(leader.listen(lambda *_: None), name="listen-to-leader")
+            while self._detached is None and folder.is_living(self._path):
+                self._read()
+                state = leader.cluster_state
+                known = state, leader.progress, leader.term, leader.leader
+                self._display.show(JobSnapshot(job.spec, job.started_at, *known, (), self._is_stopping))
+                trains = state is not None and state.first_step_at is not None and not state.is_ending
+                if detaches and trains:
+                    detaches, said = False, await asyncio.to_thread(self._await_coordinators)
+                    if not self._is_stopping:
+                        self._display.announce(said)
+                        self._detached = 0
+                await asyncio.sleep(LOOK_S)
+            listener.cancel()
+            await asyncio.wait([listener])
+
+    def _await_coordinators(self) -> str:
+        """Wait up to `SPREAD_S` for all coordinators to get a vote, and return a sentence on what the job survives."""
+        from orch_runtime.rpc import client
+
+        until, survives = time.monotonic() + SPREAD_S, 0
+        while self._job.spec.coordinators_move and time.monotonic() < until:
+            with contextlib.suppress(OrchError):
+                status = client.inspect(self._addresses(), self._job.token, self._job.tls_token)
+                survives = status.get("survives") or 0
+                if not status["stale"] and survives >= (len(status["coordinators"]) - 1) // 2:
+                    break
+            time.sleep(LOOK_S)
+        return "training has begun, and " + ("survives the loss of any host" if survives else "still needs this host")
+
+    def _addresses(self) -> list[str]:
+        return [one.address for one in folder.read_description(self._path).coordinators]
+
+    def _message_files(self) -> list[Path]:
+        return [*self._path.glob(MESSAGES)]  # only the submitting host has one
+
+    def _announce(self, _: str, text: str) -> None:
+        for line in text.splitlines():
+            self._display.announce(line)
+
+    def _read(self) -> None:
+        self._messages.read(self._message_files())
+        self._logs.read(worker_logs(self._path))
+
+    def _ending(self) -> tuple[str, int]:
+        """Return the final text and the exit code, after the folder's agent has exited."""
+        code = os.waitstatus_to_exitcode(os.waitpid(self._job.agent_pid, 0)[1]) if self._is_child else -1
+        if job_outcome.read_summary(self._path) is not None:
+            return ending(self._path, self._display.width)
+        if code > 0 and code != INTERRUPTED:
+            return "", code  # its last message says why
+        name = self._job.job
+        return f"orch: the agent of this host has exited, but the job may continue: orch attach --job {name}\n", FAILED
+
+
+def ending(path: Path, width: int) -> tuple[str, int]:
+    """Return the text that describes the ended job in the folder `path`, and the exit code of `orch run` for it."""
+    summary = codec.from_json(Summary, job_outcome.read_summary(path))
+    return closing_text(path, summary, width, is_submitted=True), exit_code(summary.status, summary.failure)
+
+
+def show_ended(path: Path) -> int:
+    """Print the summary of a job that has ended, and return its exit code."""
+    text, code = ending(path, Display(path).width)
+    click.echo(text, err=True, nl=False)
+    return code
+
+
+def _is_child(pid: int) -> bool:
+    try:
+        os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True

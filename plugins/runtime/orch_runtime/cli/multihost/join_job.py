@@ -1,0 +1,330 @@
+"""The code shared by `orch agent` and `orch worker`: fetch a job from its coordinators and run its workers here."""
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from orch_core.contracts.address import joined, listed, split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import AgentId, SlotId
+from orch_core.contracts.status import AgentStatus, Offer
+from orch_core.network.hosts import own_address, read_list
+from orch_runtime.cli.multihost.network_options import check_addresses, option, token, token_options
+from orch_runtime.cli.options.run_checks import default_workers, enough_gpus, seconds, visible_processes
+from orch_runtime.local.resource_limits import prepare_host
+
+if TYPE_CHECKING:
+    from orch_core.contracts.cluster_state import ClusterState
+    from orch_core.contracts.job import JobFile, JobSpec
+    from orch_runtime.cli.multihost.queued_agent import SharedFolder
+    from orch_runtime.rpc.leader_stream import LeaderStream
+
+    Revive = Callable[[], ClusterState | None]
+
+ANSWER_S = 60.0  # how long to search for a leader
+SUCCESSOR_S = 600.0  # the same for an agent that may have to restart the coordinators
+LOOK_S = 1.0  # while no leader responds, how often to check for a configuration mismatch
+LOOPBACK = "127.0.0.1"
+
+
+@dataclass(frozen=True, slots=True)
+class Joining:
+    """The validated command line of `orch agent` or `orch worker`."""
+
+    addresses: tuple[str, ...]
+    secret: str
+    insecure: bool
+    name: str  # this host's display name
+    offer: Offer
+    host: str  # address at which workers of other hosts reach those of this one
+    script: str | None  # path of the script on this host, if it differs
+    summary: Path | None
+    grace_s: float | None = None  # this host's grace period; None uses the job's
+    whereabouts: str = ""  # the file that the addresses were read from, if any
+
+    def __post_init__(self) -> None:
+        if not self.addresses:
+            raise ConfigurationError("--join is empty: give a coordinator's HOST:PORT, or several, separated by commas")
+        check_addresses([*self.addresses, joined(self.host, 0)], self.secret, insecure=self.insecure)
+
+    @property
+    def tls_token(self) -> str:
+        """The secret from which TLS certificates are derived, or "" with `--insecure`."""
+        return "" if self.insecure else self.secret
+
+
+def shared_options() -> list[click.Parameter]:
+    return [
+        option(
+            "--join",
+            required=True,
+            metavar="HOST:PORT,...",
+            help="Address of one or more of the job's coordinators, or a file with them. The file is read again when "
+            "none of them answers.",
+        ),
+        option(
+            "--host",
+            metavar="ADDRESS",
+            help="Address at which other hosts reach this one. Default: the one that it has on the way to the first "
+            "coordinator.",
+        ),
+        *token_options(),
+        option(
+            "--summary",
+            metavar="FILE",
+            type=click.Path(path_type=Path),
+            help="Write a summary of the job to FILE, as JSON.",
+        ),
+        option(
+            "--grace",
+            metavar="SECONDS",
+            type=float,
+            help="Time from SIGTERM until this host is killed. Default: that of the job.",
+        ),
+        click.Argument(["script"], required=False),
+    ]
+
+
+def joining(
+    name: str,
+    offer: Offer,
+    *,
+    join: str,
+    host: str | None,
+    token_file: Path | None,
+    insecure: bool,
+    script: str | None,
+    summary: Path | None,
+    grace: float | None,
+) -> Joining:
+    """Build a `Joining` from the values of the options in `shared_options`. Raises ConfigurationError."""
+    whereabouts = os.path.abspath(join) if os.path.isfile(join) else ""
+    addresses = read_list(whereabouts) if whereabouts else _addresses(join)
+    secret = token(token_file, make=False)
+    grace_s = None if grace is None else seconds("--grace", grace)
+    host = host or _own_address(addresses)
+    return Joining(addresses, secret, insecure, name, offer, host, script, summary, grace_s, whereabouts)
+
+
+def _addresses(join: str) -> tuple[str, ...]:
+    """Parse the value of `--join` as a comma-separated list of addresses. Raises ConfigurationError."""
+    try:
+        return listed(join)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{error}, and there is no file of that name with addresses") from error
+
+
+def _own_address(coordinators: Sequence[str]) -> str:
+    """Return this host's address on the route to the first coordinator, or loopback if there is no such route.
+
+    Raises ConfigurationError if the coordinator's address is invalid.
+    """
+    try:
+        return own_address(*split(coordinators[0])) if coordinators else LOOPBACK
+    except OSError:  # there is no route at the moment, or only through a proxy
+        return LOOPBACK
+
+
+def parse_slot(option_name: str, text: str) -> SlotId:
+    """Validate a slot name such as `w2` that was given for an option. Raises ConfigurationError."""
+    if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
+        raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
+    return SlotId(text)
+
+
+def run(wanted: Joining, *, fills_host: bool = False) -> int:
+    """Join a job and run this host's agent until the job ends or the host leaves.
+
+    With `fills_host`, offer as many workers as fit on this host. Return the exit code of `orch run`.
+    """
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_core import failpoints
+    from orch_runtime.agent import folder
+    from orch_runtime.agent.agent import Part
+    from orch_runtime.agent.cluster import launcher_factory
+    from orch_runtime.agent.cluster.cluster_duties import ClusterHost
+    from orch_runtime.cli.agent_runner import log_to, run_agent
+    from orch_runtime.cli.multihost import sent_folder
+    from orch_runtime.cli.multihost.dashboard_telemetry import follow_dashboard
+    from orch_runtime.cli.multihost.queued_agent import JobIsOver, SharedFolder
+
+    visible_processes()
+    shared, variables = SharedFolder.find(wanted.secret), launcher_factory.inherited_variables()
+    wanted = wanted if shared is None else replace(wanted, addresses=shared.addresses(wanted.addresses))
+    click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
+    with asyncio.Runner() as runner:  # a single loop, because gRPC may call back into one that is closed
+        spec = runner.run(_job(wanted)) if shared is None else shared.job.spec
+        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
+        workers = spec.workers + spec.servers
+        enough_gpus(spec.procs_per_worker)
+        wanted = replace(wanted, offer=Offer(default_workers(spec.procs_per_worker))) if fills_host else wanted
+        prepare_host(min(wanted.offer.room, workers), workers, int(spec.coordinators_move), spec.procs_per_worker)
+        with closing(folder.claim_part(folder.home(), spec.name, wanted.name)) as claimed:
+            agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
+            ports = claimed.reserve_ports(wanted.host) if spec.coordinators_move else None
+            make_launcher = partial(launcher_factory.of_job, claimed.path, environment=variables)
+            revive = None
+            if shared is not None and ports is not None:
+                claimed.write(replace(shared.job, on=""))  # the launcher reads the coordinators' addresses from it
+                revive = partial(shared.revive, agent, wanted.name, ports, partial(make_launcher, shared.job))
+            try:
+                cluster_state = runner.run(_register(wanted, agent, shared, revive))
+            except JobIsOver as over:
+                click.echo(f"orch: {over}", err=True)
+                return 0
+            finally:
+                if shared is not None:
+                    shared.close()
+            job = _description(wanted, cluster_state)
+            claimed.write(job)
+            summary = wanted.summary and wanted.summary.absolute()
+            if job.spec.cluster is not None and job.spec.cluster.code and wanted.script is None:
+                sources = [one.address for one in job.coordinators]
+                installed = runner.run(sent_folder.install(job.spec, claimed.path, sources, job.token, job.tls_token))
+                click.echo(f"orch: {installed.message}", err=True)
+                installed.enter()
+            is_watched = bool(os.environ.get(launcher_factory.RECEIVER))
+            part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
+            with (
+                log_to(claimed.path / "agent.log"),
+                follow_dashboard(claimed.path, job.spec, wanted.secret, agent, wanted.host) as duty,
+            ):
+                cluster = None
+                if job.spec.cluster is not None:
+                    is_launched, make = launcher_factory.SUBMITTED_FROM in os.environ, partial(make_launcher, job)
+                    cluster = ClusterHost(agent, wanted.name, ports, make, prints_records=is_launched, dashboard=duty)
+                return run_agent(claimed, job, summary, part, cluster=cluster, run=runner.run)
+
+
+def _description(wanted: Joining, cluster_state: "ClusterState") -> "JobFile":
+    """Return the content of this agent's job.json."""
+    from orch_core.contracts.job import JobFile
+    from orch_runtime.agent import folder, saved_states
+    from orch_runtime.cli.output import resume_command
+
+    spec = (
+        cluster_state.job if wanted.script is None else replace(cluster_state.job, script=wanted.script, module=False)
+    )
+    spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
+    job = JobFile(
+        spec.name,
+        os.getpid(),
+        folder.coordinators_at(wanted.addresses),
+        wanted.secret,
+        spec,
+        cluster_state.started_at,
+        wanted.insecure,
+        resume_command.as_typed(),
+        os.getcwd(),
+        whereabouts="" if cluster_state.coordinators else wanted.whereabouts,
+    )
+    return saved_states.moved(job, cluster_state.coordinators, cluster_state.revision)
+
+
+async def _job(wanted: Joining) -> "JobSpec":
+    from orch_runtime.rpc.leader_stream import LeaderStream
+
+    async with LeaderStream(
+        wanted.addresses, wanted.secret, wanted.name, wanted.tls_token, wanted.whereabouts
+    ) as stream:
+        return (await _first(_cluster_states(stream), wanted)).job
+
+
+async def _register(
+    wanted: Joining, agent: AgentId, shared: "SharedFolder | None", revive: "Revive | None"
+) -> "ClusterState":
+    """Claim the slots that the command line names, and return the cluster state from before this agent offered any.
+
+    Any earlier agent with this ID has exited by now, so workers that the returned state attributes to the ID were that
+    agent's, and this one inherits them. While no leader answers, `revive` may provide the state instead.
+    """
+    from orch_runtime.rpc.leader_stream import LeaderStream
+
+    look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
+    async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
+        states = _cluster_states(stream)
+        first = await _first(states, wanted, revive)
+        if wanted.offer.places:
+            await _claim(stream, states, agent, wanted)
+        return first
+
+
+async def _first(
+    states: AsyncIterator["ClusterState"], wanted: Joining, revive: "Revive | None" = None
+) -> "ClusterState":
+    from orch_runtime.rpc.tls_mismatch import check_tls_mode
+
+    first = asyncio.ensure_future(anext(states))
+    patience_s = ANSWER_S if revive is None else SUCCESSOR_S
+    try:
+        async with asyncio.timeout(patience_s):
+            while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
+                if revive is None:
+                    await check_tls_mode(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
+                elif (revived := await asyncio.to_thread(revive)) is not None:
+                    return revived
+            return first.result()
+    except TimeoutError as error:
+        raise ConfigurationError(
+            f"no leader was found at {', '.join(wanted.addresses)} within {patience_s:.0f} s: check that most "
+            f"coordinators run, and that the token is the same"
+        ) from error
+    finally:
+        first.cancel()
+
+
+async def _claim(
+    stream: "LeaderStream", states: AsyncIterator["ClusterState"], agent: AgentId, wanted: Joining
+) -> None:
+    """Wait until the leader has assigned this agent the slots that it named, as far as the job needs them.
+
+    Raises ConfigurationError if another agent still holds one of them when the wait times out. A lost agent keeps a
+    slot only while a member may be alive in it.
+    """
+    from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
+
+    newest: ClusterState | None = None
+    sender = asyncio.create_task(_send_offers(stream, agent, wanted), name="claim-places")
+    try:
+        async with asyncio.timeout(CLAIM_S):
+            async for cluster_state in states:
+                newest = cluster_state
+                held = {a.place for a in cluster_state.assignments if a.agent == agent}
+                if held >= {*cluster_state.seats} & {*wanted.offer.places}:
+                    return
+    except TimeoutError:
+        found = None if newest is None else conflict(newest, agent, wanted.offer.places)
+        if found is not None:
+            raise ConfigurationError(
+                f"{found.place} already runs on {found.agent}: name other workers, or none; if that agent is gone for "
+                f"good, run orch evict {found.place} --dead"
+            ) from None
+    finally:
+        sender.cancel()
+        await asyncio.wait([sender])
+
+
+async def _send_offers(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> None:
+    from orch_runtime.agent.report.reporter import first_sequence
+    from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+
+    while True:
+        stream.send(AgentStatus(agent, first_sequence(), wanted.name, offer=wanted.offer))
+        await asyncio.sleep(HEARTBEAT_S)
+
+
+async def _cluster_states(stream: "LeaderStream") -> AsyncIterator["ClusterState"]:
+    from orch_core.contracts import codec
+    from orch_core.contracts.cluster_state import ClusterState
+
+    async for update in stream.updates():
+        if update.cluster_state is not None:
+            yield codec.decode(ClusterState, update.cluster_state)

@@ -1,0 +1,167 @@
+"""The implementation of `orch run --on`, which describes a job, starts its agent in the background and attaches to it.
+
+If the job is unfinished, the same command attaches again, and restarts that agent if necessary.
+"""
+
+import os
+import socket
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from orch_core import plugins
+from orch_core.contracts.consensus import ReplicaMembership, ReplicaSpec
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import CoordinatorId, JobName
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
+from orch_core.contracts.launch import Launcher
+from orch_core.network.hosts import own_address
+from orch_runtime.cli.multihost.network_options import warn
+from orch_runtime.cli.options.launcher_options import On
+from orch_runtime.cli.options.run_checks import visible_processes
+from orch_runtime.cli.options.run_options import RunOptions, earlier_submission
+from orch_runtime.cli.output import resume_command
+from orch_runtime.local.resource_limits import prepare_host
+
+if TYPE_CHECKING:
+    from orch_runtime.agent.folder import JobFolder
+
+ANY_PORT = 22  # any port will do for looking up the route to a host
+
+
+def execute(options: RunOptions, on: On) -> int:
+    from orch_runtime.agent import folder
+    from orch_runtime.cli.multihost import attached_terminal, sent_folder, submit_host_daemon
+
+    visible_processes()
+    root, name = folder.home(), _name(options)
+    if on.dry_run:
+        click.echo(_preview(options, on, root / name))
+        return 0
+    continues = f"job {name} continues, with the options that it was started with"
+    if folder.is_unfinished(root / name) and folder.is_held_here(root / name):
+        click.echo(f"orch: {continues}", err=True)
+        return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
+    spec, host = _plan(options, on, root / name)
+    prepare_host(0, spec.workers + spec.servers, coordinators=1)
+    claimed = folder.reclaim(root / name) if folder.is_unfinished(root / name) else folder.claim(root, name)
+    try:
+        if claimed.is_reattached:
+            job, words = folder.read_description(claimed.path), [continues]
+            if job.spec.cluster is None and spec.cluster is not None:  # an earlier release has submitted it
+                job = replace(job, spec=replace(job.spec, cluster=replace(spec.cluster, coordinators=0)))
+        else:
+            spec, sent = sent_folder.pack(spec, claimed.path) if on.sends_folder else (spec, "")
+            job = _describe_new_job(claimed, options, on, spec, host)
+            words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
+            words += [_survival(spec), *([sent] if sent else [])]
+        submit_host_daemon.remember(claimed, job, options)
+        submit_host_daemon.start(claimed, job, words)
+    finally:
+        claimed.close()
+    return attached_terminal.attach(claimed.path, owns=True, detaches=on.detach, is_new=not claimed.is_reattached)
+
+
+def _name(options: RunOptions) -> JobName:
+    from orch_runtime.agent import folder
+
+    if options.job is not None:
+        return JobName(options.job)
+    if options.asked.resume:
+        if earlier := earlier_submission(None, options.asked.script):
+            return earlier.name
+        if not options.asked.auto_resume:
+            raise ConfigurationError(f"no job of {options.asked.script} was started with --on here: name it with --job")
+    return folder.made_up_name(options.asked.script)
+
+
+def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
+    """Ask the backend for its defaults, and return the job's spec and the address at which agents reach this host."""
+    spec = options.spec(path.name)
+    moves = options.coordinators > 1 and _can_move(spec.consensus, path)
+    cluster = ClusterSpec(
+        on.backend,
+        on.target,
+        on.options,
+        spares=on.spares,
+        coordinators=options.coordinators if moves else 0,
+        grace_s=on.grace_s,
+        folder=str(path),
+        directory=os.getcwd(),
+        python=sys.executable,
+        code="not packed yet" if on.sends_folder else "",
+    )
+    launcher = _launcher(cluster, on, path, "HOST", spec.procs_per_worker)
+    try:
+        cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
+        grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
+        return replace(spec, cluster=cluster, grace_s=grace_s), on.host or _own_host(launcher)
+    finally:
+        launcher.detach()
+
+
+def _can_move(consensus: str, path: Path) -> bool:
+    """Return whether a consensus plugin can change its replicas. The replica that is created for this never starts."""
+    only = CoordinatorId("c0")
+    replica = plugins.installed().make_consensus(consensus, ReplicaSpec(only, {only: "127.0.0.1:0"}, path, ""))
+    return isinstance(replica, ReplicaMembership)
+
+
+def _preview(options: RunOptions, on: On, path: Path) -> str:
+    spec, host = _plan(options, on, path)
+    assert spec.cluster is not None
+    return _launcher(spec.cluster, on, path, host, spec.procs_per_worker).preview(_agents(spec), spec.cluster.per_host)
+
+
+def _agents(spec: JobSpec) -> int:
+    assert spec.cluster is not None
+    return -(-(spec.workers + spec.servers) // spec.cluster.per_host) + spec.cluster.spares
+
+
+def _survival(spec: JobSpec) -> str:
+    """Return a sentence about the loss of which hosts a new job is going to survive."""
+    assert spec.cluster is not None
+    here = "if it is lost, training continues, but no worker is replaced until `orch attach` runs here"
+    if not spec.cluster.coordinators:
+        return f"the coordinators stay on this host: {here}"
+    if _agents(spec) == 1:
+        return f"with one other host, the only coordinator runs on this one: {here}; --spare-hosts 1 avoids that"
+    counted = "this host counts as the third: " if _agents(spec) == 2 else ""
+    return f"{counted}once coordinators run on three hosts, the job survives the loss of any one of them"
+
+
+def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, spec: JobSpec, host: str) -> JobFile:
+    """Reserve ports and write `job.json` for a new job. `host` is the address at which other hosts reach this one."""
+    if on.insecure:
+        warn()
+    typed = resume_command.resumed("run", options, spec.name)
+    here = options.coordinators if on.counts_coordinators and not spec.coordinators_move else 1
+    return claimed.describe(spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
+
+
+def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str, processes: int) -> Launcher:
+    """Create a launcher that only answers questions, because the job has no ports yet. Raises ConfigurationError."""
+    from orch_runtime.agent.cluster import launcher_factory
+
+    variables = launcher_factory.inherited_variables()
+    return launcher_factory.make(
+        cluster,
+        JobName(path.name),
+        path,
+        variables,
+        lambda: [f"{host}:PORT"],
+        insecure=on.insecure,
+        procs_per_worker=processes,
+    )
+
+
+def _own_host(launcher: Launcher) -> str:
+    """Return the address at which remote agents can reach this host."""
+    neighbour = launcher.neighbour()
+    try:
+        return own_address(neighbour, ANY_PORT) if neighbour else socket.gethostname()
+    except (OSError, ConfigurationError):  # the backend's name for that host may not resolve here
+        return socket.gethostname()

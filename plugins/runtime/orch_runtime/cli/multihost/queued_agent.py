@@ -1,0 +1,89 @@
+"""The search for a job by an agent that has waited in a queue, and whose command line may have outdated addresses.
+
+This needs the submitting host's job folder on a shared file system. The agents' saved cluster states in it say where
+the coordinators are now, or let this agent restart them (:mod:`orch_runtime.protocol.agent.coordinator_restarts`).
+"""
+
+import logging
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.ids import SUBMITTER, AgentId
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import Launcher
+from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.protocol.agent import coordinator_restarts
+
+logger = logging.getLogger(__name__)
+
+
+class JobIsOver(OrchError):
+    """The signal that a job has ended before this agent could join it."""
+
+
+class SharedFolder:
+    """The submitting host's folder of a job whose coordinators move, as seen from a host that shares it."""
+
+    def __init__(self, path: Path, job: JobFile) -> None:
+        self.path, self.job = path, job
+        self._launcher: Launcher | None = None
+        self._dead_since = ((-1, 0), 0.0)  # the revision and the submitting host's pid, since all hosts are dead
+
+    @staticmethod
+    def find(token: str) -> "SharedFolder | None":
+        """Return the folder of the job with this token, or None if no launcher has named it or it is not visible."""
+        if not (named := os.environ.get(launcher_factory.SUBMITTED_FROM)):
+            return None
+        try:
+            job = folder.read_description(Path(named))
+        except ConfigurationError:
+            return None
+        return SharedFolder(Path(named), job) if job.token == token and job.spec.coordinators_move else None
+
+    def addresses(self, given: Sequence[str]) -> tuple[str, ...]:
+        """Return the coordinators' addresses in this folder, and those `given` to the agent. Either may be outdated."""
+        return tuple(dict.fromkeys([*(one.address for one in folder.read_description(self.path).coordinators), *given]))
+
+    def revive(
+        self, agent: AgentId, host: str, ports: tuple[str, str], make_launcher: Callable[[], Launcher]
+    ) -> ClusterState | None:
+        """Return the cluster state with which this agent has to found new coordinators, or None if it must wait.
+
+        Call this repeatedly while no leader answers, and then :meth:`close`. Raises JobIsOver.
+        """
+        saved = saved_states.newest(self.path, self.job)
+        if not folder.is_unfinished(self.path) or (saved is not None and saved.status.final):
+            raise JobIsOver(f"job {self.job.job} has ended before this host could join it")
+        try:
+            if self._launcher is None:
+                self._launcher = make_launcher()
+                self._launcher.take_over()
+            is_dead = launcher_factory.dead_agents(self._launcher)
+            if saved is None or not all(map(is_dead, saved.hosts_in_use)):
+                return None
+            if saved_states.newest(self.path, self.job) != saved:
+                return None  # one of them has handed its coordinator over before it died
+            if self._dead_since[0] != (seen := (saved.revision, folder.read_description(self.path).agent_pid)):
+                self._dead_since = seen, time.monotonic()
+            waited_s, runs = time.monotonic() - self._dead_since[1], folder.is_living(self.path)
+            if not coordinator_restarts.is_abandoned(saved, is_dead, waited_s, submitter_runs=runs):
+                return None
+            hosts = [replica.host for replica in saved.coordinators if replica.agent != SUBMITTER]
+            if not all(saved_states.is_visible(self.path, self.job, one) for one in hosts):
+                return None  # they do not share this folder, and the job may have moved on without a trace here
+            revived = coordinator_restarts.revived(saved, agent, host, ports, time.time())
+            return revived if saved_states.claim_revival(self.path, revived) else None
+        except (OrchError, OSError) as error:
+            logger.info("event=not-revived why=%r", str(error))
+            self.close()
+            return None
+
+    def close(self) -> None:
+        launcher, self._launcher = self._launcher, None
+        if launcher is not None:
+            launcher.detach()

@@ -1,0 +1,121 @@
+"""The implementation of `--send-folder`: packing the script's folder, and installing a copy of it on each host.
+
+Workers always run and import the copy. Their working directory is the job's own if that is on their host, so that data
+is found and outputs appear where the user expects them. If it is missing there, or if the script's folder there differs
+from the copy and is not shared with the submitting host, they work in the corresponding folder of the copy.
+
+The copy is ``JOB+DIGEST`` beside the job's folder, not inside: a later run clears that folder, and the copy may hold
+outputs. `JobSpec.script` keeps the path that the user has typed, by which `--resume` recognizes the script.
+"""
+
+import os
+import random
+import shutil
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec
+from orch_runtime.local import folder_archive, script_location
+from orch_runtime.local.folder_archive import ARCHIVE, NEVER_SENT
+
+
+@dataclass(frozen=True, slots=True)
+class Installed:
+    """A host's copy of the script's folder, the working directory of its workers, and a message about both."""
+
+    copy: Path
+    directory: Path
+    message: str
+
+    def enter(self) -> None:
+        """Make the workers that this process starts from now on run the copy."""
+        os.environ[script_location.VARIABLE] = str(self.copy)
+        os.chdir(self.directory)
+
+
+def pack(spec: JobSpec, job_folder: Path) -> tuple[JobSpec, str]:
+    """Pack the script's folder into `job_folder`, and return `spec` with its digest, and a message for the user.
+
+    Raises ConfigurationError.
+    """
+    folder = _script_folder(spec, Path.cwd()).resolve()
+    package = spec.script.partition(".")[0]
+    needed = (package, f"{package}.py") if spec.module else (Path(spec.script).name,)
+    excluded = {job_folder.parent.resolve(), Path(spec.checkpoint_url(str(job_folder.parent))).resolve()}
+    entries = folder_archive.select(folder, needed=needed, excluded=excluded)
+    sha256 = folder_archive.pack(folder, entries, job_folder / ARCHIVE)
+    files = sum(not path.is_dir() for path in entries)
+    message = (
+        f"sending {folder} ({files} file{'s' * (files != 1)}); each host runs its copy, "
+        f"{job_folder.parent.name}/{_copy_name(spec, sha256)}. Outputs with relative paths go to {Path.cwd()} on "
+        "hosts that share that folder. Those of other hosts, and paths built from __file__, go to the copy"
+    )
+    assert spec.cluster is not None
+    return replace(spec, cluster=replace(spec.cluster, code=sha256)), message
+
+
+async def install(
+    spec: JobSpec, job_folder: Path, coordinators: Sequence[str], token: str, tls_token: str
+) -> Installed:
+    """Fetch the job's archive into this agent's `job_folder`, and unpack it. Raises ConfigurationError."""
+    from orch_runtime.rpc.folder_transfer import download_archive
+
+    assert spec.cluster is not None
+    sha256, archive, submitted = spec.cluster.code, job_folder / ARCHIVE, Path(spec.cluster.folder, ARCHIVE)
+    is_shared = folder_archive.digest(submitted) == sha256
+    if is_shared:
+        with suppress(OSError):
+            shutil.copyfile(submitted, archive)
+    if folder_archive.digest(archive) != sha256:
+        await download_archive(random.sample(coordinators, len(coordinators)), token, tls_token, sha256, archive)
+    try:
+        return _unpack(spec, archive, is_shared=is_shared)
+    except OSError as error:
+        raise ConfigurationError(f"the script's folder cannot be installed: {error}") from error
+
+
+def _unpack(spec: JobSpec, archive: Path, *, is_shared: bool) -> Installed:
+    assert spec.cluster is not None
+    directory = Path(spec.cluster.directory)
+    folder = _script_folder(spec, directory)
+    base = os.path.commonpath([directory, folder])  # the copy keeps the relative path from the one to the other
+    root = archive.parent.with_name(_copy_name(spec, spec.cluster.code))
+    copy, mirrored = root / folder.relative_to(base), root / directory.relative_to(base)
+    folder_archive.unpack(archive, spec.cluster.code, copy)
+    changed = folder_archive.changed_files(archive, folder)
+    _link_unsent(folder, copy)
+    is_here = any(os.path.exists(folder / path.name) for path in copy.iterdir() if not path.is_symlink())
+    if os.path.isdir(directory) and (not changed or (is_shared and is_here)):
+        message = f"workers run the copy in {copy}, and their outputs go to {directory}"
+        if others := [name for name in changed if not name.endswith(".py")]:
+            message += f"; changed there since the job's start, and read as they are now: {', '.join(others[:5])}"
+        return Installed(copy, directory, message)
+    mirrored.mkdir(parents=True, exist_ok=True)
+    if not directory.is_relative_to(folder):
+        _link_unsent(directory, mirrored)
+    return Installed(copy, mirrored, f"workers run the copy in {copy}, and their outputs go to {mirrored} on this host")
+
+
+def _link_unsent(original: Path, copy: Path) -> None:
+    """Link what this host has in `original`, but was not sent, into `copy`, so that the script finds its data."""
+    with suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+        for path in list(original.iterdir()):
+            twin = copy / path.name
+            if path.name in NEVER_SENT or copy.is_relative_to(path) or twin.is_symlink():
+                continue
+            if twin.is_dir():
+                _link_unsent(path, twin)
+            else:
+                with suppress(FileExistsError):
+                    twin.symlink_to(path)
+
+
+def _script_folder(spec: JobSpec, directory: Path) -> Path:
+    return directory if spec.module else Path(os.path.normpath(directory / spec.script)).parent
+
+
+def _copy_name(spec: JobSpec, sha256: str) -> str:
+    return f"{spec.name}+{sha256[:8]}"

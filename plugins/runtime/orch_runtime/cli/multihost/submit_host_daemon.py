@@ -1,0 +1,161 @@
+"""The background process that `orch run --on` and `orch attach` leave on the submitting host.
+
+It is an agent without workers. It runs the job's first coordinator, the launcher and the dashboard with its alerts, and
+collects the workers' output. Terminals attach to it through the job's folder
+(:mod:`orch_runtime.cli.multihost.attached_terminal`).
+
+SIGINT ends the job. SIGTERM and SIGHUP, which a host sends when it shuts down, end only this process.
+"""
+
+import contextlib
+import os
+import signal
+import socket
+import sys
+import traceback
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from orch_core.contracts.address import host_of, split
+from orch_core.contracts.cluster_state import Replica
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.ids import SUBMITTER
+from orch_core.contracts.job import JobFile
+from orch_core.network.hosts import own_address
+from orch_runtime.agent import saved_states
+from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.cli import submit_host_state
+from orch_runtime.cli.agent_runner import log_to, supervise
+from orch_runtime.cli.job_dashboard import ENDPOINT, show_dashboard
+from orch_runtime.cli.options.run_options import RunOptions
+from orch_runtime.cli.submit_host_state import MESSAGES, Submission
+from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
+
+FAILED, USAGE, INTERRUPTED = 1, 2, 130
+SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+class Messages:
+    """A `JobDisplay` that writes only the agent's own messages. Clients get everything else from its source."""
+
+    def announce(self, sentence: str) -> None:
+        with contextlib.suppress(OSError):
+            os.write(2, f"{' '.join(sentence.split())}\n".encode(errors="replace"))
+
+    def offer(self, lines: Sequence[str]) -> bool:
+        for line in lines:
+            self.announce(line)
+        return True
+
+    def output(self, worker: str, text: str) -> None:
+        pass
+
+    def show(self, snapshot: object) -> None:
+        pass
+
+
+def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
+    """Store the options of `orch run --on` that concern only this host, and a new job's first cluster state."""
+    ports = submit_host_state.read(claimed.path).ports if claimed.is_reattached else None
+    if job.spec.coordinators_move and not claimed.is_reattached:
+        first = job.coordinators[0]
+        ports = first.address, first.peer_address
+        replica = Replica(first.id, SUBMITTER, socket.gethostname(), *ports)
+        cluster_state = initial_cluster_state(job.spec, job.started_at)
+        saved_states.save(claimed.path, replace(cluster_state, coordinators=(replica,), coordinators_total=1))
+    summary = str(options.summary or "")
+    own = Submission(ports, summary, options.dashboard_port, options.dashboard_host, options.dashboard_url)
+    submit_host_state.write(claimed.path, own)
+
+
+def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:
+    """Fork the submitting host's agent, which inherits the folder's lock. Call this before gRPC is imported.
+
+    `words` are messages for the user. Raises ConfigurationError if the agent cannot have the ports that it needs.
+    """
+    own = submit_host_state.read(claimed.path)
+    if claimed.is_reattached:
+        own = replace(own, ports=_reserve_again(claimed, job, own.ports))
+        submit_host_state.write(claimed.path, own)
+    messages = os.open(claimed.path / MESSAGES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)  # the client unblocks them when it can pass them on
+    is_written, written = os.pipe()
+    if os.fork():
+        os.close(messages)
+        os.close(written)
+        os.read(is_written, 1)  # returns when job.json names the agent
+        os.close(is_written)
+        return
+    code = FAILED
+    try:
+        _leave_terminal(messages)
+        job = replace(job, agent_pid=os.getpid())
+        claimed.write(job)
+        os.close(written)
+        code = _serve(claimed, job, own, words)
+    except OrchError as error:
+        Messages().announce(str(error))
+        code = USAGE if isinstance(error, ConfigurationError) else FAILED
+    except KeyboardInterrupt:
+        code = INTERRUPTED
+    except Exception:  # noqa: BLE001 - this process must not return into its parent's code
+        traceback.print_exc()
+    finally:
+        os._exit(code)
+
+
+def _reserve_again(claimed: JobFolder, job: JobFile, ports: tuple[str, str] | None) -> tuple[str, str] | None:
+    """Reserve the ports of this host's coordinators, or new ones if this host has another address by now."""
+    if ports is None:
+        claimed.reserve(address for one in job.coordinators for address in (one.address, one.peer_address))
+        return None
+    try:
+        claimed.reserve(ports)
+    except ConfigurationError:
+        if not (others := [one.address for one in job.coordinators if one.address != ports[0]]):
+            raise
+        try:
+            return claimed.reserve_ports(own_address(*split(others[0])))
+        except OSError as error:
+            raise ConfigurationError(f"the job's coordinator at {others[0]} cannot be reached: {error}") from error
+    return ports
+
+
+def _leave_terminal(messages: int) -> None:
+    os.setsid()
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for source, target in ((nothing, 0), (nothing, 1), (messages, 2)):
+        os.dup2(source, target)
+    os.close(nothing)
+    os.close(messages)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+
+
+def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
+    from orch_runtime.agent.agent import Agent
+    from orch_runtime.agent.cluster.cluster_duties import ClusterHost
+    from orch_runtime.cli.multihost.dashboard_telemetry import duty_of_submitter
+
+    display, environment = Messages(), launcher_factory.inherited_variables()
+    is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ
+    with (
+        log_to(claimed.path / "agent.log"),
+        show_dashboard(own, claimed, job, host_of(own.ports[0]) if own.ports else "") as shown,
+        duty_of_submitter(claimed.path, job.spec, own, shown if is_watched else None, display.announce) as duty,
+    ):
+        if is_watched:  # without a receiver, remote agents must not export to the default one
+            receiver = shown.receiver_for_hosts
+            environment |= {launcher_factory.RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}
+        for word in (*words, *shown.words):
+            display.announce(word)
+        make = partial(launcher_factory.of_job, claimed.path, job, environment)
+        host = ClusterHost(SUBMITTER, socket.gethostname(), own.ports, make, not claimed.is_reattached, is_watched)
+        agent = partial(Agent, claimed, job, display, cluster=replace(host, dashboard=duty))
+        outcome = supervise(agent, "agent", claimed, job, Path(own.summary) if own.summary else None, display)
+    return INTERRUPTED if outcome is None else outcome.exit_code

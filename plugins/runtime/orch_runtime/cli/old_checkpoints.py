@@ -1,0 +1,105 @@
+"""Reporting and cleanup of the checkpoints that earlier runs have left, when ``orch run`` starts a job.
+
+The checkpoints of an unfinished run are kept until the user resumes or deletes them. Among finished runs, only the
+newest keeps its checkpoints. This applies inside the job folder. Nothing is deleted elsewhere, because other hosts may
+use the same location.
+"""
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from orch_core import plugins
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import OrchError
+from orch_runtime.agent import folder
+from orch_runtime.checkpoints import manifests, runs, tensor_pool
+from orch_runtime.checkpoints.runs import Run
+from orch_runtime.cli.options.run_options import RunOptions
+from orch_runtime.cli.output.read_progress import sized
+from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
+
+
+def startup_messages(options: RunOptions) -> list[str]:
+    """Return startup messages about the checkpoint being resumed, or about unfinished runs that could be resumed."""
+    if options.resumed is not None:
+        return _about(options.resumed)
+    if options.auto_resume:
+        return ["training begins: there is nothing to continue from yet"]
+    try:
+        waiting = {run.id: (run, stored.job) for stored in _stored_runs(options) for run in stored.runs.unfinished}
+    except (OrchError, OSError):
+        return []  # a store may be slow or broken; the job reports that itself
+    if not waiting:
+        return []
+    best, job = max(waiting.values(), key=lambda row: row[0].step)
+    words = [f"an earlier run of job {job} {_came(best)}, not to its end: --resume-from {best.id} continues it"]
+    if options.job is not None and len(waiting) > 1:
+        size = sized(sum(run.size for run, _ in waiting.values()))
+        words.append(
+            f"{len(waiting)} such runs keep {size}: orch checkpoint ls lists what is there, and orch checkpoint rm RUN"
+            f" deletes what one has left"
+        )
+    return words
+
+
+def tidy(path: Path, resumed: Resumed | None) -> None:
+    """Delete the checkpoints of all finished runs except the newest from a job folder that the caller has locked.
+
+    Checkpoints that a remaining run or `resumed` refers to are kept.
+    """
+    if (path / folder.CHECKPOINTS).exists():
+        with suppress(OrchError, OSError):  # cleanup is best effort
+            _tidy(plugins.installed().make_checkpoint_store(str(path / folder.CHECKPOINTS)), resumed)
+
+
+def _tidy(store: CheckpointStore, resumed: Resumed | None) -> None:
+    found = runs.read(store)
+    replaced = [run for run in found.all if run.has_finished][:-1]
+    kept = [run for run in found.all if run not in replaced]
+    for name in (*manifests.found(store), *manifests.halves(store.list(""))):
+        is_wanted = any(run.contains(name) for run in kept) or (resumed is not None and name in resumed.names)
+        if not is_wanted and any(run.contains(name) for run in replaced):
+            manifests.delete(store, name)
+    tensor_pool.Sweeper(store).sweep()
+
+
+def _stored_runs(options: RunOptions) -> Iterator[StoredRuns]:
+    """Yield the stored runs of the job that is about to start.
+
+    For an unnamed job, yield those of recent jobs with the same script and arguments, stopping at one that finished.
+    """
+    root = folder.home()
+    if options.job is not None:
+        if options.asked.shares_place:
+            yield find_checkpoints.in_location(options.asked.checkpoint, options.job)
+        yield from find_checkpoints.of_folder(root / options.job)
+        return
+    same = (
+        path
+        for path in folder.newest_first(root)
+        if find_checkpoints.is_of(path, options.asked.script, options.asked.args)
+    )
+    for path in islice((path for path in same if not folder.is_living(path)), find_checkpoints.JOBS_COMPARED):
+        for stored in find_checkpoints.of_folder(path):
+            if stored.runs.meant is not None and stored.runs.meant.has_finished:
+                return
+            yield stored
+
+
+def _about(resumed: Resumed) -> list[str]:
+    words = [f"continues from checkpoint {resumed.names[-1]}, step {resumed.step}"]
+    if resumed.spoilt:
+        words.append(f"{resumed.spoilt} is not finite in the newest checkpoint; --resume-from NAME chooses another one")
+    if resumed.has_finished:
+        words.append("this job has finished: it trains on only if the script has more epochs now")
+    if (run := resumed.further) is not None:
+        words.append(f"another run of this job {_came(run)}: --resume-from {run.id} continues that one")
+    return words
+
+
+def _came(run: Run) -> str:
+    return f"came to step {run.step} ({time.strftime('%d %b %H:%M', time.localtime(run.manifest['written_at']))})"

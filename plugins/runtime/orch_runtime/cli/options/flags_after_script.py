@@ -1,0 +1,59 @@
+"""Hints about `orch run` options that were typed after the script's name.
+
+Those arguments always go to the script, which may have flags with the same names. A hint is printed only if the script
+does not seem to know an option: its source does not contain the name, or it exited the way argument parsers do.
+"""
+
+import re
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.cluster_state import Failure
+from orch_runtime.cli.options.run_options import RunCommand, RunOptions, script_words
+
+REFUSED = "sys.exit(2)"  # how argparse and click exit on an unknown option
+
+
+def unknown(options: RunOptions) -> list[str]:
+    """Return a startup hint if the script's arguments include orch options that its source never mentions."""
+    try:
+        text = "" if options.asked.module else Path(options.asked.script).read_text(errors="replace")
+    except OSError:
+        return []
+
+    def is_unknown(option: str) -> bool:
+        name = option.removeprefix("--").replace("-", "[-_]")
+        return re.search(rf"(?<![A-Za-z0-9_]){name}(?![A-Za-z0-9_])", text) is None
+
+    return _hint(options, is_unknown) if text else []
+
+
+def refused(options: RunOptions, failure: Failure | None) -> list[str]:
+    """Return a hint if the script exited with a usage error and its arguments include orch options."""
+    is_parsers = failure is not None and failure.step is None and REFUSED in failure.message
+    return _hint(options, lambda _: True) if is_parsers else []
+
+
+def _hint(options: RunOptions, is_meant: Callable[[str], bool]) -> list[str]:
+    ours = {name: param for param in RunCommand(lambda _: 0).params for name in param.opts if name.startswith("--")}
+    moved: list[str] = []
+    kept: list[str] = []
+    words = list(options.asked.args)
+    while words:
+        name, equals, _ = words[0].partition("=")
+        option = ours.get(name.replace("_", "-"))
+        if isinstance(option, click.Option) and is_meant(option.opts[0]):
+            size = 1 if equals or option.is_flag else 2
+            moved += words[:size]
+            del words[:size]
+        else:
+            kept.append(words.pop(0))
+    if not moved:
+        return []
+    script, sent = options.asked.script, shlex.join(moved)
+    own = script_words(script, kept, module=options.asked.module)
+    typed = shlex.join(["orch", "run", *options.typed, *moved, *own])
+    return [f"{sent} went to {script}, because it comes after it; if orch is meant, type: {typed}"]

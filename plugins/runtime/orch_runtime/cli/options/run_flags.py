@@ -1,0 +1,277 @@
+"""The declarations of the options of `orch run`, with their help texts, defaults and validators.
+
+An option that is declared with `_stored` takes its default from a field of :class:`JobSpec` and is stored in it. A new
+option therefore needs a field and an entry here. Values that depend on other options are computed in
+:mod:`orch_runtime.cli.options.run_options`.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_runtime.cli.options import run_checks as checks
+from orch_runtime.cli.options.launcher_options import on_options
+from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PORT
+
+DEFAULTS = JobSpec(JobName(""))
+COORDINATORS = 3
+
+Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated value
+
+
+def declared() -> list[click.Parameter]:
+    return [
+        _option(
+            "--workers",
+            "N",
+            "Number of workers. Default: as many as the GPUs can hold; without GPUs, as the cores can, up to 4.",
+            type=int,
+        ),
+        _stored(
+            "--procs-per-worker",
+            "K",
+            "Processes per worker, for a model that the script shards over run.mesh(). Each gets a GPU of its own.",
+            checks.processes,
+            type=int,
+        ),
+        _option("--min-workers", "N", "Pause training while there are fewer workers than this.  [1]", type=int),
+        _option(
+            "--max-workers", "N", "Upper limit for `orch scale`. Default: 1024, the most that orch supports.", type=int
+        ),
+        _option(
+            "--shards",
+            "V",
+            "Cut each batch into V parts (shards), even after `orch scale`. Jobs with the same seed and shards end "
+            "with the same weights, bit for bit. 3,5@120: 3 shards, and 5 from step 120 on. Default: one per worker.",
+            envvar="ORCH_SHARDS",
+            callback=_checked_by(checks.reshardings),
+        ),
+        _stored(
+            "--recut-after",
+            "SECONDS",
+            "Cut each batch into fewer shards once a worker has been missing this long, so that the others share it "
+            "evenly, until that worker is back. The weights then depend on when that happens; the summary shows how "
+            "to repeat them. Default: never.",
+            checks.seconds,
+            field="recut_after_s",
+            type=float,
+        ),
+        click.Option(
+            ["--per-worker-batches"],
+            is_flag=True,
+            help="For scripts with the Trainer, Accelerate or Lightning: give each worker a whole batch, as torchrun "
+            "does. The global batch stays as it is at the job's first start. Default: all workers share one batch.",
+        ),
+        _stored("--seed", "S", "Seed of all random numbers.", checks.seed, type=int, envvar="ORCH_SEED"),
+        _stored("--sync", "NAME", "Plugin that exchanges gradients."),
+        click.Option(
+            ["--sync-opt", "sync_options"],
+            metavar="K=V",
+            help="An option of that plugin. Can be given several times.",
+            multiple=True,
+            callback=_checked_by(checks.sync_options),
+        ),
+        _option(
+            "--coordinators",
+            "N",
+            "Number of coordinators: 1, 3, 5, ... Dead workers can be replaced while more than half of the "
+            f"coordinators are alive. With --on they run on different hosts, and 1 stays here.  [{COORDINATORS}]",
+            type=int,
+            default=COORDINATORS,
+            callback=_checked_by(checks.coordinators),
+        ),
+        _stored("--consensus", "NAME", "Plugin that keeps the coordinators in agreement."),
+        _stored("--telemetry", "NAME", "Telemetry plugin. otlp sends to OTEL_EXPORTER_OTLP_ENDPOINT.  [none]"),
+        _stored(
+            "--max-restarts",
+            "N",
+            "Fail the job if one worker needs more than N restarts within 10 minutes.",
+            checks.from_0,
+            type=int,
+        ),
+        _stored(
+            "--check-every", "N", "Check every N steps that all workers have the same state.", checks.from_1, type=int
+        ),
+        _stored(
+            "--step-timeout",
+            "SECONDS|off",
+            "Replace a worker that hangs once the others have waited for it this long. Choose more than the longest "
+            "forward and backward pass takes; a worker's first one is slower than the others. off: only report hangs. "
+            "Default: replace a worker whose GPU hangs, and only report a hang in your script.",
+            _step_timeout,
+            field="step_timeout_s",
+        ),
+        _stored("--device-patience", "SECONDS", "For tests.", checks.seconds, field="device_patience_s", hidden=True),
+        _stored(
+            "--deal",
+            "fluid|equal",
+            "fluid: slow workers get fewer shards. equal: every worker gets the same number. The weights do not depend "
+            "on it.",
+            type=click.Choice(["fluid", "equal"]),
+        ),
+        _stored(
+            "--transport",
+            "auto|links|collective",
+            "How gradients travel. links: through the host's memory and TCP. collective: by NCCL, or gloo on CPUs. "
+            "auto: collective on GPUs. The weights do not depend on it.",
+            type=click.Choice(["auto", "links", "collective"]),
+        ),
+        _stored(
+            "--overlap",
+            "auto|on|off",
+            "Exchange gradients during the backward pass. auto: on GPUs and over slow networks. The weights do not "
+            "depend on it.",
+            type=click.Choice(["auto", "on", "off"]),
+        ),
+        _option(
+            "--checkpoint",
+            "URL|off",
+            "Where to write checkpoints: a folder, or a URL such as s3://bucket/folder.  [in the job's folder]",
+        ),
+        _option(
+            "--checkpoint-every",
+            "N|Ts",
+            f"Write a checkpoint every N steps, or every T seconds.  [{DEFAULTS.checkpoint_every_s:.0f}s]",
+            default=f"{DEFAULTS.checkpoint_every_s:.0f}s",
+            callback=_checked_by(checks.interval),
+        ),
+        _stored("--keep-last", "N", "Keep the newest N checkpoints.", checks.from_1, type=int),
+        _option(
+            "--keep-older",
+            "N",
+            f"Keep N older checkpoints, too, spread over the whole run.  [{DEFAULTS.keep_older}; 0 with --keep-last]",
+            type=int,
+            callback=_checked_by(checks.from_0),
+        ),
+        _stored(
+            "--keep-best",
+            "METRIC",
+            "Keep the checkpoint with the best value of this name that your script logs: the lowest loss or error, the "
+            "highest accuracy. For other names give max:NAME or min:NAME.",
+            checks.metric,
+        ),
+        _stored(
+            "--grace",
+            "SECONDS",
+            "Time from SIGTERM or Ctrl-C until the job is killed, to finish the step and save the state.",
+            checks.seconds,
+            field="grace_s",
+            type=float,
+        ),
+        click.Option(
+            ["--no-integrations", "integrations"],
+            flag_value=False,
+            default=True,
+            help="Leave frameworks alone that the script imports. By default transformers' Trainer trains on orch.",
+        ),
+        click.Option(
+            ["--resume"],
+            is_flag=True,
+            help="Continue from the newest checkpoint of --job, or of this script's newest job. With --checkpoint the "
+            "job may have run on another machine: only its checkpoints are needed.",
+        ),
+        _option(
+            "--resume-from",
+            "CHECKPOINT",
+            "Continue from this checkpoint: its name, as `orch checkpoint ls` shows it, its step, or `best`. The name "
+            "of a run stands for its newest one.",
+        ),
+        click.Option(
+            ["--auto-resume"],
+            is_flag=True,
+            help="As --resume, but begin the job if there is nothing to continue from yet: for platforms that repeat "
+            "the same command after each failure.",
+        ),
+        _option(
+            "--job",
+            "NAME",
+            "Name of the job and of its folder. Default: the script's name and the time.",
+            callback=_checked_by(checks.job_name),
+        ),
+        _option(
+            "--summary",
+            "FILE",
+            "Write a summary of the job to FILE, as JSON.",
+            type=click.Path(path_type=Path),
+            envvar="ORCH_SUMMARY",
+            callback=_checked_by(checks.summary_file),
+        ),
+        click.Option(
+            ["--dashboard"],
+            is_flag=True,
+            help="Serve a live web page for the job. Needs the plugin orch-dashboard-panel.",
+        ),
+        _option(
+            "--dashboard-port",
+            "PORT",
+            f"Port of the web page. If it is in use, the next free one. 0: any free port.  [{DASHBOARD_PORT}]",
+            type=click.IntRange(0, 65_535),
+        ),
+        _option(
+            "--dashboard-host",
+            "ADDRESS",
+            "Address on which the web page can be reached, such as 0.0.0.0 for all of this host. It then asks for a "
+            f"token, which is printed.  [{DASHBOARD_HOST}]",
+        ),
+        _option(
+            "--dashboard-url",
+            "URL",
+            "Where a reverse proxy shows the web page: https://cluster.example/jobs/demo/",
+            callback=_checked_by(checks.page_url),
+        ),
+        *on_options(),
+        click.Option(["-m", "module"], metavar="MODULE", help="Run a module, as in python -m.", expose_value=False),
+    ]
+
+
+def _option(name: str, metavar: str, text: str, **more: Any) -> click.Option:
+    return click.Option([name], metavar=metavar, help=text, **more)
+
+
+def _stored(
+    name: str, metavar: str, text: str, check: Check | None = None, *, field: str | None = None, **more: Any
+) -> click.Option:
+    """Declare an option whose value is stored directly in a :class:`JobSpec` field, which also supplies its default.
+
+    `field` names the field if it differs from the option's name.
+    """
+    field = field or name.removeprefix("--").replace("-", "_")
+    default = getattr(DEFAULTS, field)
+    if default not in (None, ""):
+        text += f"  [{default:g}]" if isinstance(default, float) else f"  [{default}]"
+    callback = None if check is None else _checked_by(check)
+    return click.Option([name, field], metavar=metavar, help=text, default=default, callback=callback, **more)
+
+
+def _step_timeout(option: str, value: str) -> float:
+    """Return the value of ``--step-timeout`` in seconds, or 0 for "off"."""
+    if value == "off":
+        return 0.0
+    try:
+        return checks.seconds(option, float(value))
+    except ValueError:
+        checks.refuse(f"{option} must be a number of seconds or off, not {value!r}")
+
+
+def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:
+    def callback(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+        is_nothing = value in (None, "") and is_default(ctx, param.name)
+        return value if is_nothing else check(as_given(ctx, param), value)
+
+    return callback
+
+
+def is_default(ctx: click.Context, name: str | None) -> bool:
+    """Return whether an option has its default value because the user did not set it."""
+    return name is not None and ctx.get_parameter_source(name) is click.core.ParameterSource.DEFAULT
+
+
+def as_given(ctx: click.Context, param: click.Parameter) -> str:
+    """Return the name under which the user set a parameter: its flag or its environment variable."""
+    assert param.name is not None
+    is_variable = ctx.get_parameter_source(param.name) is click.core.ParameterSource.ENVIRONMENT
+    return str(param.envvar) if is_variable else param.opts[0]

@@ -1,0 +1,373 @@
+"""The two-phase parser for the command line of `orch run`.
+
+Phase one finds where orch's own options end: at SCRIPT, at `-m MODULE` or at `--`. Nothing after that is parsed, so a
+script may have flags with any name. Phase two passes orch's part to click, which accepts exact names only, and then has
+the chosen plugins validate their options. Each error is one sentence that quotes the value, with exit code 2.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from orch_core import plugins
+from orch_core.contracts.errors import PluginError
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import NEWEST, JobSpec
+from orch_core.extras import install_command
+from orch_runtime import torchrun_hint
+from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
+from orch_runtime.cli.options import run_checks as checks
+from orch_runtime.cli.options.launcher_options import On
+from orch_runtime.cli.options.launcher_options import read as read_on
+from orch_runtime.cli.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
+from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, location_of
+
+if TYPE_CHECKING:
+    from orch_runtime.cli.resume.find_checkpoints import Resumed
+
+_SEVERAL = "for several hosts use --on ssh:HOST,HOST, --on slurm, --on kubernetes or --on ray"
+_LEAVE_OUT = "leave it out"
+OF_TORCHRUN = {
+    "--nproc-per-node": "use --workers N",
+    "--nnodes": _SEVERAL,
+    "--node-rank": _SEVERAL,
+    "--master-addr": _SEVERAL,
+    "--master-port": _SEVERAL,
+    "--rdzv-backend": _SEVERAL,
+    "--rdzv-endpoint": _SEVERAL,
+    "--rdzv-id": _SEVERAL,
+    **dict.fromkeys(("--standalone", "--rdzv-conf", "--local-addr", "--role", "--monitor-interval"), _LEAVE_OUT),
+    **dict.fromkeys(("--no-python", "--run-path", "--start-method"), _LEAVE_OUT),
+    **dict.fromkeys(("--log-dir", "--redirects", "--tee", "--local-ranks-filter"), _LEAVE_OUT),
+}
+# These three options have the names of `JobSpec` fields, but different types.
+STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}
+WAYS_TO_RESUME = ("--resume", "--resume-from", "--auto-resume")
+DASHBOARD_TELEMETRY = "otlp"  # the telemetry plugin that the dashboard needs
+
+
+@dataclass(frozen=True, slots=True)
+class RunOptions:
+    """A validated `orch run` command line, with defaults filled in."""
+
+    asked: JobSpec  # the job's spec, except for its name
+    typed: tuple[str, ...] = ()  # the arguments before the script, as typed
+    coordinators: int = COORDINATORS
+    job: str | None = None  # None generates a name
+    summary: Path | None = None  # absolute
+    dashboard_port: int | None = None  # None: no dashboard
+    dashboard_host: str = DASHBOARD_HOST
+    dashboard_url: str = ""  # the dashboard's URL behind a reverse proxy
+    resumed: "Resumed | None" = None  # the job to resume, if any
+    auto_resume: bool = False  # start a new job if there is nothing to resume
+    on: On | None = None  # where the workers run; None means on this host
+
+    def spec(self, name: str) -> JobSpec:
+        """Return the `JobSpec` that these options give a job with this name."""
+        return replace(self.asked, name=JobName(name))
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """An `orch run` command line split into orch's own options, the script or module, and the script's arguments."""
+
+    own: tuple[str, ...]
+    script: str | None
+    module: bool
+    args: tuple[str, ...]
+
+
+def run_command(execute: Callable[[RunOptions], int]) -> click.Command:
+    """Build the `run` subcommand, which calls `execute` with the validated options to get its exit code."""
+    return RunCommand(execute)
+
+
+def parse_run(argv: Sequence[str]) -> RunOptions:
+    """Parse and validate the arguments that follow `orch run`, without starting a job.
+
+    Raises click.UsageError or PluginError for invalid arguments, and click's Exit for `--help`.
+    """
+    seen: list[RunOptions] = []
+
+    def keep(options: RunOptions) -> int:
+        seen.append(options)
+        return 0
+
+    run_command(keep).main(list(argv), prog_name="orch run", standalone_mode=False)
+    if not seen:
+        raise click.exceptions.Exit(0)
+    return seen[0]
+
+
+class RunCommand(click.Command):
+    """The click command for `orch run [OPTIONS] SCRIPT [ARGS]...`, which leaves everything after SCRIPT unparsed."""
+
+    def __init__(self, execute: Callable[[RunOptions], int]) -> None:
+        super().__init__(
+            "run",
+            params=declared(),
+            callback=lambda **_: None,
+            help="Train SCRIPT on several workers, of this host or of others (--on). If one dies, the others continue "
+            "and it is replaced. Everything after SCRIPT is passed to your script.",
+            options_metavar="[OPTIONS]",
+            context_settings={
+                "help_option_names": ["-h", "--help"],
+                "token_normalize_func": _with_dashes,
+                "max_content_width": 120,
+            },
+        )
+        self._execute = execute
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        split = split_run(args, _takes_value(self.params))
+        ctx.meta["split"] = split
+        try:
+            super().parse_args(ctx, list(split.own))
+        except click.NoSuchOption as error:
+            if instead := OF_TORCHRUN.get(error.option_name):
+                words = [word.partition("=")[0] for word in split.own]
+                typed = next((word for word in words if _with_dashes(word) == error.option_name), error.option_name)
+                checks.refuse(
+                    f"{typed} is an option of torchrun: for a script written for torchrun, use "
+                    f"`{torchrun_hint.for_arguments(args)}`; with `orch run`, {instead}"
+                )
+            raise
+        except click.BadParameter as error:
+            if error.param is not None and error.param.envvar and _value_of(error.param.opts[0], split.own) is None:
+                checks.refuse(f"{error.param.envvar} in the environment is wrong: {error.message}")
+            raise
+        return []
+
+    def checked(self, ctx: click.Context) -> RunOptions:
+        return _checked(ctx, ctx.meta["split"])
+
+    def invoke(self, ctx: click.Context) -> int:
+        return self._execute(self.checked(ctx))
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return ["[OPTIONS]", "SCRIPT | -m MODULE", "[ARGS]..."]
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        super().format_options(ctx, formatter)
+        name = _value_of("--sync", ctx.meta["split"].own) or DEFAULTS.sync
+        try:
+            declared = plugins.installed().options("sync", name)
+        except PluginError:
+            return  # --help must work even if the plugin cannot be loaded
+        if declared:
+            with formatter.section(f"Options of --sync {name}, as --sync-opt NAME=VALUE"):
+                formatter.write_dl([(option.name, f"{option.help}  [{option.default}]") for option in declared])
+
+
+def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
+    """Split a command line into orch's own options, the script, and the script's arguments.
+
+    `takes_value` contains the options that consume the following word as their value.
+    """
+    at = 0
+    while at < len(argv):
+        word = argv[at]
+        if word == "-m" or (word.startswith("-m") and not word.startswith("--")):
+            rest = argv[at + 1 :] if word == "-m" else [word[2:], *argv[at + 1 :]]
+            return Split(tuple(argv[:at]), rest[0] if rest else None, True, tuple(rest[1:]))
+        if word == "--":
+            rest = argv[at + 1 :]
+            return Split(tuple(argv[:at]), rest[0] if rest else None, False, tuple(rest[1:]))
+        if not word.startswith("-") or word == "-":
+            return Split(tuple(argv[:at]), word, False, tuple(argv[at + 1 :]))
+        at += 2 if _with_dashes(word) in takes_value else 1
+    return Split(tuple(argv), None, False, ())
+
+
+def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
+    """Return the end of an `orch run` command line: the script or `-m MODULE`, followed by its arguments."""
+    if module:
+        return ("-m", script, *args)
+    return (*(["--"] if script.startswith("-") else []), script, *args)
+
+
+def earlier_submission(job: str | None, script: str) -> JobSpec | None:
+    """Return the spec of the job that `--on` resumes: `job`, or else the newest such job of `script`."""
+    for path in newest_first(home()):
+        if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
+            described = read_description(path)
+            if job is not None or (described.on and described.spec.script == script):
+                return described.spec
+    return None
+
+
+def _checked(ctx: click.Context, split: Split) -> RunOptions:
+    """Build `RunOptions` from click's parsed values, checking the options against each other and the plugins."""
+    given: dict[str, Any] = ctx.params
+    installed = plugins.installed()
+    script = checks.script_to_run(_script(split), module=split.module)
+    location = _location(given.get("checkpoint"))
+    on = read_on(given, lambda name: is_default(ctx, name))
+    resumed = None if on is not None else _resumed(given, given["job"], script, split.args, location)
+    resumes_there = on is not None and (given["resume"] or given["auto_resume"])  # each host searches its checkpoints
+    earlier = earlier_submission(given["job"], script) if resumes_there else resumed
+    if earlier is not None and is_default(ctx, "procs_per_worker"):
+        given = {**given, "procs_per_worker": earlier.procs_per_worker}
+    values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)
+    asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args)
+    if resumed is not None:
+        seed = resumed.seed if is_default(ctx, "seed") else asked.seed
+        asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
+    asked = _with_batches(asked, given, resumed)
+    checks.fits_sharding(asked)
+    checks.fits_recutting(asked)
+    if resumes_there:
+        asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
+    if given.get("dashboard"):
+        asked = replace(asked, telemetry=asked.telemetry or DASHBOARD_TELEMETRY)
+    options = RunOptions(
+        asked,
+        split.own,
+        given.get("coordinators", COORDINATORS),
+        given["job"],
+        given.get("summary"),
+        dashboard_port(given),
+        given.get("dashboard_host") or DASHBOARD_HOST,
+        given.get("dashboard_url") or "",
+        resumed,
+        given.get("auto_resume", False),
+        on,
+    )
+    installed.load("consensus", asked.consensus)
+    if on is not None:
+        installed.load("launch", on.backend)
+    servers = installed.count_servers(asked.sync, asked.sync_options)
+    if options.dashboard_port is not None:
+        installed.load("dashboard", DASHBOARD_PLUGIN)
+    if asked.telemetry:
+        installed.load("telemetry", asked.telemetry)
+    return replace(options, asked=replace(asked, servers=servers))
+
+
+def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `JobSpec` fields for the number of workers and the shard count."""
+    workers, low, high = checks.worker_numbers(
+        given["workers"], given["min_workers"], given["max_workers"], given.get("procs_per_worker", 1)
+    )
+    fixed = given["shards"] is not None
+    cuts = given["shards"] if fixed else ((0, workers),)
+    return {
+        "workers": workers,
+        "min_workers": low,
+        "max_workers": high,
+        "shards": cuts[0][1],
+        "cuts": cuts[1:],
+        "fixed_shards": fixed,
+    }
+
+
+def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | None") -> JobSpec:
+    """Apply `--per-worker-batches` to a spec. The flag fixes the shard count for all runs of a job."""
+    wanted = spec.shards if given["per_worker_batches"] else 0
+    count = wanted if resumed is None else resumed.per_worker_batches
+    if wanted and not count:
+        checks.refuse("the job began without --per-worker-batches, and its global batch cannot change: leave it out")
+    if not count:
+        return spec
+    if spec.cuts or (spec.fixed_shards and spec.shards != count):
+        checks.refuse(f"with --per-worker-batches the job keeps its {count} shards: give --shards {count}, or none")
+    return replace(spec, per_worker_batches=count, shards=count, fixed_shards=True)
+
+
+def _checkpoints(ctx: click.Context, location: str) -> dict[str, Any]:
+    """Return the `JobSpec` fields for the location, interval and retention of checkpoints.
+
+    With `--keep-last`, no older checkpoints are kept by default, because the user has planned disk space for that
+    number.
+    """
+    given = ctx.params
+    if given["keep_best"] and given["checkpoint"] == "off":
+        checks.refuse("--keep-best has no effect with --checkpoint off: leave one of them out")
+    steps, seconds = given["checkpoint_every"]
+    older = given["keep_older"]
+    if older is None:
+        older = DEFAULTS.keep_older if is_default(ctx, "keep_last") else 0
+    return {
+        "checkpoint": location,
+        "checkpoint_every_steps": steps,
+        "checkpoint_every_s": seconds,
+        "keep_older": older,
+    }
+
+
+def _script(split: Split) -> str | None:
+    """Return the script's name, but reject a number that directly follows `--dashboard`: it was meant as a port."""
+    if split.own and split.own[-1] == "--dashboard" and split.script is not None and split.script.isdigit():
+        checks.refuse(f"--dashboard takes no port: use --dashboard --dashboard-port {split.script} instead")
+    return split.script
+
+
+def _resumed(
+    given: Mapping[str, Any], job: str | None, script: str, args: tuple[str, ...], location: str
+) -> "Resumed | None":
+    """Find the job and checkpoints that a resume option selects, or return None if a new job starts.
+
+    `location` is where new checkpoints are written. It is also searched if it was given with `--checkpoint`.
+    """
+    ways = [way for way in WAYS_TO_RESUME if given.get(way.removeprefix("--").replace("-", "_"))]
+    if not ways:
+        return None
+    if len(ways) > 1:
+        checks.refuse(f"{' and '.join(ways)} exclude each other: give one of them")
+    if given["checkpoint"] == "off":
+        checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
+    if not location:
+        checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
+    from orch_runtime.cli.resume import auto_resume, find_checkpoints
+
+    where = location if given["checkpoint"] else None
+    if given["auto_resume"]:
+        return auto_resume.find(home(), where, job, script, args)
+    if where is None:
+        return find_checkpoints.find(home(), job, script, given["resume_from"])
+    return find_checkpoints.find_in(where, job, script, given["resume_from"])
+
+
+def _location(given: str | None) -> str:
+    """Resolve the value of `--checkpoint` to a location, or to "" if checkpoints are disabled.
+
+    Without the option, checkpoints go to the job folder if the local checkpoint plugin is installed.
+    """
+    if given is None:
+        available = plugins.installed().available()
+        known = any((plugin.kind, plugin.name) == ("checkpoint", "local") for plugin in available)
+        return CHECKPOINTS if known else ""
+    return "" if given == "off" else location_of(given)
+
+
+def dashboard_port(given: Mapping[str, Any]) -> int | None:
+    """Return the port of the dashboard, or None without `--dashboard`, which its other options require."""
+    if given.get("dashboard"):
+        return DASHBOARD_PORT if given["dashboard_port"] is None else int(given["dashboard_port"])
+    for what in ("port", "host", "url"):
+        if given.get(f"dashboard_{what}") is not None:
+            checks.refuse(
+                f"--dashboard-{what} has no effect without --dashboard: add --dashboard, or leave out the {what}"
+            )
+    return None
+
+
+def _takes_value(params: Sequence[click.Parameter]) -> frozenset[str]:
+    options = [param for param in params if isinstance(param, click.Option) and not param.is_flag]
+    return frozenset(name for option in options for name in option.opts)
+
+
+def _value_of(option: str, own: Sequence[str]) -> str | None:
+    found = None
+    for at, word in enumerate(own):
+        name, equals, value = word.partition("=")
+        if _with_dashes(name) == option:
+            found = value if equals else own[at + 1] if at + 1 < len(own) else None
+    return found
+
+
+def _with_dashes(name: str) -> str:
+    return name.replace("_", "-")

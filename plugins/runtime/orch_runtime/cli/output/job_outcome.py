@@ -1,0 +1,207 @@
+"""The outcome of an ended job: why it ended, at which step, what was saved, and which command resumes it.
+
+A job whose processes were all killed has no summary. Its outcome is then reconstructed from the files that outlive any
+process: the workers' crash notes, the event log and the checkpoints.
+"""
+
+import json
+import time
+from collections import deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.job import JobFile, JobStatus
+from orch_runtime.agent import folder
+from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.output import resume_command
+from orch_runtime.cli.output.display import lasted
+from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.local.crash_note import last_step
+
+KILLED = "killed"  # all of the job's processes on this host died before writing a summary
+LEFT = "left"  # only this host has left the job
+COORDINATOR, LAUNCHER = "coordinator", "launcher"
+# Files that a running job writes. The latest modification time among them counts as the job's end.
+TRACES = ("notes/*", "logs/*", EVENTS, "agent.log", "coordinator.log", SUMMARY)
+
+
+@dataclass(frozen=True, slots=True)
+class Saved:
+    """The checkpoint from which an ended job would resume."""
+
+    name: str
+    step: int | None
+    earlier: bool = False  # written by an earlier run, and this run did not resume from it
+    planned: int | None = None  # total number of steps planned
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """A record of how a job ended on this host and how to resume it. `orch status --json` prints it as `end`."""
+
+    how: str  # KILLED, LEFT, or a JobStatus
+    why: str  # the reason, or "" if `how` needs no explanation
+    step: int | None  # global steps completed
+    at: float  # Unix time, seconds
+    checkpoint: Saved | None
+    command: str  # the command that resumes the job, or "" if it finished
+    part: str = ""  # in a multi-host job, the folder's owner: "agent", "coordinator" or "launcher"
+    mode: str = ""  # see `JobSpec.mode`
+
+    def json(self) -> dict[str, Any]:
+        return asdict(self)
+
+    def words(self) -> list[str]:
+        """Return the lines that show the user what was saved and how to resume; none if the job finished."""
+        if self.how == JobStatus.FINISHED:
+            return []
+        if self.how == KILLED and self.part == LAUNCHER:
+            return [f"to continue: {self.command}"]
+        if self.how == LEFT or (self.how == KILLED and self.part):
+            return [f"to take part again: {self.command}"]
+        if self.mode:
+            return [f"to start the script again, which resumes if it loads its own checkpoint: {self.command}"]
+        saved, way = "nothing is saved", "to begin anew"
+        if self.checkpoint is not None:
+            whose = ", by an earlier run of this job" if self.checkpoint.earlier else ""
+            saved, way = f"saved: step {self.checkpoint.step}{whose}", "to continue"
+        if self.part:  # another host may have newer checkpoints
+            way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
+        return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
+
+
+def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
+    """Return the outcome of the ended job in the folder `path`, with its checkpoint and resume command.
+
+    `summary` is read from the folder if it is not given. Raises ConfigurationError.
+    """
+    described = folder.read_description(path)
+    ended = outcome(path, summary)
+    has_failed = ended.how == JobStatus.FAILED
+    saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed)
+    resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
+    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes)
+    if ended.how == KILLED and described.on:
+        command = resume_command.attaching(described)
+    return replace(ended, checkpoint=saved, command=command)
+
+
+def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
+    """Return how the job in the folder `path` ended, without the checkpoint and resume command.
+
+    Unlike `read`, this does not access the checkpoint store.
+    """
+    described = folder.read_description(path)
+    summary = read_summary(path) if summary is None else summary
+    how, why = _why(described, summary, path)
+    noted = [int(last) for note in path.glob("notes/*") if (last := last_step(note)) is not None]
+    step = max(noted, default=None) if summary is None else int(summary.get("steps", 0))
+    part = "" if "@" not in path.name else "agent" if described.agent_pid else COORDINATOR
+    if described.on and step != 0:
+        part = LAUNCHER
+    written = [file.stat().st_mtime for pattern in TRACES for file in path.glob(pattern)]
+    return End(how, why, step, max(written, default=described.started_at), None, "", part, described.spec.mode)
+
+
+def describe(path: Path) -> list[str]:
+    """Return lines that describe an ended job's outcome and how to resume it, for `orch logs` and `orch dashboard`."""
+    end = read(path)
+    return [f"job {folder.job_of(path)}: {end.how}" + _after(end.step), *because(end), *end.words()]
+
+
+def because(end: End) -> list[str]:
+    """Return a line that states when and why the job ended."""
+    when = time.strftime("%d %b %H:%M", time.localtime(end.at))
+    return [f"it ended {lasted(time.time() - end.at)} ago ({when})" + (f": {end.why}" if end.why else "")]
+
+
+def read_summary(path: Path) -> Mapping[str, Any] | None:
+    """Return the job's summary as raw JSON, because an older release may have written it, or None if there is none.
+
+    Raises ConfigurationError if the file cannot be read.
+    """
+    file = path / (OUTCOME if (path / OUTCOME).exists() else SUMMARY)
+    try:
+        found = json.loads(file.read_bytes())
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(f"{file} cannot be read: {error}") from error
+    return found if isinstance(found, dict) else None
+
+
+def last_events(path: Path, count: int, kind: str = "") -> list[dict[str, Any]]:
+    """Return the last `count` events in the job's event log, oldest first, and only those of `kind` if it is given."""
+    wanted = f'"kind": "{kind}' + '"' * bool(kind)
+    try:
+        with (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
+            newest = deque((line for line in lines if wanted in line), count)
+    except OSError:
+        return []
+    found = []
+    for line in newest:
+        with suppress(ValueError):  # the last line may be truncated
+            found.append(json.loads(line))
+    return found
+
+
+def _after(step: int | None) -> str:
+    return "" if step is None else f", step {step}"
+
+
+def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> tuple[str, str]:
+    if summary is None and described.on:
+        return KILLED, f"no coordinator answers, but its workers may train on ({described.on})"
+    if summary is None and not described.agent_pid:
+        return LEFT, "this coordinator ended before the job did"
+    if summary is None:
+        why = f"its agent (pid {described.agent_pid}) has ended without a summary: it was killed, or the host went down"
+        return KILLED, why
+    if summary.get("left"):
+        return LEFT, "this host has left the job, which continues if other hosts can run its workers"
+    match how := str(summary.get("status", JobStatus.FAILED)):
+        case JobStatus.FAILED:
+            return how, _failure(summary, path)
+        case JobStatus.STOPPED:
+            return how, "by orch stop"
+        case JobStatus.INTERRUPTED:
+            return how, "by Ctrl-C or a signal"
+    return how, ""
+
+
+def _failure(summary: Mapping[str, Any], path: Path) -> str:
+    """Return a failed job's error message from its summary, or from its events if the summary is an older format."""
+    failure = summary.get("failure")
+    if isinstance(failure, dict):
+        return f"{failure.get('worker')}: {failure.get('message')}"
+    return "".join(str(event.get("text", "")) for event in last_events(path, 1, "failed"))
+
+
+def _saved(path: Path, described: JobFile, *, has_failed: bool) -> Saved | None:
+    """Return the checkpoint that `--resume` would use, or None.
+
+    A checkpoint in a remote store is identified from the event log, to avoid waiting for the network.
+    """
+    if scheme_of(described.spec.checkpoint):
+        words = "".join(str(event.get("text", "")) for event in last_events(path, 1, "checkpoint")).split()
+        names = [word for word in words if manifests.step_of(word) is not None] or described.spec.resume[-1:]
+        return Saved(names[0], manifests.step_of(names[0])) if names else None
+    try:
+        stored = next((stored for stored in find_checkpoints.of_folder(path) if stored.resumed() is not None), None)
+    except (OrchError, OSError):
+        return None  # the plugin or the disk is unavailable
+    if stored is None or (found := stored.resumed()) is None:
+        return None
+    name = found.names[-1]
+    run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
+    is_ours = manifests.run_of(name) == run or name in described.spec.resume
+    if found.has_finished and not (is_ours and has_failed):
+        return None
+    planned = manifests.planned(stored.runs.next.manifest) if stored.runs.next is not None else None
+    return Saved(name, found.step, not is_ours, planned)

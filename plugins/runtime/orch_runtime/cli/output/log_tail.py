@@ -1,0 +1,59 @@
+"""Incremental reading of the log files in a job's folder."""
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import worker_and_local_rank, worker_order
+from orch_runtime.agent.spawn.log_pump import Lines
+
+READ_SIZE = 1024 * 1024
+
+
+class LogTail:
+    """A reader that passes the lines which were appended to files to `show`, with the name of their file."""
+
+    def __init__(self, show: Callable[[str, str], None]) -> None:
+        self._show = show
+        self._at: dict[Path, int] = {}
+        self._lines: dict[Path, Lines] = {}
+
+    def skip(self, paths: Iterable[Path]) -> None:
+        """Ignore what the files contain now."""
+        self._at |= {path: path.stat().st_size for path in paths}
+
+    def read(self, paths: Iterable[Path]) -> None:
+        """Show the complete lines that are new in the files. Raises ConfigurationError."""
+        for path in paths:
+            lines = self._lines.setdefault(path, Lines())
+            while data := self._next(path):
+                if text := lines.feed(data, 0.0):
+                    self._show(path.stem, text)
+
+    def end(self) -> None:
+        """Show the last lines, which have no newline."""
+        for path, lines in self._lines.items():
+            if text := lines.end():
+                self._show(path.stem, text)
+
+    def _next(self, path: Path) -> bytes:
+        try:
+            with path.open("rb") as file:
+                file.seek(self._at.get(path, 0))
+                data = file.read(READ_SIZE)
+        except OSError as error:
+            raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
+        self._at[path] = self._at.get(path, 0) + len(data)
+        return data
+
+
+def worker_logs(folder: Path, *, all_ranks: bool = False) -> list[Path]:
+    """Return the paths of a job's worker logs, sorted by slot and incarnation. By default only local rank 0 counts."""
+    found = []
+    for path in (folder / "logs").glob("[ws]*.out"):
+        try:
+            worker, local_rank = worker_and_local_rank(path.stem)
+            found.append((worker_order(worker), local_rank, path))
+        except ValueError:
+            continue
+    return [path for _, local_rank, path in sorted(found) if all_ranks or not local_rank]

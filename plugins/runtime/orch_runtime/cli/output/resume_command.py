@@ -1,0 +1,68 @@
+"""Construction of the command line that resumes a job, from the command line that started it."""
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.job import JobFile
+from orch_runtime.cli.options.run_options import RunOptions, script_words
+
+RESUME = "--resume"
+REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
+
+
+def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
+    """Return the arguments after `orch` that resume a job started with these options.
+
+    They include `--job`, because the same script may have a newer job by the time they are used.
+    """
+    if options.asked.mode:
+        return as_typed()  # the script finds its own checkpoint
+    script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
+    return (subcommand, RESUME, "--job", job, *_kept(options.typed), *script)
+
+
+def as_typed() -> tuple[str, ...]:
+    """Return the current command's arguments. Repeating them makes `orch agent` or `orch worker` rejoin its job."""
+    return tuple(click.get_current_context().find_root().obj or ())
+
+
+def typed(job: JobFile, *, resumes: bool = True) -> str:
+    """Return a shell command that resumes a job, for the user to copy. If `resumes` is false, omit `--resume`."""
+    spec = job.spec
+    words = job.again or ("run", RESUME, "--job", spec.name, *script_words(spec.script, spec.args, module=spec.module))
+    if not resumes:
+        words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
+    program = _program()
+    if job.directory in ("", os.getcwd()):
+        return shlex.join([program, *words])
+    program = os.path.abspath(program) if os.sep in program else program
+    return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
+
+
+def attaching(job: JobFile) -> str:
+    """Return a shell command that restarts the submitting host's agent of an unfinished job of `orch run --on`."""
+    return typed(job) if job.spec.cluster is None else f"orch attach --job {job.job}"  # earlier releases stored less
+
+
+def _kept(words: Sequence[str]) -> Iterator[str]:
+    skipped = 0
+    for word in words:
+        name, equals, _ = word.partition("=")
+        if skipped:
+            skipped -= 1
+        elif (name := name.replace("_", "-")) in REPLACED:
+            skipped = 0 if equals else REPLACED[name]
+        else:
+            yield word
+
+
+def _program() -> str:
+    """Return the program name for a suggested command: `orch`, or the path by which this `orch` was invoked."""
+    called = sys.argv[0]
+    return called if Path(called).name == "orch" and shutil.which("orch") != called else "orch"

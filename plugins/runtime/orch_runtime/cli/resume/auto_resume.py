@@ -1,0 +1,109 @@
+"""The implementation of ``--auto-resume``, with which the same command both starts and resumes a job.
+
+The flag is for platforms that repeat a command without knowing whether checkpoints exist. A new job therefore starts
+only if it is certain that there is nothing to resume. An unreachable store, an unmounted disk and damaged files can all
+look like an empty store. Here they make the command fail, and the next start tries again.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import click
+from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_after_delay, wait_fixed
+
+from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_runtime.agent import folder
+from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
+
+BACK_S = 300.0  # how long to wait for a store; after a power cut the network may return later than this host
+AGAIN_S = 5.0  # between two attempts
+
+
+def find(root: Path, location: str | None, job: str | None, script: str, args: Sequence[str]) -> Resumed | None:
+    """Return the job and checkpoints to resume, or None if a new job should start.
+
+    `location` is the value of ``--checkpoint``, if given. If `job` is None, the newest jobs with the same script and
+    arguments are considered. Raises ConfigurationError, or Unreachable if the store does not respond within `BACK_S`.
+    """
+    patiently = Retrying(
+        retry=retry_if_exception_type(Unreachable),
+        wait=wait_fixed(AGAIN_S),
+        stop=stop_after_delay(BACK_S),
+        before_sleep=_report_retry,
+        reraise=True,
+    )
+    return patiently(_find, root, location, job, script, tuple(args))
+
+
+def _find(root: Path, location: str | None, job: str | None, script: str, args: tuple[str, ...]) -> Resumed | None:
+    paths = [] if job is None else [root / job]
+    if job is None and location is None:
+        paths = [path for path in folder.newest_first(root) if find_checkpoints.is_of(path, script, args)]
+    if living := next(filter(folder.is_living, paths), None):
+        raise ConfigurationError(f"job {living.name} is running already: orch status --job {living.name} shows it")
+    choose = find_checkpoints.first if job is not None else find_checkpoints.best
+    if resumed := choose(_everything(location, job, script, args, paths)):
+        return _in_its_location(resumed, location)
+    found = [stored.runs for stored in _everything(location, job, script, args, paths)]
+    if damaged := next((runs.damaged for runs in found if runs.damaged), ""):
+        raise ConfigurationError(f"no checkpoint can be used: {damaged}; to begin anew, leave out --auto-resume")
+    if not any(runs.all for runs in found) and (lost := next(filter(_has_saved, paths), None)):
+        raise ConfigurationError(
+            f"job {lost.name} has written checkpoints, and now there are none: mount their disk if it is not mounted,"
+            f" or remove {lost} to begin anew"
+        )
+    return None
+
+
+def _everything(
+    location: str | None, job: str | None, script: str, args: tuple[str, ...], paths: Sequence[Path]
+) -> Iterator[StoredRuns]:
+    """Yield the stored runs of the matching jobs: first from `location`, then from those of the job folders `paths`."""
+    if location is not None:
+        above, jobs = find_checkpoints.jobs_in(location)
+        if above != location:
+            job = job or jobs[0]
+        for name in jobs if job is None else {job} & {*jobs}:
+            stored = find_checkpoints.in_location(above, name)
+            if job is not None or _is_of(stored, script, args):
+                yield stored
+    for path in paths:
+        yield from find_checkpoints.of_folder(path)
+
+
+def _is_of(stored: StoredRuns, script: str, args: tuple[str, ...]) -> bool:
+    manifest = stored.runs.meant.manifest if stored.runs.meant else stored.runs.newest_manifest
+    return (manifest.get("script"), manifest.get("args")) == (script, manifests.digest(args))
+
+
+def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
+    if location is not None and location.rstrip("/") not in _names(resumed):
+        raise ConfigurationError(
+            f"job {resumed.job} has reached step {resumed.step}, but its checkpoints are not in {location}: continue it"
+            f" without --checkpoint, or choose another --job"
+        )
+    return resumed
+
+
+def _names(resumed: Resumed) -> tuple[str, str]:
+    """Return the two ``--checkpoint`` values that denote a resumed job's location: without and with the job's name."""
+    there = resumed.checkpoint.rstrip("/")
+    return there, f"{there}/{resumed.job}"
+
+
+def _has_saved(path: Path) -> bool:
+    """Return whether the event logs in a job folder show that any run completed a checkpoint."""
+    for events in (path / EVENTS, *path.glob(f"{PREVIOUS}*/{EVENTS}")):
+        with suppress(OSError), events.open(encoding="utf-8") as lines:
+            if any('"kind": "checkpoint"' in line for line in lines):
+                return True
+    return False
+
+
+def _report_retry(state: RetryCallState) -> None:
+    if state.attempt_number == 1 and state.outcome is not None:
+        click.echo(f"orch: {state.outcome.exception()}; waiting for it for {BACK_S / 60:.0f} minutes", err=True)

@@ -1,0 +1,428 @@
+"""The leader's main loop: take over the cluster state, then repeatedly collect statuses, decide, commit and publish.
+
+There is one loop with one commit in flight, and nothing is published before it is committed. The gRPC handlers post
+statuses and commands, and the loop takes them in between two commits. :mod:`orch_runtime.protocol.leader.leader_state`
+tracks the statuses and draws the conclusions. Statuses are dropped when the leadership ends, because all live processes
+send theirs again to the next leader.
+
+The loop shares its thread with consensus and with all streams. So it takes its turn with the streams
+(:mod:`orch_runtime.coordinator.turnstile`), and with many workers it rests for up to 50 ms between two rounds, unless
+an agent reports a death.
+
+If no worker or agent reports for 3 s while the job trains, the leader resigns (:meth:`Leadership.resign`), because they
+may be able to reach another replica. The timeout doubles with each consecutive resignation, because they may also all
+be dead.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from orch_core import failpoints, telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
+from orch_core.contracts.consensus import Consensus, Leadership
+from orch_core.contracts.errors import ConfigurationError, LeadershipLost
+from orch_core.contracts.ids import CoordinatorId
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import AgentStatus, ProcessState, Status, WorkerStatus
+from orch_runtime.coordinator.consensus_membership import ConsensusMembership
+from orch_runtime.coordinator.election_monitor import ElectionMonitor
+from orch_runtime.coordinator.publisher import Publisher
+from orch_runtime.coordinator.status_document import saved_at
+from orch_runtime.protocol.leader import next_cluster_state
+from orch_runtime.protocol.leader.leader_state import HEARD_LIMIT, PENDING_S, Clock, LeaderState
+from orch_runtime.protocol.leader.pluggable_rules import Rules
+
+PROGRESS_S = 0.1  # progress is published at most this often
+HEARTBEAT_INTERVAL_S = 0.5  # ... and this often if nothing has changed, or the job is large
+LARGE_JOB_HEARTBEAT_S = 2.0  # to the workers of a large job
+MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader shows up quickly
+REST_S = 200e-6  # between two rounds of the loop, for each worker: about ten times what a round costs
+RESTS_FROM = 9  # workers
+COMMANDS_LIMIT = 16
+RESIGN_AFTER_S = 3.0  # the leader resigns after this long without a status; doubles each time in a row
+RESIGN_AFTER_LIMIT_S = 60.0
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Command:
+    name: str
+    args: Mapping[str, str]
+    revision: asyncio.Future[int]  # of the committed cluster state that includes the command
+
+
+class Leader:
+    """A coordinator's leader role, which runs the leader loop whenever consensus elects this replica.
+
+    While the replica is not the leader, `post` and `remind` are ignored and `command` raises LeadershipLost.
+    """
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        spec: JobSpec,
+        board: Publisher,
+        elections: ElectionMonitor,
+        *,
+        started_at: float,
+        replaces_lost_replicas: bool = False,
+        alone: bool = False,
+        wall: Clock = time.time,
+        clock: Clock = time.monotonic,
+        rules: Rules | None = None,
+        first: ClusterState | None = None,
+    ) -> None:
+        """Set up the role. `first` is the cluster state to begin with if the log has none, instead of a new job's."""
+        self._first = first or next_cluster_state.initial_cluster_state(spec, started_at)
+        self._consensus = consensus
+        self._spec = spec
+        self._board = board
+        self._elections = elections
+        self._started_at = started_at
+        self._replaces = replaces_lost_replicas
+        self._alone = alone
+        self._wall = wall
+        self._clock = clock
+        self._rules = rules or Rules()
+        self._leader_term: _LeaderLoop | None = None
+        self._resigned = 0  # consecutive terms that ended with a resignation
+
+    async def run(self) -> None:
+        """Wait to be elected, lead until the leadership is lost, and repeat until cancelled."""
+        while True:
+            leadership = await self._consensus.lead()
+            began_ns = self._elections.began_ns
+            logger.info("event=leading term=%d", leadership.term)
+            is_alone = self._alone and len(self._consensus.status().voters) <= 1
+            judge = LeaderState(self._clock, self._rules.decide, alone=is_alone)
+            leader_term = _LeaderLoop(leadership, self._consensus, self._board, judge, self._clock, self._wall)
+            leader_term.rules, leader_term.replaces_lost_replicas = self._rules, self._replaces
+            if (cluster := self._spec.cluster) is not None and cluster.coordinators:
+                leader_term.membership = ConsensusMembership(self._consensus, cluster.coordinators)
+            leader_term.patience_s = min(RESIGN_AFTER_S * 2.0**self._resigned, RESIGN_AFTER_LIMIT_S)
+            try:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(_until_lost(leadership), name="until-lost")
+                    cluster_state = await leader_term.begin(self._first, self._spec, self._started_at)
+                    telemetry.past_span(
+                        telemetry.ELECTION, began_ns, time.time_ns(), attributes={"term": leadership.term}
+                    )
+                    self._leader_term = leader_term
+                    self._board.open(leadership.term, cluster_state)
+                    await leader_term.run_loop()
+            except* LeadershipLost as lost:
+                logger.warning("event=leadership-lost term=%d why=%r", leadership.term, str(lost.exceptions[0]))
+            finally:
+                self._leader_term = None
+                self._resigned = self._resigned + 1 if leader_term.resigned else 0
+                self._board.close()
+                self._elections.began_ns = time.time_ns()
+                leader_term.end()
+
+    def post(self, status: Status) -> None:
+        """Pass a worker's or agent's status to the leader loop. Only the newest status of each process counts."""
+        if self._leader_term is not None:
+            self._leader_term.post(status)
+
+    def remind(self, client: str, cluster_state: ClusterState) -> None:
+        """Pass the leader loop a cluster state that a client holds and this leader does not know."""
+        if self._leader_term is not None:
+            self._leader_term.remind(client, cluster_state)
+
+    async def command(self, name: str, args: Mapping[str, str]) -> int:
+        """Execute a user command and return the revision of the committed cluster state that includes it.
+
+        Raises LeadershipLost if this replica is not, or stops being, the leader, and ConfigurationError if the command
+        is invalid or too many are queued.
+        """
+        if self._leader_term is None:
+            raise LeadershipLost("this replica does not lead")
+        return await self._leader_term.command(name, args)
+
+
+class _LeaderLoop:
+    """The leader loop for one term, with the state that is discarded when the term ends."""
+
+    def __init__(
+        self,
+        leadership: Leadership,
+        consensus: Consensus,
+        board: Publisher,
+        judge: LeaderState,
+        clock: Clock,
+        wall: Clock,
+    ) -> None:
+        self._leadership = leadership
+        self._consensus = consensus
+        self._board = board
+        self._judge = judge
+        self._clock = clock
+        self._wall = wall
+        self.patience_s = RESIGN_AFTER_S
+        self.resigned = False
+        self.rules = Rules()
+        self.replaces_lost_replicas = False
+        self.membership: ConsensusMembership | None = None  # if the coordinators move
+        self._commands: deque[_Command] = deque()
+        self._wake, self._urgent = asyncio.Event(), asyncio.Event()
+        self._woke_at = clock()
+        self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
+        self._news = True  # something was received or committed since progress was last published
+
+    # ---------------------------------------------------------------------------------------- what others call
+
+    def post(self, status: Status) -> None:
+        if not self._judge.post(status):
+            who = status.worker if isinstance(status, WorkerStatus) else status.agent
+            logger.warning("event=status-dropped who=%s why=%r", who, f"more than {HEARD_LIMIT} processes report")
+        if isinstance(status, AgentStatus):
+            known = self._judge.agents.get(status.agent)
+            ended = (report for report in status.processes if report.state is not ProcessState.RUNNING)
+            if known is not None and any(report not in known.status.processes for report in ended):
+                self._urgent.set()
+        self._wake.set()
+
+    def remind(self, client: str, cluster_state: ClusterState) -> None:
+        self._judge.remind(client, cluster_state)
+        self._wake.set()
+
+    async def command(self, name: str, args: Mapping[str, str]) -> int:
+        if len(self._commands) >= COMMANDS_LIMIT:
+            raise ConfigurationError("the leader has too many commands to carry out: try again in a moment")
+        command = _Command(name, args, asyncio.get_running_loop().create_future())
+        self._commands.append(command)
+        self._wake.set()
+        return await command.revision
+
+    def end(self) -> None:
+        """Fail all queued commands with LeadershipLost."""
+        for command in self._commands:
+            if not command.revision.done():
+                command.revision.set_exception(LeadershipLost("this replica leads no more"))
+        self._commands.clear()
+
+    # ------------------------------------------------------------------------------------------------ the loop
+
+    async def begin(self, first: ClusterState, spec: JobSpec, started_at: float) -> ClusterState:
+        """Take over the existing cluster state, or else `first`, then commit and return it."""
+        term, known = self._leadership.term, self._leadership.document
+        cluster_state = first if known is None else codec.decode(ClusterState, known)
+        cluster_state = next_cluster_state.next_run(cluster_state, spec, started_at) or cluster_state
+        name = secrets.token_hex(4) if self._judge.alone else ""
+        return await self._commit(next_cluster_state.took_over(cluster_state, term, self._wall(), name))
+
+    async def run_loop(self) -> None:
+        """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
+        judge = self._judge
+        while True:
+            await self._wait()
+            self._woke_at = self._clock()
+            self._collect_statuses()
+            if (recalled := judge.recall(self._wall(), secrets.token_hex(4))) is not None:
+                await self._publish(recalled)
+            if not judge.listens():
+                await self._execute_commands()
+                await self._replace_lost_replicas()
+                while (cluster_state := judge.decide(self._wall())) is not None:
+                    await self._publish(cluster_state)
+                    self._publish_progress()  # the heartbeat, which a series of commits must not hold up
+                    self._wake.set()
+                    await self._wait()
+                    self._collect_statuses()
+                await self._move_coordinators()
+            self._publish_progress()
+            if self._should_resign():
+                self.resigned = True
+                logger.warning("event=resigned why='no worker or agent reports: they may reach another coordinator'")
+                await self._leadership.resign()
+
+    def _should_resign(self) -> bool:
+        """Return whether the job is training but no status has arrived for `patience_s`."""
+        assert self._judge.cluster_state is not None
+        trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
+        since = max(self._judge.heard_at, self._judge.observed.leading_since)
+        return trains and not self.resigned and self._judge.now - since > self.patience_s
+
+    async def _wait(self) -> None:
+        """Wait until there is something to decide.
+
+        The judge's clock advances by a limited amount per round. Because the loop queues behind the statuses that have
+        arrived, a leader that cannot keep up does not take their senders for silent.
+        """
+        wait_s, workers = self._judge.wait_s, len(self._judge.workers)
+        rest_s = min(REST_S * workers, PENDING_S) if workers >= RESTS_FROM else 0.0
+        if rest_s:
+            await _until_set(self._urgent, rest_s)
+        await _until_set(self._wake, wait_s - rest_s)
+        await self._board.turnstile.wait()
+        self._wake.clear()
+        self._urgent.clear()
+
+    def _collect_statuses(self) -> None:
+        consensus, known = self._consensus.status(), {*self._judge.workers}
+        refused = () if self.replaces_lost_replicas or self.membership else consensus.refused
+        unheard = {*consensus.unheard} - {*consensus.learners}  # a learner may still be starting
+        self._news |= self._judge.hear(unheard, refused)
+        for worker in self._judge.workers.keys() - known:
+            status = self._judge.workers[worker].status
+            logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
+
+    async def _execute_commands(self) -> None:
+        """Execute the queued commands in order, with at most one new cluster state each."""
+        assert self._judge.cluster_state is not None
+        while self._commands:
+            command = self._commands[0]
+            try:
+                revision = await self._execute(command.name, command.args)
+            except ConfigurationError as error:
+                if not command.revision.done():
+                    command.revision.set_exception(error)
+            else:
+                if not command.revision.done():
+                    command.revision.set_result(revision)
+            self._commands.popleft()
+
+    async def _execute(self, name: str, args: Mapping[str, str]) -> int:
+        """Execute one command and return the revision that includes it. Raises ConfigurationError if it is invalid."""
+        assert self._judge.cluster_state is not None
+        cluster_state = self.rules.command(self._judge.cluster_state, name, args, self._wall())
+        if name == "evict" and "coordinator" in args:
+            await self._leadership.replace(CoordinatorId(args["coordinator"]))
+        if cluster_state.revision != self._judge.cluster_state.revision:
+            await self._publish(cluster_state)
+        logger.info("event=command name=%s args=%r", name, dict(args))
+        return cluster_state.revision
+
+    async def _move_coordinators(self) -> None:
+        """Make the next change to the group of coordinators, if they move and one is due."""
+        judge = self._judge
+        assert judge.cluster_state is not None
+        if self.membership is not None and not judge.cluster_state.status.final:
+            new = await self.membership.step(judge.cluster_state, judge.observed, judge.now, self._wall())
+            if new is not None:
+                await self._publish(new)
+
+    async def _replace_lost_replicas(self) -> None:
+        """Evict replicas that have lost their logs, if a single agent runs all coordinators.
+
+        Their folders are then on the same disk. An empty folder is therefore really lost, not merely unmounted, and no
+        `orch evict` is needed.
+        """
+        for replica in self._consensus.status().refused if self.replaces_lost_replicas else ():
+            try:
+                await self._execute("evict", {"coordinator": replica})
+            except ConfigurationError as error:
+                logger.debug("event=not-replaced coordinator=%s why=%r", replica, str(error))
+
+    # -------------------------------------------------------------------------------------- commit and publish
+
+    async def _publish(self, cluster_state: ClusterState) -> None:
+        self._board.put(await self._commit(cluster_state))
+        self._news = True
+
+    async def _commit(self, cluster_state: ClusterState) -> ClusterState:
+        before = self._judge.cluster_state
+        ends = cluster_state.finished is not None and before is not None and before.finished is None
+        if ends:
+            failpoints.reach("before-end-commit")
+        began = self._clock()
+        await self._leadership.commit(codec.encode(cluster_state))
+        took = self._clock() - began
+        if ends:
+            failpoints.reach("after-end-commit")
+        self._judge.committed(cluster_state)
+        telemetry.RAFT_COMMIT_DURATION.record(took)
+        _log_changes(before, cluster_state, self._clock() - self._woke_at)
+        return cluster_state
+
+    def _publish_progress(self) -> None:
+        """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
+        now = self._clock()
+        since = now - self._showed_at
+        assert self._judge.cluster_state is not None
+        if since < (PROGRESS_S if self._news and not self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S):
+            return
+        self._showed_at, self._news = now, False
+        interval_s = LARGE_JOB_HEARTBEAT_S if self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S
+        to_workers = now - self._showed_workers_at >= interval_s
+        if to_workers:
+            self._showed_workers_at = now
+        progress = self.rules.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)
+        self._board.show(progress, to_workers=to_workers)
+        self._measure(self._judge.cluster_state, now)
+
+    def _measure(self, cluster_state: ClusterState, now: float) -> None:
+        if now - self._measured_at >= MEASURED_S:
+            self._measured_at = now
+            telemetry.hurry()
+        telemetry.PARTITIONS.set(len(cluster_state.partitions))
+        telemetry.OUT_OF_SERVICE.set(len(cluster_state.out_of_service))
+        if (view := cluster_state.view) is not None:
+            telemetry.VIEW.number.set(view.number)
+            has_ended = cluster_state.job.mode and cluster_state.status is JobStatus.WAITING  # it waits for hosts
+            telemetry.VIEW.members.set(0 if has_ended else len(view.members))
+            telemetry.VIEW.wanted.set(len(cluster_state.seats))
+        gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
+        for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age
+            telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
+        living = {*cluster_state.living_members}
+        for report, agent in self._judge.observed.reports() if cluster_state.job.mode else ():
+            if report.worker in living:  # only its agent reports for such a worker
+                telemetry.HEARTBEAT_AGE.set(self._judge.now - agent.at, {"orch.worker": report.worker})
+        if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
+            # Before the first checkpoint, the age counts from the first step: that much training would be lost.
+            telemetry.CHECKPOINT_AGE.set(
+                max(0.0, self._wall() - (saved_at(cluster_state) or cluster_state.first_step_at))
+            )
+            speed = max((heard.status.steps_per_s for heard in self._judge.workers.values()), default=0.0)
+            if every_s := cluster_state.job.checkpoint_every_s or (
+                speed and cluster_state.job.checkpoint_every_steps / speed
+            ):
+                telemetry.CHECKPOINT_INTERVAL.set(every_s)
+
+
+async def _until_set(event: asyncio.Event, timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
+async def _until_lost(leadership: Leadership) -> None:
+    await leadership.lost()
+    raise LeadershipLost("another replica leads, or a majority cannot be reached")
+
+
+def _log_changes(before: ClusterState | None, cluster_state: ClusterState, took_s: float) -> None:
+    """Log each new event in `cluster_state`, and record a telemetry span if the view has changed."""
+    new = cluster_state.events_total - (before.events_total if before else cluster_state.events_total)
+    for event in cluster_state.events[-new:] if new > 0 else ():
+        logger.info("event=%s text=%r revision=%d", event.kind, event.text, cluster_state.revision)
+    view = cluster_state.view
+    if view is None or (before is not None and before.view is not None and before.view.number == view.number):
+        return
+    if before is None:
+        return  # an earlier leader has recorded this view's span
+    end, trace = time.time_ns(), None
+    if view.cause.is_failure:
+        trace = telemetry.trace_of(telemetry.RECOVERY, cluster_state.job.name, cluster_state.started_at, view.number)
+    telemetry.past_span(
+        telemetry.VIEW_CHANGE,
+        end - int(took_s * 1e9),
+        end,
+        trace=trace,
+        parent=0 if trace is None else trace.root,
+        attributes={
+            "view": int(view.number),
+            "members": len(view.members),
+            "cause": view.cause.value,
+            "reason": view.reason,
+        },
+    )

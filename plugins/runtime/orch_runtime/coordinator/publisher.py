@@ -1,0 +1,151 @@
+"""The leader's published cluster state and progress, and the client streams that read them.
+
+A stream has no queue. It remembers which revision and which progress it sent last, and takes the newest when it is
+ready for more. A slow receiver therefore costs no memory and sees only current values.
+
+Whatever has a row for each worker, and goes to each worker or host, costs the square of the job's size. So in a large
+job (`ClusterState.is_large`) nothing of that kind is sent while nothing happens, and the rest is compressed:
+
+* A commit that only records how far training has come goes to the agents every ADVANCES_S, and to no worker.
+* One that only concerns slots or events reaches the workers with their next heartbeat. At the start there is such a
+  commit for each worker.
+* The agents of the workers' hosts get the progress without the workers' rows.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import fields, replace
+from enum import Enum, auto
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import Term
+from orch_core.contracts.status import Progress
+from orch_runtime.coordinator.turnstile import Turnstile
+from orch_runtime.rpc.wire import Update
+
+ADVANCES_S = 30.0  # the agents' copies count the lost steps if all coordinators are lost together with the members
+_ADVANCES = ("revision", "reached", "reached_evaluations", "reached_at")
+_MINOR = (*_ADVANCES, "places", "assignments", "restarts", "partitions", "recoveries", "events", "events_total")
+
+
+class Audience(Enum):
+    """The kinds of clients, which receive different forms of the cluster state and the progress."""
+
+    WORKER = auto()
+    HOST = auto()  # an agent that runs a part of the workers
+    USER = auto()  # the agent of `orch run`, which shows the whole job
+
+
+class Publisher:
+    """The newest committed cluster state and the newest progress, as published by the leader.
+
+    The board is open while this replica leads. Progress is not committed to consensus.
+    """
+
+    def __init__(self) -> None:
+        self.term: Term | None = None  # None: closed
+        self.cluster_state: ClusterState | None = None
+        self.progress: Progress | None = None
+        self.turnstile = Turnstile()
+        self._state_bytes: dict[bool, bytes] = {}  # is it the short form for workers? -> encoded cluster state
+        self._progress_bytes: dict[Audience, bytes] = {}
+        self._state_numbers = dict.fromkeys(Audience, 0)  # count the cluster states that open streams must send
+        self._workers_lag = False  # they lack a minor change
+        self._progress_numbers = dict.fromkeys(Audience, 0)
+        self._changed = {audience: asyncio.Event() for audience in Audience}
+
+    def open(self, term: Term, cluster_state: ClusterState) -> None:
+        """Start publishing for a new leader term, beginning with `cluster_state`."""
+        self.term, self.cluster_state = term, None
+        self.progress, self._progress_bytes = None, {}
+        self.put(cluster_state)
+
+    def put(self, cluster_state: ClusterState) -> None:
+        """Publish a newly committed cluster state."""
+        before, self.cluster_state, self._state_bytes = self.cluster_state, cluster_state, {}
+        if before is None or not cluster_state.is_large or _differ(before, cluster_state, beyond=_MINOR):
+            self._workers_lag = False
+            self._announce(self._state_numbers, *Audience)
+        elif _differ(before, cluster_state, beyond=_ADVANCES):
+            self._workers_lag = True
+            self._announce(self._state_numbers, Audience.HOST, Audience.USER)
+        elif before.reached_at // ADVANCES_S != cluster_state.reached_at // ADVANCES_S:
+            self._announce(self._state_numbers, Audience.HOST, Audience.USER)
+
+    def show(self, progress: Progress, *, to_workers: bool = True) -> None:
+        """Publish new progress to agents, and to workers if `to_workers` is set. Workers use it only as a heartbeat."""
+        self.progress, self._progress_bytes = progress, {}
+        self._announce(self._progress_numbers, Audience.HOST, Audience.USER, *[Audience.WORKER] * to_workers)
+        if to_workers and self._workers_lag:
+            self._workers_lag = False
+            self._announce(self._state_numbers, Audience.WORKER)
+
+    def close(self) -> None:
+        """End all streams, because this replica is no longer the leader."""
+        self.term = None
+        self._wake(*Audience)
+
+    async def read(self, audience: Audience) -> AsyncIterator[Update]:
+        """Yield the current cluster state, then the newest state and progress as they change, until the term ends."""
+        term, sent = self.term, (-1, -1)
+        while self.term is not None and self.term == term:
+            if sent == (self._state_numbers[audience], self._progress_numbers[audience]):
+                await self._changed[audience].wait()
+                continue
+            await self.turnstile.wait()
+            if self.term != term:
+                return
+            before, sent = sent, (self._state_numbers[audience], self._progress_numbers[audience])
+            yield self._update(audience, term, has_state=sent[0] != before[0], has_progress=sent[1] != before[1])
+
+    def _update(self, audience: Audience, term: Term, *, has_state: bool, has_progress: bool) -> Update:
+        """Build a message. Each form of a value is encoded once, when the first stream needs it."""
+        state, short = self.cluster_state, audience is Audience.WORKER
+        assert state is not None
+        if has_progress and self.progress is not None and audience not in self._progress_bytes:
+            progress = self.progress
+            if short:
+                progress = Progress(progress.step)
+            elif audience is Audience.HOST and state.is_large:
+                progress = replace(progress, workers=())
+            self._progress_bytes[audience] = _encode(progress, compress=state.is_large)
+        shown = self._progress_bytes.get(audience, b"") if has_progress else None
+        if not has_state:
+            return Update(None, shown, term, large=state.is_large)
+        if short not in self._state_bytes:
+            self._state_bytes[short] = _encode(for_workers(state) if short else state, compress=state.is_large)
+        addresses = tuple(replica.address for replica in state.coordinators)
+        return Update(self._state_bytes[short], shown, term, state.revision, state.lineage, addresses, state.is_large)
+
+    def _announce(self, numbers: dict[Audience, int], *audiences: Audience) -> None:
+        for audience in audiences:
+            numbers[audience] += 1
+        self._wake(*audiences)
+
+    def _wake(self, *audiences: Audience) -> None:
+        for audience in audiences:
+            self._changed[audience].set()
+            self._changed[audience] = asyncio.Event()
+
+
+def for_workers(cluster_state: ClusterState) -> ClusterState:
+    """Return the short form of the cluster state that workers receive, which omits history and alert settings."""
+    return replace(
+        cluster_state,
+        views=cluster_state.views[-1:],
+        past_views=(),
+        events=(),
+        recoveries=(),
+        deaths=(),
+        dashboard=None,
+    )
+
+
+def _differ(one: ClusterState, other: ClusterState, *, beyond: tuple[str, ...]) -> bool:
+    """Return whether two cluster states differ in a field other than those in `beyond`."""
+    return any(getattr(one, f.name) != getattr(other, f.name) for f in fields(one) if f.name not in beyond)
+
+
+def _encode(value: ClusterState | Progress, *, compress: bool) -> bytes:
+    return codec.compress(codec.encode(value)) if compress else codec.encode(value)

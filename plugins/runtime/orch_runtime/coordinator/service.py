@@ -1,0 +1,208 @@
+"""The coordinator's gRPC handlers, which authenticate and decode requests and stream the leader's updates.
+
+The handlers make no decisions about the job; the leader loop does.
+"""
+
+import asyncio
+import json
+import logging
+import os
+import time
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.consensus import Committed, Consensus
+from orch_core.contracts.errors import ConfigurationError, LeadershipLost, MalformedMessage
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_id
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_runtime.coordinator.leader_loop import Leader
+from orch_runtime.coordinator.publisher import Audience, Publisher
+from orch_runtime.coordinator.status_document import coordinators, status_json
+from orch_runtime.coordinator.voting_messages import say
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.folder_transfer import send_archive
+from orch_runtime.rpc.tls_mismatch import difference
+from orch_runtime.rpc.v1 import control_pb2 as pb
+from orch_runtime.rpc.v1 import control_pb2_grpc
+
+ARGS_LIMIT = 64 * 1024  # bytes
+MISFITS_LIMIT = 16
+ELECTION_S = 0.2  # a request during an election is answered when that is over, or after this time
+ELECTION_LOOK_S = 0.004
+
+logger = logging.getLogger(__name__)
+
+Context = Any  # grpc.aio.ServicerContext of untyped stubs
+
+
+class Service(control_pb2_grpc.CoordinatorServicer):
+    """The gRPC service through which workers, agents and the command line talk to one replica."""
+
+    def __init__(
+        self, job: JobFile, consensus: Consensus, board: Publisher, leader: Leader, archive: Path | None = None
+    ) -> None:
+        self._job = job
+        self._archive = archive  # of the script's folder
+        self._consensus = consensus
+        self._board = board
+        self._leader = leader
+        self._newest: Committed | None = None
+        self._read_newest: ClusterState | None = None  # `_newest`, decoded on demand
+        self._misfits: set[str] = set()  # callers reported for disagreeing with this process about --insecure
+
+    async def follow(self) -> None:
+        """Track the newest committed cluster state, to answer status requests while this replica is not the leader."""
+        async for committed in self._consensus.watch():
+            self._newest, self._read_newest = committed, None
+
+    async def Report(self, requests: AsyncIterator[pb.StatusUp], context: Context) -> None:  # noqa: N802
+        """Receive a client's statuses and stream updates back while this replica leads, then redirect the client."""
+        who = await self._authenticate(context)
+        if await self._leads():
+            logger.info("event=stream-opened who=%s", who)
+            reader = asyncio.create_task(self._read(requests, who), name=f"report {who}")
+            try:
+                async for update in self._board.read(_audience(who)):
+                    await context.write(wire.pack_update(update))
+            finally:
+                reader.cancel()
+                await asyncio.gather(reader, return_exceptions=True)
+                logger.info("event=stream-closed who=%s", who)
+        await context.write(wire.pack_redirect(self._leader_address()))
+
+    @property
+    def cluster_state(self) -> ClusterState | None:
+        """The newest cluster state that this replica knows to be committed, or None."""
+        return self._board.cluster_state if self._board.term is not None else self._committed()
+
+    async def Inspect(self, request: pb.InspectRequest, context: Context) -> pb.InspectReply:  # noqa: N802
+        await self._authenticate(context)
+        board = self._board
+        leads = board.term is not None
+        status = status_json(
+            self._job,
+            os.getpid(),
+            self._consensus.status(),
+            self.cluster_state,
+            board.progress if leads else None,
+            time.time(),
+        )
+        return pb.InspectReply(version=wire.VERSION, status=codec.encode(status))
+
+    async def Command(self, request: pb.CommandRequest, context: Context) -> pb.CommandReply:  # noqa: N802
+        who = await self._authenticate(context)
+        try:
+            revision = await self._leader.command(request.name, _args(request))
+        except LeadershipLost:
+            return pb.CommandReply(version=wire.VERSION, redirect=True, leader=self._leader_address())
+        except (ConfigurationError, MalformedMessage) as error:
+            logger.warning("event=command-refused who=%s name=%r why=%r", who, request.name, str(error))
+            return pb.CommandReply(version=wire.VERSION, error=str(error))
+        return pb.CommandReply(version=wire.VERSION, revision=revision)
+
+    async def FetchFolder(self, request: pb.FolderRequest, context: Context) -> None:  # noqa: N802
+        await self._authenticate(context)
+        if self._archive is not None:
+            await send_archive(self._archive, context)
+
+    async def _read(self, requests: AsyncIterator[pb.StatusUp], who: str) -> None:
+        try:
+            async for message in requests:
+                if _is_worker(who):  # agents are few, and report the deaths
+                    await self._board.turnstile.wait()
+                try:
+                    match wire.unpack_status(message):
+                        case ClusterState() as cluster_state:
+                            self._leader.remind(who, cluster_state)
+                        case status:
+                            self._leader.post(_checked(status))
+                except MalformedMessage as error:
+                    logger.warning("event=status-malformed who=%s why=%r", who, str(error))
+        except grpc.RpcError as error:
+            logger.debug("event=stream-broken who=%s why=%r", who, str(error))
+
+    async def _authenticate(self, context: Context) -> str:
+        """Return the caller's name. Abort the call if it does not carry the job's token."""
+        given: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
+        who = str(given.get(wire.WHO_KEY, "?"))[:64]
+        if wire.MISFIT_KEY in given:
+            self._report_misfit(who, context.peer())
+        if not wire.knows(self._job.token, given.get(wire.TOKEN_KEY, "")):
+            logger.warning("event=token-refused who=%r peer=%s", who, context.peer())
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is not this job's")
+        return who
+
+    def _report_misfit(self, who: str, address: str) -> None:
+        """Warn that a caller disagrees with this process about `--insecure`.
+
+        No token is needed to trigger the warning, so it is printed once per caller, for a limited number of callers.
+        """
+        if who not in self._misfits and len(self._misfits) < MISFITS_LIMIT:
+            self._misfits.add(who)
+            say(f"{who!r} at {address} {difference(insecure=not self._job.insecure)}")
+
+    async def _leads(self) -> bool:
+        """Return whether this replica leads, waiting up to ELECTION_S if no leader is known yet."""
+        loop = asyncio.get_running_loop()
+        patience = loop.time() + ELECTION_S
+        # Consensus signals only this replica's own election, not that of another.
+        while self._board.term is None and not self._leader_address() and loop.time() < patience:  # noqa: ASYNC110
+            await asyncio.sleep(ELECTION_LOOK_S)
+        return self._board.term is not None
+
+    def _leader_address(self) -> str:
+        """Return the leader's address, or "" if the leader is unknown or is this replica."""
+        status = self._consensus.status()
+        if status.leader in (None, status.id):
+            return ""
+        return next((row.address for row in coordinators(self._job, self.cluster_state) if row.id == status.leader), "")
+
+    def _committed(self) -> ClusterState | None:
+        if self._read_newest is None and self._newest is not None:
+            self._read_newest = codec.decode(ClusterState, self._newest.document)
+        return self._read_newest
+
+
+def _audience(who: str) -> Audience:
+    return Audience.WORKER if _is_worker(who) else Audience.USER if who == wire.MAIN_AGENT else Audience.HOST
+
+
+def _is_worker(who: str) -> bool:
+    try:
+        slot_and_incarnation(WorkerId(who))
+    except ValueError:
+        return False
+    return True
+
+
+def _checked(status: Status) -> Status:
+    """Return `status` after validating its worker ids, which the leader relies on. Raises MalformedMessage."""
+    match status:
+        case WorkerStatus():
+            workers = [status.worker]
+        case AgentStatus():
+            workers = [report.worker for report in status.processes]
+            workers += [worker_id(slot, 1) for slot in (status.offer.places if status.offer is not None else ())]
+    for worker in workers:
+        if not _is_worker(worker):
+            raise MalformedMessage(f"{worker!r} is not a worker id")
+    return status
+
+
+def _args(request: pb.CommandRequest) -> dict[str, str]:
+    if len(request.args) > ARGS_LIMIT:
+        raise MalformedMessage(f"the arguments of a command are larger than {ARGS_LIMIT} bytes")
+    try:
+        args = json.loads(request.args or b"{}")
+    except (ValueError, RecursionError) as error:
+        raise MalformedMessage(f"the arguments of a command are not JSON: {error}") from error
+    if not isinstance(args, dict) or not all(isinstance(value, str) for value in args.values()):
+        raise MalformedMessage("the arguments of a command should be an object of strings")
+    return args

@@ -1,0 +1,188 @@
+"""Pure functions that build the output of `orch status --json` as one replica sees it.
+
+Every key is always present, even if its value is unknown.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Replica, Slot
+from orch_core.contracts.consensus import ConsensusStatus
+from orch_core.contracts.ids import GlobalStep
+from orch_core.contracts.job import CoordinatorAddress, JobFile
+from orch_core.contracts.status import Progress, WorkerProgress
+from orch_runtime.checkpoints import manifests
+from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.protocol.time_estimate import remaining_s
+
+EVENTS_SHOWN = 10
+
+
+def status_json(
+    job: JobFile,
+    pid: int,
+    consensus: ConsensusStatus,
+    cluster_state: ClusterState | None,
+    progress: Progress | None,
+    wall: float,
+) -> dict[str, Any]:
+    """Return this replica's answer to `orch status --json`.
+
+    `cluster_state` is None if no leader has written one yet. `progress` is None if this replica is not the leader; the
+    answer is then marked stale. `wall` is Unix time in seconds.
+    """
+    cluster_state = cluster_state or initial_cluster_state(job.spec, job.started_at)
+    return {
+        "version": 1,
+        "job": job.job,
+        "by": consensus.id,
+        **_cluster_state(cluster_state),
+        "checkpoint": _checkpoint(cluster_state, wall),
+        **_progress(
+            progress if progress is not None and _has_position(progress) else unheard(cluster_state, progress),
+            cluster_state,
+        ),
+        "remaining_s": None if progress is None else remaining_s(cluster_state, progress, wall),
+        "leader": consensus.leader,
+        "term": consensus.term,
+        "quorum": consensus.quorum,
+        "stale": progress is None or not consensus.quorum,
+        "coordinators": [_coordinator(row, pid, consensus) for row in coordinators(job, cluster_state)],
+        "survives": _hosts_to_lose(cluster_state, consensus),
+        "manager": _manager(cluster_state),
+        "dashboard": None if cluster_state.dashboard is None else cluster_state.dashboard.agent,
+        "mode": job.spec.mode,
+        "procs_per_worker": job.spec.procs_per_worker,
+        "end": None,  # `orch status` fills this in when the job is over
+    }
+
+
+def coordinators(job: JobFile, cluster_state: ClusterState | None) -> Sequence[CoordinatorAddress | Replica]:
+    """Return the job's current coordinators: those of the cluster state if they move, and otherwise the job file's."""
+    return cluster_state.coordinators if cluster_state is not None and cluster_state.coordinators else job.coordinators
+
+
+def _hosts_to_lose(cluster_state: ClusterState, consensus: ConsensusStatus) -> int | None:
+    """Return how many arbitrary hosts can be lost at once without losing the quorum; None without `--on`."""
+    if cluster_state.job.cluster is None:
+        return None
+    answering = {*consensus.voters} - {*consensus.unheard, *consensus.refused}
+    return max(0, len(answering) - len(consensus.voters) // 2 - 1) if cluster_state.coordinators else 0
+
+
+def _manager(cluster_state: ClusterState) -> str | None:
+    """Return the agent that starts and replaces hosts, "user" without a launcher, or None if nobody does."""
+    cluster = cluster_state.job.cluster
+    if cluster is not None and not cluster.backend:
+        return "user"
+    return None if cluster is None else cluster_state.manager
+
+
+def _coordinator(row: CoordinatorAddress | Replica, pid: int, consensus: ConsensusStatus) -> dict[str, Any]:
+    """Return the status row of one coordinator.
+
+    A replica is certain only about itself, so the client asks all replicas and merges their rows.
+    """
+    known = {"id": row.id, "address": row.address, "host": row.host if isinstance(row, Replica) else None}
+    if row.id == consensus.id:
+        return {**known, "pid": pid, "role": consensus.role}
+    role = "leader" if row.id == consensus.leader else "refused" if row.id in consensus.refused else "unknown"
+    return {**known, "pid": None, "role": role}
+
+
+def saved_at(cluster_state: ClusterState) -> float | None:
+    """Return the Unix time at which this job's newest checkpoint was completed.
+
+    Return None if there is no checkpoint, or if its event has dropped out of the cluster state.
+    """
+    return next((event.at for event in reversed(cluster_state.events) if event.kind == "checkpoint"), None)
+
+
+def _checkpoint(cluster_state: ClusterState, wall: float) -> dict[str, Any] | None:
+    """Return the name, step and age of the newest checkpoint, or None if there is none.
+
+    The age is None if no event records the checkpoint, as for one from the job that this job resumes.
+    """
+    if not cluster_state.named_checkpoints:
+        return None
+    name, at = cluster_state.named_checkpoints[-1], saved_at(cluster_state)
+    return {"name": name, "step": manifests.step_of(name), "age_s": None if at is None else max(0.0, wall - at)}
+
+
+def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
+    return {
+        "status": cluster_state.status.value,
+        "view": codec.to_json(cluster_state.view),
+        "checkpoints": list(cluster_state.named_checkpoints),
+        "revision": cluster_state.revision,
+        "started_at": cluster_state.started_at,
+        "wanted": cluster_state.wanted,
+        "min_workers": cluster_state.job.min_workers,
+        "max_workers": cluster_state.job.max_workers,
+        "formed": cluster_state.formed,
+        "views": cluster_state.views_total,
+        "restarts": cluster_state.restarts,
+        "leader_changes": cluster_state.leader_changes,
+        "lost_steps": cluster_state.lost_steps,
+        "stop": cluster_state.stop,
+        "finished": codec.to_json(cluster_state.finished),
+        "failure": codec.to_json(cluster_state.failure),
+        "partitions": codec.to_json(cluster_state.partitions),
+        "out_of_service": codec.to_json(cluster_state.out_of_service),
+        "events": codec.to_json(_latest(cluster_state.events)),
+    }
+
+
+def _latest(events: Sequence[Event]) -> Sequence[Event]:
+    """Return the most recent events, keeping only the newest checkpoint event.
+
+    With short epochs, checkpoint events would otherwise crowd out all others.
+    """
+    newest = next((event for event in reversed(events) if event.kind == "checkpoint"), None)
+    return [event for event in events if event.kind != "checkpoint" or event is newest][-EVENTS_SHOWN:]
+
+
+def _has_position(progress: Progress) -> bool:
+    """Return whether a live worker has reported how far training has come."""
+    return bool(progress.step) or progress.cursor is not None
+
+
+def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Progress:
+    """Estimate the job's progress from the cluster state, for when no worker reports a step.
+
+    `progress`, if given, supplies the worker and agent rows; its workers hold no training state.
+    """
+    view, checkpoints = cluster_state.view, cluster_state.named_checkpoints
+    saved = manifests.step_of(checkpoints[-1]) if checkpoints else None
+    step = cluster_state.finished.steps if cluster_state.finished else max(view.at_step if view else 0, saved or 0)
+    known = progress or Progress(workers=tuple(_worker(slot) for slot in cluster_state.filled))
+    return Progress(
+        GlobalStep(step),
+        first_step_at=cluster_state.first_step_at,
+        workers=known.workers,
+        agents=known.agents,
+        unhosted=known.unhosted,
+    )
+
+
+def _progress(progress: Progress, cluster_state: ClusterState) -> dict[str, Any]:
+    live = {
+        name: codec.to_json(getattr(progress, name))
+        for name in (
+            *("step", "epoch", "means", "evaluated", "evaluated_at"),
+            *("samples_per_s", "steps_per_s", "first_step_at", "training"),
+        )
+    }
+    addresses = cluster_state.addresses_of_hosts
+    hosts = [
+        {"name": a.host, "address": addresses.get(a.host), "room": a.room, "workers": a.workers, "free": a.free}
+        for a in progress.agents
+    ]
+    workers = [codec.to_json(worker) for worker in progress.workers]
+    return {**live, "workers": workers, "hosts": hosts, "unhosted": progress.unhosted}
+
+
+def _worker(slot: Slot) -> WorkerProgress:
+    pid = None if slot.state is IncarnationState.GONE else slot.pid
+    return WorkerProgress(slot.worker, pid, slot.host, slot.state.value, shards=(), step=None)

@@ -1,0 +1,92 @@
+"""Merging of the files that writers have filled, and thinning of old steps. One process per job folder may do this."""
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from orch_core.curves.file_format import MERGED, OPEN, Block, encode, merge, read_file, sliced
+from orch_core.filesystem import write_atomically
+
+STEPS_PER_FILE = 4096
+FILES_AT_ONCE = 8
+REWRITTEN_BYTES = 512 * 1024  # a larger merged file gets no more rows, which bounds the cost of one merge
+SIZE_LIMIT = 256 * 1024 * 1024  # bytes of all runs in one job folder
+FEW_ROWS, FEW_NUMBERS = 16, 256  # so small a block is not thinned out, which protects rare values such as evaluations
+
+
+def full_files(run: Path) -> list[Path]:
+    """Return the open files in a run's folder whose writers have begun a later one."""
+    files = sorted(run.glob(OPEN))
+    newest = {file.name.rpartition("-")[0]: file for file in files}
+    return [file for file in files if file not in newest.values()]
+
+
+def compact(files: Sequence[Path], size_limit: int = SIZE_LIMIT) -> None:
+    """Move the rows of open files, to which nothing appends any more, into the merged files of their runs.
+
+    Raises OSError and ConfigurationError. No row is lost then.
+    """
+    for index in range(0, len(files), FILES_AT_ONCE):
+        _merge_files(files[index : index + FILES_AT_ONCE])
+    if files:
+        _thin_out(files[0].parent.parent, size_limit)
+
+
+def _merge_files(files: Sequence[Path]) -> None:
+    parts: defaultdict[tuple[Path, int], list[Block]] = defaultdict(list)
+    for file in files:
+        run = file.parent
+        for block in read_file(file):
+            for number in range(block.step[0] // STEPS_PER_FILE, block.step[-1] // STEPS_PER_FILE + 1):
+                parts[run, number * STEPS_PER_FILE].append(block)
+    for (run, first), blocks in parts.items():
+        target = _target(run, first)
+        _replace(target, _within(merge([*read_file(target), *blocks]), first))
+    for file in files:
+        file.unlink(missing_ok=True)
+
+
+def _target(run: Path, first: int) -> Path:
+    """Return the merged file that takes new rows for the steps from `first` on."""
+    files = sorted(run.glob(f"steps-{first:012d}-*.jsonl"))
+    if files and files[-1].stat().st_size < REWRITTEN_BYTES:
+        return files[-1]
+    return run / f"steps-{first:012d}-{len(files):06d}.jsonl"
+
+
+def _within(blocks: Iterable[Block], first: int) -> Iterator[Block]:
+    """Yield the parts of `blocks` that belong into the merged file that begins with the step `first`."""
+    for block in blocks:
+        begin, end = bisect_left(block.step, first), bisect_left(block.step, first + STEPS_PER_FILE)
+        if begin < end:
+            yield sliced(block, slice(begin, end))
+
+
+def _thin_out(curves: Path, size_limit: int) -> None:
+    """Drop every second row of the largest old files until all fit. The newest half of the limit keeps every step."""
+    old: dict[Path, int] = {}
+    total = 0
+    for file in sorted(curves.glob(f"*/{MERGED}"), reverse=True):
+        size = file.stat().st_size
+        if total > size_limit // 2:
+            old[file] = size
+        total += size
+    while total > size_limit and old:
+        file = max(reversed(old), key=old.__getitem__)
+        before, size = old.pop(file), _replace(file, map(_halved, read_file(file)))
+        total -= before - size
+        if size < before:
+            old[file] = size
+
+
+def _halved(block: Block) -> Block:
+    is_small = len(block.step) <= FEW_ROWS and len(block.step) * len(block.values) <= FEW_NUMBERS
+    return block if is_small else sliced(block, slice(None, None, 2))
+
+
+def _replace(file: Path, blocks: Iterable[Block]) -> int:
+    """Replace the content of a merged file, and return its new size."""
+    content = b"".join(map(encode, blocks))
+    write_atomically(file, content, mode=0o600, temporary=file.with_name("merging.tmp"))
+    return len(content)

@@ -1,0 +1,162 @@
+"""The ring buffer in shared memory through which a worker passes its rows to its agent.
+
+Writing a row needs no system call, and the row survives the worker's death. Every worker records, so no duty has to
+move when one dies.
+
+The memory has four counters, each changed by one side only, and then a stream of records. A row is its step, its time
+and its values, in 8 bytes each. A layout, which describes the rows after it, is its negated length and a JSON list.
+The worker advances `WRITTEN` only after whole records, and never overwrites what the agent has not taken.
+"""
+
+import json
+import logging
+import os
+import time
+from collections import defaultdict
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache
+from struct import Struct
+
+from orch_core.curves.file_format import EVALUATION, RESUME, STEP, VERSION, Block
+from orch_runtime.local.shared_memory import SharedMemory, attach
+
+VARIABLE = "ORCH_CURVES"  # has the `address` of a worker's buffer
+CAPACITY = 4 * 1024 * 1024  # bytes; 100,000 steps with three values each
+WRITTEN, TAKEN = 0, 1  # counters of bytes
+REQUESTED, ANSWERED = 2, 3  # counters of flushes
+FLUSH_S, POLL_S = 5.0, 0.002
+
+_HEAD = 32  # bytes of the counters
+_END = _HEAD + CAPACITY
+_NUMBER = Struct("q")
+
+_Layout = tuple[str | int, ...]  # kind, view, leads, checkpoint, and the names
+
+logger = logging.getLogger(__name__)
+
+
+class CurveWriter:
+    """The worker's side of the buffer at `address`. Raises OSError if it cannot be mapped, and never after that."""
+
+    def __init__(self, address: str) -> None:
+        path, _, self._wakeup = address.partition(" ")
+        self._memory = attach(path, _END)
+        self._counters = memoryview(self._memory)[:_HEAD].cast("q")
+        self._layout: _Layout = ()
+        self._pack = _NUMBER.pack
+        self._has_warned = False
+
+    def step(self, view: int, step: int, values: Mapping[str, float], *, leads: bool = False) -> None:
+        """Record the values of a training step. Where workers differ, those of the one that `leads` the view count."""
+        if values:
+            self._write((STEP, view, leads, "", *values), step, values)
+
+    def evaluation(self, view: int, steps: int, values: Mapping[str, float]) -> None:
+        """Record values that describe the weights after `steps` steps."""
+        if values:
+            self._write((EVALUATION, view, False, "", *values), steps, values)
+
+    def resume(self, steps: int, checkpoint: str) -> None:
+        """Record that this worker has restored `checkpoint`, which has the state after `steps` steps."""
+        self._write((RESUME, 0, False, checkpoint), steps, {})
+
+    def flush(self) -> None:
+        """Wait until the agent has flushed this host's rows to disk. One thread, which need not write, may call this.
+
+        It waits for at most `FLUSH_S`, and not at all while the agent still owes the answer to an earlier call.
+        """
+        counters = self._counters
+        until = time.monotonic() + (FLUSH_S if counters[ANSWERED] == counters[REQUESTED] else 0.0)
+        counters[REQUESTED] += 1
+        with suppress(OSError):  # the agent also looks without being woken
+            pipe = os.open(self._wakeup, os.O_WRONLY | os.O_NONBLOCK)
+            try:
+                os.write(pipe, b"!")
+            finally:
+                os.close(pipe)
+        while counters[ANSWERED] < counters[REQUESTED] and time.monotonic() < until:
+            time.sleep(POLL_S)
+
+    def _write(self, layout: _Layout, step: int, values: Mapping[str, float]) -> None:
+        data = b""
+        if layout != self._layout:
+            self._layout = layout
+            data, self._pack = _encoded(layout), _row(len(values)).pack
+        data += self._pack(step, time.time(), *values.values())
+        counters, size = self._counters, len(data)
+        written = counters[WRITTEN]
+        if written + size - counters[TAKEN] > CAPACITY:
+            self._layout = ()
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning("event=curves-not-recorded step=%d why='the agent does not store them in time'", step)
+            return
+        at = _HEAD + written % CAPACITY
+        if at + size <= _END:
+            self._memory[at : at + size] = data
+        else:
+            self._memory[at:], self._memory[_HEAD : at + size - CAPACITY] = data[: _END - at], data[_END - at :]
+        counters[WRITTEN] = written + size
+
+
+class CurveBuffer:
+    """The agent's side of a new buffer. `wakeup` is the path of a pipe that wakes the agent. Raises OSError."""
+
+    def __init__(self, wakeup: str = "") -> None:
+        self._shared = SharedMemory("orch-curves", _END)
+        self.address = f"{self._shared.path} {wakeup}"
+        self._counters = memoryview(self._shared.memory)[:_HEAD].cast("q")
+        self._layout = b""
+        self._requested = 0
+
+    @property
+    def awaits_flush(self) -> bool:
+        """Whether the worker had asked for a flush, which is still unanswered, when :meth:`note_request` was called."""
+        return self._requested > self._counters[ANSWERED]
+
+    def note_request(self) -> None:
+        """Note the worker's newest request for a flush. Call this before taking the rows that the flush must cover."""
+        self._requested = self._counters[REQUESTED]
+
+    def answer(self) -> None:
+        self._counters[ANSWERED] = self._requested
+
+    def take(self) -> list[Block]:
+        """Remove and return the rows that were written since the last call. A block's steps need not be ascending."""
+        memory, written, taken = self._shared.memory, self._counters[WRITTEN], self._counters[TAKEN]
+        begin = _HEAD + taken % CAPACITY
+        end = begin + written - taken
+        data = memory[begin:end] + memory[_HEAD : max(0, end - CAPACITY)]
+        self._counters[TAKEN] = written
+        rows: defaultdict[bytes, list[tuple[float, ...]]] = defaultdict(list)
+        at, row = 0, None
+        while at < len(data):
+            if (number := _NUMBER.unpack_from(data, at)[0]) < 0:
+                at += _NUMBER.size - number
+                self._layout, row = data[at + number : at], None
+            row = row or _row(len(json.loads(self._layout)) - 4)
+            rows[self._layout].append(row.unpack_from(data, at))
+            at += row.size
+        return [_block(layout, found) for layout, found in rows.items()]
+
+    def close(self) -> None:
+        self._counters.release()
+        self._shared.close()
+
+
+@lru_cache(64)
+def _row(values: int) -> Struct:
+    return Struct(f"qd{values}d")
+
+
+@lru_cache(64)
+def _encoded(layout: _Layout) -> bytes:
+    text = json.dumps(layout).encode()
+    return _NUMBER.pack(-len(text)) + text
+
+
+def _block(layout: bytes, rows: list[tuple[float, ...]]) -> Block:
+    kind, view, leads, checkpoint, *names = json.loads(layout)
+    steps, times, *columns = map(list, zip(*rows, strict=True))
+    return Block(VERSION, kind, view, steps, times, dict(zip(names, columns, strict=True)), checkpoint, bool(leads))

@@ -1,0 +1,1 @@
+"""The data plane, which sums gradients over all members of a view."""

@@ -1,0 +1,222 @@
+"""All-reduce rounds whose partial sums are on a device, or are exchanged through a process group.
+
+An *island* is a set of members that share a process group (a *collective*). A round has three stages::
+
+    way out     the collective gives each member a slice of all the island's partials, which it adds on the device;
+                what must leave the island is copied to the host in one transfer
+    the links   a Round with the other islands
+    way back    the sum is copied to the device in one transfer;
+                the collective gives all slices to each member
+
+With a single island nothing is copied. Without a collective each member is its own island, and its slice is the whole
+value.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import ViewBroken
+from orch_runtime.dataplane.device.collective import Collective
+from orch_runtime.dataplane.device.wait_thread import Job, WaitThread
+from orch_runtime.dataplane.reduce import rounds
+from orch_runtime.dataplane.reduce.rounds import Call, Operation, Round, RoundContext, check_mark
+from orch_runtime.dataplane.reduce.widening import is_single
+from orch_runtime.dataplane.tensors.buffer_pool import empty_once
+from orch_runtime.dataplane.tensors.scattered import whole
+from orch_runtime.dataplane.tensors.side_stream import moment, pinned
+from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Kind
+from orch_runtime.dataplane.wire.tree_exchange import AllGather
+from orch_runtime.protocol.sharding import reduction_routes
+from orch_runtime.protocol.sharding.member_tree import Sets
+from orch_runtime.protocol.sharding.summation_tree import Subtree, joined
+
+OUT, BACK = 0, 1
+AHEAD = 2  # buckets on their way out while one is on the links
+
+
+class Island:
+    """The scheduler that makes all `members` of this worker's island call their collective in the same order and step.
+
+    A collective cannot detect mismatched calls, so none is made until all members have answered a roll call on the
+    links.
+    """
+
+    def __init__(
+        self,
+        islands: Sets,
+        members: tuple[int, ...],
+        collective: Collective | None,
+        wait_thread: WaitThread,
+    ) -> None:
+        self.islands, self.members, self.collective, self._wait_thread = islands, members, collective, wait_thread
+        self._absent = 0
+        self._order: deque[tuple[int, int]] = deque()
+        self._ready: dict[tuple[int, int], Job] = {}
+
+    def begin(self, context: RoundContext, buckets: Sequence[int]) -> None:
+        group, lag = context.group, AHEAD if len(self.islands) > 1 else 0
+        assert group is not None
+        turns = sorted((at + way * lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
+        self._order, self._absent = deque((way, bucket) for _, way, bucket in turns), len(self.members) - 1
+        header = Header(Kind.ROLL_CALL, context.step, mark=context.mark)
+        if len(self.islands) == 1:  # it may span any number of hosts
+            AllGather(group, header, lambda _: self._count(self._absent), partial(check_mark, context.mark)).start(b"")
+            return
+        for member in self.members:
+            if member != context.me:
+                group.send(member, header)
+                group.expect(member, header.key, partial(self._answered, member, context.mark))
+
+    def give(self, way: int, bucket: int, job: Job) -> None:
+        self._ready[way, bucket] = job._replace(collective=self.collective is not None)
+        self._submit_ready()
+
+    def close(self) -> None:
+        self._ready.clear()
+
+    def _answered(self, member: int, mark: int, header: Header) -> Fill:
+        check_mark(mark, member, header)
+        yield ()
+        self._count(1)
+
+    def _count(self, present: int) -> None:
+        self._absent -= present
+        self._submit_ready()
+
+    def _submit_ready(self) -> None:
+        while not self._absent and self._order and self._order[0] in self._ready:
+            self._wait_thread.give(self._ready.pop(self._order.popleft()))
+
+
+class DeviceRound:
+    """The counterpart of :class:`Round` for a flat value whose partial sums and result are on a device.
+
+    With `pins`, copies go through pinned host memory. PyTorch never returns that memory to the system, so it is not
+    for the few steps in which a collective is still forming.
+    """
+
+    def __init__(
+        self,
+        call: Call[Operation],
+        context: RoundContext,
+        ended: Callable[[Tensor], None],
+        device: torch.device,
+        by: Island | WaitThread,
+        *,
+        pins: bool,
+    ) -> None:
+        self._call, self._context, self._ended, self._by = call, context, ended, by
+        self._members, self._collective = (
+            (by.members, by.collective) if isinstance(by, Island) else ((context.me,), None)
+        )
+        self._stays = isinstance(by, Island) and len(by.islands) == 1
+        size, count, rank = call.operation.size, len(self._members), self._members.index(context.me)
+        self._sizes = [stop - start for start, stop in pairwise(reduction_routes.slices(size, count))]
+        padded, dtype = count * reduction_routes.width(size, count), call.operation.added_in
+        self._sum = torch.empty(padded, dtype=dtype, device=device) if call.spare is None else call.spare[:padded]
+        self._padded = self._sum.view(count, -1)[rank]
+        self._slice = self._padded[: self._sizes[rank]]
+        self._made = moment(device)
+        self._on_host = partial(pinned, device=device) if pins else empty_once
+        self._leaving: dict[Subtree, Tensor] = {}  # peers may read these and `_arriving` until the barrier completes
+        self._arriving: Tensor | None = None
+
+    def start(self) -> None:
+        self._give(OUT, Job(self._way_out, (lambda: None) if self._stays else self._over_links, self._made))
+        if self._stays:
+            self._come_back()
+
+    def _give(self, way: int, job: Job) -> None:
+        if isinstance(self._by, Island):
+            self._by.give(way, self._call.bucket, job)
+        else:
+            self._by.give(job)
+
+    def _over_links(self) -> None:
+        call, context, chunks = replace(self._call, partials=self._leaving, spare=None), self._context, None
+        if isinstance(self._by, Island):
+            sizes = call.operation.size, rounds.chunk_size(call)
+            chunks = reduction_routes.by_islands(
+                *sizes, context.subtrees, self._by.islands, context.me, context.shards, context.hosts, call.bucket
+            )
+        Round(call, context, self._come_back, self._arriving, chunks).start()
+
+    def _come_back(self, *_: Tensor) -> None:
+        self._give(BACK, Job(self._way_back, lambda: self._ended(self._sum[: self._call.operation.size])))
+
+    # ---------------------------------------------------------------- in the wait thread
+
+    def _way_out(self) -> None:
+        values = {subtree: whole(value).to(self._sum.device) for subtree, value in self._call.partials.items()}
+        if self._collective is not None:
+            values = self._added(self._scattered(self._collective, values))
+        size = len(self._slice)
+        if self._stays:
+            [total] = values.values()
+            self._call.conclude(total, self._context.shards, self._slice)
+        elif size:
+            self._arriving = self._on_host(size, self._sum.dtype)
+            for dtype in {value.dtype for value in values.values()}:
+                subtrees, parts = zip(*(item for item in values.items() if item[1].dtype == dtype), strict=True)
+                here = self._on_host(size * len(parts), dtype).copy_(torch.cat(parts) if parts[1:] else parts[0])
+                self._leaving.update(zip(subtrees, here.split(size), strict=True))
+
+    def _scattered(self, collective: Collective, own: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:
+        """Exchange partial sums within the island, and return this member's slice of each.
+
+        For one dtype after the other, all members send their first partial, then their second, and so on.
+        """
+        context, dtype_of = self._context, self._call.dtype_of
+        values: dict[Subtree, Tensor] = {}
+        everyone = [context.subtrees[member] for member in self._members]
+        for dtype in dict.fromkeys(dtype_of(subtree) for subtrees in everyone for subtree in subtrees):
+            held = [[subtree for subtree in subtrees if dtype_of(subtree) == dtype] for subtrees in everyone]
+            mine, nothing = (
+                held[self._members.index(context.me)],
+                (self._sum.new_empty(0, dtype=dtype), [0] * len(held)),
+            )
+            for turn in range(max(map(len, held))):
+                sent = (own[mine[turn]], self._sizes) if turn < len(mine) else nothing
+                sizes = [len(self._slice) * (turn < len(theirs)) for theirs in held]
+                with _ending_the_view():
+                    parts = collective.scatter(*sent, sizes).split(sizes)
+                values |= {theirs[turn]: part for theirs, part in zip(held, parts, strict=True) if turn < len(theirs)}
+        return values
+
+    def _added(self, values: dict[Subtree, Tensor]) -> dict[Subtree, Tensor]:
+        """Add the received slices in place, as far as they are siblings in the summation tree."""
+        weights = self._call.weights
+
+        def operand(subtree: Subtree) -> Tensor:
+            value = values.pop(subtree)
+            return weights.widened(subtree, [value]) if weights is not None and is_single(subtree) else value
+
+        for left, right, subtree in joined(values, self._context.shards)[0]:
+            values[subtree] = operand(left).add_(operand(right))
+        return values
+
+    def _way_back(self) -> None:
+        if self._arriving is not None:
+            self._slice.copy_(self._arriving)
+        if self._collective is not None:
+            with _ending_the_view():
+                self._collective.gather(self._padded, self._sum)
+
+
+@contextmanager
+def _ending_the_view() -> Iterator[None]:
+    """Convert a collective's RuntimeError into ViewBroken.
+
+    If the cause is this worker's own device, the error recurs when the step is retried over the links.
+    """
+    try:
+        yield
+    except RuntimeError as error:
+        raise ViewBroken(f"the collective has failed: {error}") from None

@@ -1,0 +1,169 @@
+"""The agreement among a view's members on which of them share a process group (a *collective*), and from which step.
+
+Members exchange their states in the step barriers, so all take the same decisions at the same step:
+
+1. Each member names its agent, and reports whether its previous collective is gone. Waiting for that keeps a process at
+   one collective, however quickly views change.
+2. Each *island* forms a collective in the background. An island that fails is dissolved into single members, and the
+   other islands continue.
+
+A collective is not encrypted, and NCCL cannot connect GPUs of one host that are in different containers or cgroups. So
+an island consists of one agent's workers. With ``--insecure`` it is the whole view, unless a host has several agents.
+"""
+
+import json
+import logging
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from orch_runtime.dataplane.device import backends
+from orch_runtime.dataplane.device.collective import FORMING, READY, TIMED_OUT, WAITING, Collective
+from orch_runtime.protocol.sharding.member_tree import Sets, together
+
+BUSY = "busy"  # the state of a member whose previous collective is still being aborted
+MOST_TIMEOUTS = 2  # after this many in a row, a worker no longer tries to form a collective
+MOST_BREAKS = 3  # after this many collectives have broken while in use, the same members use only their links
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class History:
+    """A worker's record of its collectives, which it keeps from one view to the next."""
+
+    last: Collective | None = None
+    failed: frozenset[str] = frozenset()  # the addresses of the last island that could not form
+    why: str = ""  # the reason for that failure
+    timeouts: int = 0
+    breaks: int = 0
+    printed: set[str] = field(default_factory=set)
+
+    def why_not(self, addresses: Sequence[str]) -> str:
+        """Return why another attempt in a view of the members at `addresses` would fail, or "" if it may succeed."""
+        if self.timeouts >= MOST_TIMEOUTS or (self.why and self.failed <= set(addresses)):
+            return self.why
+        if self.breaks >= MOST_BREAKS:
+            return f"it has failed {MOST_BREAKS} times"
+        if self.last is not None and not self.last.is_gone and self.last.is_stuck:
+            return "the previous one could not be aborted"
+        return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where the members of a view run, as far as member `me` knows before the first barrier."""
+
+    me: int
+    addresses: Sequence[str]
+    hosts: Sequence[str]  # of each member
+    agent: str  # of this member
+    insecure: bool
+
+
+class Formation:
+    """One member's part in forming the collectives of a view. Only the script thread may use it."""
+
+    def __init__(self, placement: Placement, device: torch.device, history: History) -> None:
+        self._placement, self._device, self._history = placement, device, history
+        self._has_begun = False
+        self.islands: Sets = tuple((member,) for member in range(len(placement.hosts)))
+        self.collective: Collective | None = None
+        self.is_over = False
+
+    @property
+    def island(self) -> tuple[int, ...]:
+        """The members that share a process group with this one, including itself."""
+        return next(island for island in self.islands if self._placement.me in island)
+
+    @property
+    def has_collectives(self) -> bool:
+        """Whether any island has more than one member."""
+        return any(len(island) > 1 for island in self.islands)
+
+    def report(self) -> str:
+        """Return, for the next barrier, whether this member can form its collective, or how far forming has got."""
+        if self._has_begun:
+            return json.dumps((READY, {}) if self.collective is None else self.collective.status())
+        why = backends.why_not(self._device) or self._history.why_not(self._placement.addresses)
+        is_free = self._history.last is None or self._history.last.is_gone
+        return json.dumps((why or (READY if is_free else BUSY), self._placement.agent))
+
+    def advance(self, reports: Sequence[str]) -> None:
+        """Process the :meth:`report` of every member. It is empty for a member that wants no collective."""
+        if not all(reports):
+            self._print(range(len(reports)), "some of them are configured for the links, or have no accelerator")
+            self.is_over = True
+            return
+        states, details = zip(*map(json.loads, reports), strict=True)
+        if self._has_begun:
+            self._continue(states, details)
+        elif BUSY not in states:
+            self._begin(states, details)
+
+    def _begin(self, states: Sequence[str], agents: Sequence[str]) -> None:
+        where = self._placement
+        self._has_begun, self.islands = True, _islands(where.hosts, agents, insecure=where.insecure)
+        if not self.has_collectives:
+            self._print(range(len(states)), "each of them has its own agent; start one `orch agent` for each host")
+        for island in self.islands:
+            if len(island) > 1 and (why := next((states[one] for one in island if states[one] != READY), "")):
+                self._dissolve(island, why)
+        self.is_over = not self.has_collectives
+        if len(island := self.island) > 1:
+            host = where.hosts[where.me] if where.insecure else ""
+            self.collective = self._history.last = Collective(island.index(where.me), len(island), self._device, host)
+            self.collective.start()
+
+    def _continue(self, states: Sequence[str], keys: Sequence[Any]) -> None:
+        for island in self.islands:
+            theirs = [states[member] for member in island]
+            new = {key: value for member in island for key, value in keys[member].items()}
+            collective = self.collective if self._placement.me in island else None
+            if why := _failure(theirs, has_keys=bool(new)):
+                self._dissolve(island, why)
+                if collective is not None:
+                    collective.release()
+                    self.collective = None
+                    self._remember(island, why)
+            elif collective is not None and new and FORMING not in theirs:  # so all leave the store together
+                collective.deliver(new)
+        self.is_over = all(states[member] == READY for island in self.islands if island[1:] for member in island)
+        if self.is_over and self.collective is not None:
+            self._history.timeouts, self._history.why = 0, ""
+
+    def _remember(self, island: tuple[int, ...], why: str) -> None:
+        self._history.failed = frozenset(self._placement.addresses[member] for member in island)
+        self._history.why = why
+        self._history.timeouts += why == TIMED_OUT
+
+    def _dissolve(self, island: tuple[int, ...], why: str) -> None:
+        self.islands = tuple(sorted([*(one for one in self.islands if one != island), *((one,) for one in island)]))
+        self._print(island, why)
+
+    def _print(self, members: Sequence[int], why: str) -> None:
+        """Log why `members` have no collective. The first member of the view also prints it, once."""
+        where = self._placement
+        logger.info("event=no-collective members=%d why=%r", len(members), why)
+        who = "the workers" if len(members) == len(where.hosts) else f"some workers on {where.hosts[members[0]]}"
+        text = f"gradients go through the host's memory, because {who} have no collective: {why}"
+        if not where.me and text not in self._history.printed:
+            self._history.printed.add(text)
+            print(f"orch: {text}; see docs/gpus.md", file=sys.stderr, flush=True)
+
+
+def _islands(hosts: Sequence[str], agents: Sequence[str], *, insecure: bool) -> Sets:
+    by_agent = together([f"{host} {agent}" for host, agent in zip(hosts, agents, strict=True)])
+    return (tuple(range(len(hosts))),) if insecure and by_agent == together(hosts) else by_agent
+
+
+def _failure(states: Sequence[str], *, has_keys: bool) -> str:
+    """Return why an island whose members are in `states` cannot form, or "" if it still can."""
+    if TIMED_OUT in states:  # other errors may only be its consequence
+        return TIMED_OUT
+    if WAITING in states and not has_keys and {*states} <= {WAITING, READY}:
+        return "its members wait for keys that none of them has set"
+    return next((state for state in states if state not in (FORMING, WAITING, READY)), "")

@@ -1,0 +1,162 @@
+"""The choice of how gradients travel in one view: over its TCP links, or through a process group (a *collective*).
+
+Every view starts with its links, so a step that a death has interrupted never waits for a collective to form. After the
+first barrier the members form collectives in the background (see `formation.py`), and all switch at the
+same step.
+"""
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.address import host_of
+from orch_runtime.dataplane.device import backends
+from orch_runtime.dataplane.device.collective import Collective
+from orch_runtime.dataplane.device.device_round import DeviceRound, Island
+from orch_runtime.dataplane.device.formation import Formation, History, Placement
+from orch_runtime.dataplane.device.wait_thread import WaitThread
+from orch_runtime.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.protocol.sharding import reduction_routes
+from orch_runtime.protocol.sharding.member_tree import together
+
+PROVEN = 1000  # a view that ends after this many barriers does not count as a failure of its collective
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class TransportOptions:
+    """The job's settings for gradient transport: the options ``--transport``, ``--overlap`` and ``--insecure``."""
+
+    transport: str = "auto"
+    overlap: str = "auto"
+    insecure: bool = False
+    agent: str = ""  # distinguishes this worker's agent from the other agents of its host
+
+
+def describe_transport(device: torch.device, transport: str = "auto") -> tuple[str, str]:
+    """Return how workers on `device` would exchange gradients ("links" or a backend's name), and why.
+
+    `transport` is the value of ``--transport``. This neither forms a group nor initializes the device.
+    """
+    if not _asks_for_collective(device, transport):
+        return "links", "--transport is links" if transport == "links" else "they are the default on CPUs"
+    if why := backends.why_not(device):
+        return "links", why
+    return backends.name_for(device), "for workers that have one agent and a device each; other workers use the links"
+
+
+def _asks_for_collective(device: torch.device, transport: str) -> bool:
+    return transport == "collective" or (transport == "auto" and device.type != "cpu")
+
+
+class Transport:
+    """The gradient transport of one view, which creates its rounds and switches to a collective once one has formed.
+
+    `addresses` has the address of each member, or is empty if all are on one host. `before` is the previous view's
+    transport.
+    """
+
+    def __init__(
+        self,
+        group: PeerGroup | None,
+        device: torch.device,
+        options: TransportOptions,
+        addresses: Sequence[str] = (),
+        before: "Transport | None" = None,
+    ) -> None:
+        self.group, self._device, self._addresses = group, device, tuple(addresses)
+        members = range(1 if group is None else group.members)
+        names = [host_of(address) for address in addresses] or [""] * len(members)
+        self.hosts = together(names)
+        self.barriers = 0
+        self._wait_thread: WaitThread | None = None
+        self._collective: Collective | None = None
+        self._island: Island | None = None  # set once collectives are in use
+        self._history: History = History() if before is None else before._history
+        if before is not None and before._addresses == self._addresses and before.barriers < PROVEN:
+            self._history.breaks += before.uses_collective
+        else:
+            self._history.breaks = 0
+        self._formation: Formation | None = None  # set until all members have decided
+        has_partners = len(members) > (1 if options.insecure else len(self.hosts))
+        if group is not None and has_partners and _asks_for_collective(device, options.transport):
+            where = Placement(group.me, addresses or [*map(str, members)], names, options.agent, options.insecure)
+            self._formation = Formation(where, device, self._history)
+
+    @property
+    def uses_collective(self) -> bool:
+        return self._island is not None
+
+    def close(self) -> None:
+        """Release the collective, and the memory of the waiting rounds, after the group has been closed."""
+        self.let_go()
+        if self._island is not None:
+            self._island.close()
+
+    # ---------------------------------------------------------------- a step
+
+    def begin(self, context: RoundContext, buckets: Sequence[int]) -> None:
+        """Start a step in which each of `buckets` will have exactly one :meth:`round`."""
+        if self._island is not None and buckets:
+            self._island.begin(context, buckets)
+
+    def round(
+        self, call: Call[Operation], context: RoundContext, ended: Callable[[Tensor], None]
+    ) -> Round | DeviceRound:
+        """Create the round for `call`. Call from the thread that made the partial sums; the I/O thread starts the
+        round.
+        """
+        operation = call.operation
+        if self._device.type == "cpu" and self._island is None:
+            return Round(call, context, ended)
+        if self.group is None:
+            return Round(
+                call, context, ended, torch.empty(operation.size, dtype=operation.added_in, device=self._device)
+            )
+        by = self._island or self._wait_thread_for(self.group)
+        return DeviceRound(call, context, ended, self._device, by, pins=self._formation is None)
+
+    def padded(self, size: int) -> int:
+        """Return the number of elements that a round needs for a result of `size` elements."""
+        members = 1 if self._island is None else len(self._island.members)
+        return members * reduction_routes.width(size, members)
+
+    def _wait_thread_for(self, group: PeerGroup) -> WaitThread:
+        if self._wait_thread is None:
+            self._wait_thread = WaitThread(self._device, group.callbacks)
+            self._wait_thread.start()
+            group.at_abort(self._wait_thread.close)
+        return self._wait_thread
+
+    # ---------------------------------------------------------------- forming a collective
+
+    def say(self) -> str:
+        """Return this member's progress in forming a collective, to be sent in the barrier."""
+        return "" if self._formation is None else self._formation.report()
+
+    def hear(self, said: Sequence[str]) -> None:
+        """Process all members' progress from a barrier, and switch to the collectives once they have formed."""
+        self.barriers += 1
+        if (formation := self._formation) is None:
+            return
+        assert self.group is not None
+        formation.advance(said)
+        if formation.collective is not self._collective:
+            self._collective = formation.collective
+            self.group.at_abort(self.let_go)
+        if formation.is_over:
+            self._formation = None
+            if formation.has_collectives:
+                wait_thread = self._wait_thread_for(self.group)
+                self._island = Island(formation.islands, formation.island, formation.collective, wait_thread)
+                logger.info("event=collective-in-use members=%d barriers=%d", len(formation.island), self.barriers)
+
+    def let_go(self) -> None:
+        """Abort the collective in the background. Any thread may call this, and it does not block."""
+        if (collective := self._collective) is not None:
+            collective.release()

@@ -1,0 +1,98 @@
+"""A thread that does the blocking waits for a device or a collective, so that the I/O thread never blocks on them.
+
+This lets a view end at any moment: a hanging call is abandoned, together with the memory that it writes to.
+"""
+
+import contextlib
+import itertools
+import queue
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple, NoReturn
+
+import torch
+
+from orch_runtime.dataplane.tensors.side_stream import SideStream
+from orch_runtime.dataplane.wire.callback_queue import CallbackQueue
+
+
+class Job(NamedTuple):
+    """A piece of device work for the wait thread, with the callback to run when it is done."""
+
+    act: Callable[[], object]  # runs in the wait thread's side stream
+    then: Callable[[], object]  # runs in the I/O thread when the device has finished
+    after: Any = None  # an event of another stream to wait for first
+    collective: bool = False  # `act` calls a collective, so it also waits for the other members
+
+
+class Running(NamedTuple):
+    """The job that a wait thread is running, without the references that would keep its tensors alive."""
+
+    number: int  # unique in this process
+    after: Any
+    collective: bool
+
+
+_numbers = itertools.count()
+_running: dict["WaitThread", Running] = {}
+
+
+def running() -> Running | None:
+    """Return the job that this process is waiting for, if any. Abandoned jobs of earlier views do not count."""
+    return next((job for thread, job in _running.copy().items() if not thread._closed), None)
+
+
+class WaitThread:
+    """The thread that runs one view's blocking device jobs, in the order in which they are submitted."""
+
+    def __init__(self, device: torch.device, callbacks: CallbackQueue) -> None:
+        self._device, self._callbacks = device, callbacks
+        self._jobs: queue.SimpleQueue[Job | None] = queue.SimpleQueue()
+        self._closed = False
+
+    def start(self) -> None:
+        threading.Thread(target=self._run, name="orch-courier", daemon=True).start()
+
+    def give(self, job: Job) -> None:
+        self._callbacks.expect()
+        self._jobs.put(job)
+        if self._closed:
+            self.close()
+
+    def close(self) -> None:
+        """Stop the thread and drop the queued jobs, whose memory the next view needs.
+
+        Any thread may call this, and it does not block.
+        """
+        self._closed = True
+        with contextlib.suppress(queue.Empty):
+            while True:
+                self._jobs.get_nowait()
+        self._jobs.put(None)
+
+    def _run(self) -> None:
+        try:
+            stream = SideStream(self._device)
+            while self._do(self._jobs.get(), stream):
+                pass
+        except Exception as error:  # noqa: BLE001 - it is raised again in the I/O thread
+            error.__context__ = error.__traceback__ = None  # they would keep the round alive
+            self._callbacks.post(partial(_raise, [error]))
+
+    def _do(self, job: Job | None, stream: SideStream) -> bool:
+        if job is None or self._closed:
+            return False
+        _running[self] = Running(next(_numbers), job.after, job.collective)
+        try:
+            stream.after(job.after)
+            job.act()
+            stream.finish()
+        finally:
+            del _running[self]
+        self._callbacks.post(job.then, answers=True)
+        return True
+
+
+def _raise(errors: list[Exception]) -> NoReturn:
+    raise errors.pop()  # so that no frame of its traceback refers to it

@@ -1,0 +1,178 @@
+"""The implementation of ``comm.gather``, which delivers every shard's value to every member, in shard order.
+
+Each member sends the values of its shards to all others in one message: their row counts, then their bytes. Nothing is
+added, so the order in which messages arrive does not matter, and a reassigned shard is simply sent by its new member.
+
+Unless the view is fully connected, small messages are relayed along the member tree. Only a member itself knows the
+size of its message. So for a large one it relays only a notice, and then sends the message to each member directly.
+"""
+
+import functools
+import struct
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.reduce.partial_sums import PartialSums
+from orch_runtime.dataplane.reduce.rounds import SMALL_BYTES, Call, RoundContext, check_mark
+from orch_runtime.dataplane.tensors.buffer_pool import empty_once
+from orch_runtime.dataplane.tensors.scattered import Value
+from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Kind, bytes_of
+from orch_runtime.dataplane.wire.tree_exchange import AllGather
+from orch_runtime.protocol.sharding.summation_tree import Subtree, leaf
+
+_ALIGNED = 16  # bytes, as required by the widest dtype
+_SENDER = struct.Struct("<I")  # begins a relayed message; a notice has nothing else
+
+
+@dataclass(frozen=True, slots=True)
+class Gather:
+    """The dtype and row shape of a gather round, which must be the same for all shards."""
+
+    dtype: torch.dtype
+    row: tuple[int, ...] | None  # the shape without its first dimension; None: a single number
+
+    @classmethod
+    def of(cls, value: Tensor) -> "Gather":
+        return cls(value.dtype, tuple(value.shape[1:]) if value.dim() else None)
+
+    @property
+    def row_bytes(self) -> int:
+        return functools.reduce(int.__mul__, self.row or (), self.dtype.itemsize)
+
+    @property
+    def signature(self) -> int:
+        return zlib.crc32(str(self).encode())
+
+    def flatten(self, value: Tensor) -> Tensor:
+        """Return a contribution in the form in which it is sent: contiguous and on the CPU."""
+        return value.resolve_conj().resolve_neg().cpu().contiguous()
+
+    def __str__(self) -> str:
+        shape = "[]" if self.row is None else f"[{', '.join(map(str, ('any', *self.row)))}]"
+        return f"gather of {str(self.dtype).removeprefix('torch.')}{shape}"
+
+
+class Pieces(PartialSums):
+    """This member's contributions to one gather round, stored by shard without being added."""
+
+    def add(self, shard: Shard, value: Value, *, given: bool = False) -> bool:
+        """Store a shard's contribution by reference. Always returns True, because its memory stays in use."""
+        self._sums[leaf(shard)] = value
+        return True
+
+
+class GatherRound:
+    """One gather in progress over the links: the counterpart of :class:`~orch_runtime.dataplane.reduce.rounds.Round`."""
+
+    def __init__(self, call: Call[Gather], context: RoundContext, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
+        self._call = call
+        self._context = context
+        self._ended = ended
+        self._values: dict[Shard, Tensor] = {}
+        self._waiting = 0  # members that have not sent their values yet
+        self._rows = torch.empty(0)  # this member's row counts; peers may read them until the barrier completes
+        self._views: list[memoryview] = []  # this member's message
+        self._relay: AllGather | None = None  # peers may read its frames, too
+        where = context.step, call.bucket, call.round
+        self._header = Header(Kind.PARTIALS, *where, signature=call.operation.signature, mark=context.mark)
+
+    def start(self) -> None:
+        """Queue this member's frames, and register the frames that it expects."""
+        context, group = self._context, self._context.group
+        mine = context.deal[context.me]
+        self._values = {shard: _only(self._call.partials, shard) for shard in mine}
+        if group is not None and mine:
+            self._rows = _row_counts([self._values[shard] for shard in mine])
+            self._views = [bytes_of(self._rows), *(bytes_of(self._values[shard]) for shard in mine)]
+        if group is None or len(group.tree.roots) == group.members:
+            self._exchange_directly(Kind.PARTIALS, [member for member, carried in enumerate(context.deal) if carried])
+            return
+        is_small = sum(map(len, self._views)) * group.members <= SMALL_BYTES
+        message = b"".join([_SENDER.pack(context.me), *(self._views if is_small else ())])
+        self._relay = AllGather(group, self._header, self._take_relayed, self._check)
+        self._relay.start(message)
+
+    def _take_relayed(self, messages: Sequence[bytearray]) -> None:
+        direct = []
+        for message in messages:
+            (member,) = _SENDER.unpack_from(message)
+            if len(message) > _SENDER.size:
+                self._take(member, torch.frombuffer(message, dtype=torch.uint8, offset=_SENDER.size).clone())
+            elif self._context.deal[member]:
+                direct.append(member)
+        self._exchange_directly(Kind.GATHERED, direct)
+
+    def _exchange_directly(self, kind: Kind, senders: Sequence[int]) -> None:
+        """Send this member's message to all others if it is among `senders`, and expect the other senders' messages."""
+        context = self._context
+        header = self._header._replace(kind=kind, length=sum(map(len, self._views)))
+        others = [member for member in senders if member != context.me]
+        self._waiting = len(others)
+        if context.group is not None:
+            for member in context.group.peers if context.me in senders else ():
+                context.group.send(member, header, self._views)
+            for member in others:
+                context.group.expect(member, header.key, functools.partial(self._fill, member=member))
+        if not others:
+            self._end()
+
+    def _check(self, member: int, header: Header) -> None:
+        check_mark(self._context.mark, member, header)
+        if header.signature != self._header.signature:
+            raise self._disagreement(member)
+
+    def _fill(self, header: Header, *, member: int) -> Fill:
+        self._check(member, header)
+        memory = empty_once(header.length, torch.uint8)
+        yield [bytes_of(memory)]
+        self._take(member, memory)
+        self._waiting -= 1
+        if not self._waiting:
+            self._end()
+
+    def _take(self, member: int, memory: Tensor) -> None:
+        """Record the values in a member's message, as views of its bytes in `memory`."""
+        operation, shards = self._call.operation, self._context.deal[member]
+        at = _aligned(8 * len(shards))
+        rows = memory[: 8 * len(shards)].view(torch.int64).tolist() if len(memory) >= at else []
+        if len(rows) != len(shards) or min(rows) < 0 or at + sum(rows) * operation.row_bytes != len(memory):
+            raise self._disagreement(member)
+        for shard, count in zip(shards, rows, strict=True):
+            size = count * operation.row_bytes
+            shape = () if operation.row is None else (count, *operation.row)
+            self._values[shard] = memory[at : at + size].view(operation.dtype).view(shape)
+            at += size
+
+    def _end(self) -> None:
+        self._ended(tuple(self._values[shard] for shard in sorted(self._values)))
+
+    def _disagreement(self, member: int) -> StrategyError:
+        call, context = self._call, self._context
+        return StrategyError(
+            f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
+            f"{call.round} of step {context.made}: here it is a {call.operation}, there something else; every shard "
+            f"must issue the same rounds"
+        )
+
+
+def _only(values: Mapping[Subtree, Value], shard: Shard) -> Tensor:
+    value = values[leaf(shard)]
+    assert isinstance(value, Tensor)
+    return value
+
+
+def _row_counts(values: Sequence[Tensor]) -> Tensor:
+    """Return each value's number of rows as an int64 tensor, padded so that the bytes after it are aligned."""
+    counts = torch.zeros(_aligned(8 * len(values)) // 8, dtype=torch.int64)
+    counts[: len(values)] = torch.tensor([len(value) if value.dim() else 1 for value in values])
+    return counts
+
+
+def _aligned(size: int) -> int:
+    return -(-size // _ALIGNED) * _ALIGNED

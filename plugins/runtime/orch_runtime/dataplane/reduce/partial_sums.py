@@ -1,0 +1,95 @@
+"""One member's partial sums in a round: the sums of its maximal subtrees of the canonical summation tree.
+
+Siblings are added as soon as both exist, so contributions from V consecutive shards need O(log V) tensors. They are
+always added as left + right, so the result does not depend on the order in which the shards were computed.
+"""
+
+from collections.abc import Collection
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.reduce.widening import is_single, widened
+from orch_runtime.dataplane.tensors.buffer_pool import empty
+from orch_runtime.dataplane.tensors.scattered import Scattered, Value, pieces_of, whole
+from orch_runtime.protocol.sharding.summation_tree import Subtree, joined, leaf, parent
+
+
+class PartialSums:
+    """A member's partial sums, by subtree. All values are flat, contiguous and of one size.
+
+    A shard that has an entry in `factors` is narrow and unweighted until it is added (see `widening.py`).
+    """
+
+    def __init__(self, shards: int) -> None:
+        self._shards = shards
+        self._sums: dict[Subtree, Value] = {}
+        self._own: set[Subtree] = set()  # sums whose memory nothing else uses, so they can be added to in place
+        self.factors: dict[int, float] = {}
+
+    @property
+    def sums(self) -> dict[Subtree, Value]:
+        return self._sums
+
+    def add(self, shard: Shard, value: Value, *, given: bool = False) -> bool:
+        """Add a shard's contribution, and return whether a stored partial sum now uses the contribution's memory.
+
+        The contribution is kept by reference and is not modified, unless `given` declares that nothing else uses its
+        memory.
+        """
+        subtree, mine, contribution = leaf(shard), given, value
+        while (addition := parent(subtree, self._shards)) is not None:
+            sibling = addition.right if subtree == addition.left else addition.left
+            if sibling not in self._sums:
+                break
+            value, other = self._operands(subtree, value, sibling, self._sums.pop(sibling))
+            if isinstance(value, Scattered):
+                assert isinstance(other, Scattered)
+                value = value.add_(other) if subtree == addition.left else other.add_(value)
+            else:
+                assert isinstance(other, Tensor)
+                left, right = (value, other) if subtree == addition.left else (other, value)
+                out = other if sibling in self._own else value if mine else empty(value.numel(), value.dtype)
+                value = torch.add(left, right, out=out)
+            self._own.discard(sibling)
+            subtree, mine = addition.subtree, True
+        self._sums[subtree] = value
+        if mine:
+            self._own.add(subtree)
+        return value is contribution
+
+    def with_(self, shard: Shard, value: Tensor) -> dict[Subtree, Value]:
+        """Return the partial sums that would result from adding one more contribution, without storing it."""
+        sums = {**self._sums, leaf(shard): value}
+        for left, right, subtree in joined(sums, self._shards)[0]:
+            first, second = (whole(self._addable(one, sums.pop(one))).to(value.device) for one in (left, right))
+            sums[subtree] = first + second
+        return sums
+
+    def offload(self) -> None:
+        """Move all partial sums but the newest from their device to the host. They return when they are needed."""
+        for subtree, value in [*self._sums.items()][:-1]:
+            self._sums[subtree] = whole(value).cpu()
+
+    def _operands(self, subtree: Subtree, value: Value, sibling: Subtree, other: Value) -> tuple[Value, Value]:
+        """Return a new partial sum and its stored sibling in the form in which they are added."""
+        if isinstance(value, Tensor) and isinstance(other, Tensor) and other.device != value.device:
+            other = other.to(value.device)
+        return self._addable(subtree, value), self._addable(sibling, other)
+
+    def _addable(self, subtree: Subtree, value: Value) -> Value:
+        if self.factors and is_single(subtree):
+            return widened(pieces_of(value), self.factors[subtree.lo])
+        return value
+
+    def keep(self, shards: Collection[Shard]) -> None:
+        """Discard the partial sums of all shards except `shards`. Raises StrategyError if that would split a sum."""
+        for subtree in list(self._sums):
+            wanted = sum(shard in shards for shard in range(subtree.lo, subtree.hi))
+            if wanted == 0:
+                del self._sums[subtree]
+                self._own.discard(subtree)
+            elif wanted < subtree.hi - subtree.lo:
+                raise StrategyError(f"the partial of shards {subtree.lo} to {subtree.hi - 1} was dealt to two members")

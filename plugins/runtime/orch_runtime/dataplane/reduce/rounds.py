@@ -1,0 +1,308 @@
+"""All-reduce rounds over a group's links, which turn the members' partial sums into the canonical sum.
+
+A large value is split into chunks, each of which follows a route from
+:mod:`orch_runtime.protocol.sharding.reduction_routes`. The result is an overlapping reduce-scatter and all-gather: one
+chunk's sum is sent while the next chunk arrives, and a chunk fits in the processor's cache. Members without
+shards contribute nothing, but receive the sums.
+"""
+
+import functools
+import zlib
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Generic, Literal, TypeVar
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError, ViewBroken
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.reduce.widening import WIDE, ShardWeights, is_single
+from orch_runtime.dataplane.tensors.buffer_pool import empty
+from orch_runtime.dataplane.tensors.scattered import Value, add, cut_out, within
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
+from orch_runtime.dataplane.wire.tree_exchange import check_in
+from orch_runtime.protocol.sharding import reduction_routes
+from orch_runtime.protocol.sharding.member_tree import RADIX, Sets
+from orch_runtime.protocol.sharding.reduction_routes import Chunk
+from orch_runtime.protocol.sharding.summation_tree import Subtree, maximal
+
+SMALL_BYTES = 1024 * 1024  # bytes to a member's neighbours together, up to which a value is not split
+CHUNK_BYTES = 2 * 1024 * 1024
+
+_ADDED_IN = {torch.float16: torch.float32, torch.bfloat16: torch.float32}
+_SUMMED = (torch.float32, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8)
+
+ShardAssignment = Sequence[Collection[Shard]]  # the shards of each member
+Asked = TypeVar("Asked")  # the kind of operation
+
+
+@dataclass(frozen=True)
+class Operation:
+    """The kind, dtype and shape of a sum or mean round, which must be the same for all shards."""
+
+    name: Literal["sum", "mean"]
+    dtype: torch.dtype
+    shape: tuple[int, ...]
+    widens: bool = True  # 16-bit floats are added as float32
+
+    @property
+    def added_in(self) -> torch.dtype:
+        """The dtype in which values are sent and added. Raises StrategyError for a dtype that cannot be reduced."""
+        if not self.widens:
+            return self.dtype
+        dtype = self.dtype.to_real() if self.dtype.is_complex else self.dtype
+        dtype = _ADDED_IN.get(dtype, dtype)
+        if dtype not in _SUMMED or (self.name == "mean" and not dtype.is_floating_point):
+            raise StrategyError(f"there is no {self.name} of {self.dtype}")
+        return dtype
+
+    @functools.cached_property
+    def size(self) -> int:
+        """The number of real elements that are sent; a complex number counts as two."""
+        return functools.reduce(int.__mul__, self.shape, 2 if self.dtype.is_complex else 1)
+
+    @functools.cached_property
+    def signature(self) -> int:
+        return zlib.crc32(str(self).encode())
+
+    def flatten(self, value: Tensor) -> Tensor:
+        """Return a contribution in the form in which it is added: flat, contiguous and on the CPU."""
+        if value.is_complex():
+            value = torch.view_as_real(value.resolve_conj())
+        return value.reshape(-1).to("cpu", self.added_in).contiguous()
+
+    def shape_result(self, flat: Tensor) -> Tensor:
+        """Convert a flat sum back to the shape and dtype of the contributions, undoing :meth:`flatten`."""
+        if self.dtype.is_complex:
+            return torch.view_as_complex(flat.view(*self.shape, 2)).to(self.dtype)
+        return flat.view(self.shape).to(self.dtype)
+
+    def __str__(self) -> str:
+        return f"{self.name} of {str(self.dtype).removeprefix('torch.')}{list(self.shape)}"
+
+
+class CursorMismatch(ViewBroken):
+    """The error for a peer whose script is at a different position in the same step. `member` is its index."""
+
+    def __init__(self, member: int) -> None:
+        super().__init__(f"the script of member {member} is elsewhere")
+        self.member = member
+
+
+def check_mark(mark: int, member: int, header: Header) -> None:
+    """Raise CursorMismatch if a frame from `member` belongs to another position in the script than `mark`."""
+    if header.mark != mark:
+        raise CursorMismatch(member)
+
+
+class RoundContext:
+    """The data that all rounds of one step in one view share: the shard assignment and the links to the members."""
+
+    def __init__(
+        self,
+        step: int,
+        deal: ShardAssignment,
+        me: int,
+        group: PeerGroup | None,
+        shards: int,
+        mark: int = 0,
+        made: int | None = None,
+        hosts: Sets = (),
+    ) -> None:
+        """Create the context for protocol step `step`, with the shard assignment `deal`.
+
+        `mark` is a checksum of the script's position. `made` is the global step, which is used only in messages.
+        """
+        self.step = step
+        self.made = step if made is None else made
+        self.mark = mark
+        self.me = me
+        self.group = group
+        self.shards = shards
+        self.deal, self.subtrees = _held(tuple(map(tuple, deal)), shards)  # by member: its shards, and its partials
+        self.hosts = hosts or (tuple(range(len(deal))),)
+
+
+@functools.lru_cache(maxsize=64)
+def _held(
+    deal: tuple[tuple[Shard, ...], ...], shards: int
+) -> tuple[tuple[tuple[Shard, ...], ...], reduction_routes.Held]:
+    return tuple(tuple(sorted(carried)) for carried in deal), tuple(maximal(carried, shards) for carried in deal)
+
+
+@dataclass(slots=True)
+class Call(Generic[Asked]):
+    """This member's part in one round of one bucket: the operation and the local partial sums."""
+
+    strategy: str
+    bucket: int
+    round: int
+    operation: Asked
+    partials: Mapping[Subtree, Value]  # of the shards that are assigned to this member
+    weights: ShardWeights | None = None  # given if single shards and the result are narrow: see `widening.py`
+    spare: Tensor | None = None  # memory that may take the result, and that begins with one of the partial sums
+
+    def dtype_of(self: "Call[Operation]", subtree: Subtree) -> torch.dtype:
+        """Return the dtype in which the partial sum of `subtree` is sent."""
+        return self.operation.added_in if self.weights is None or is_single(subtree) else WIDE
+
+    def conclude(self: "Call[Operation]", total: Tensor, shards: int, out: Tensor) -> None:
+        """Write the result to `out`: `total`, the sum over all shards, divided by `shards` for a mean."""
+        if self.weights is not None:
+            self.weights.conclude(total, out)
+        elif self.operation.name == "mean":
+            torch.mul(total, 1.0 / shards, out=out)
+        elif total is not out:
+            out.copy_(total)
+
+
+class Round:
+    """One sum or mean in progress over the links.
+
+    `ended(sum)` is called from the group's run when the last frame has arrived, or immediately if there is no peer to
+    wait for. The sum is flat, and is written to `out` if that is given. `chunks` overrides the routes, for a member
+    that has only a slice of the value. A peer that performs a different operation causes a StrategyError.
+    """
+
+    def __init__(
+        self,
+        call: Call[Operation],
+        context: RoundContext,
+        ended: Callable[[Tensor], None],
+        out: Tensor | None = None,
+        chunks: Sequence[Chunk] | None = None,
+    ) -> None:
+        operation = call.operation
+        self._call = call
+        self._context = context
+        self._ended = ended
+        self._dtype = operation.added_in
+        self._signature = operation.signature
+        neighbours = min(len(context.subtrees), RADIX) - 1
+        self._is_small = chunks is None and operation.size * self._dtype.itemsize * neighbours <= SMALL_BYTES
+        if out is None and call.spare is not None and not self._is_small:
+            out = call.spare[: operation.size]  # a chunk's sum exists only after all of its partial sums were read
+        self._sum = empty(operation.size, self._dtype) if out is None else out
+        self._chunks = self._all_chunks() if chunks is None else chunks
+        self._waiting: dict[int, int] = {}  # by unfinished chunk: the number of members whose partials are missing
+        # received partials and their sums; a peer may be reading them
+        self._arrived: dict[int, dict[Subtree, Tensor]] = {}
+
+    def _all_chunks(self) -> Sequence[Chunk]:
+        size, where = self._sum.numel(), self._context
+        view = where.subtrees, where.hosts, where.me, where.shards
+        if self._is_small:
+            return reduction_routes.along_tree(size, *view)
+        return reduction_routes.by_hosts(size, chunk_size(self._call), *view, self._call.bucket)
+
+    def start(self) -> None:
+        """Queue this member's frames, and register the frames that it expects."""
+        call, where = self._call, self._context
+        if where.group is not None and not (self._is_small and all(where.subtrees)):  # otherwise all send up the tree
+            header = Header(Kind.PARTIALS, where.step, call.bucket, call.round, 0, self._signature, mark=where.mark)
+            check_in(where.group, header, functools.partial(self._check, length=0))
+        self._waiting = {chunk.number: len(chunk.route.inputs) for chunk in self._chunks}
+        if not self._chunks:
+            self._ended(self._sum)
+        for chunk in self._chunks:
+            route, self._arrived[chunk.number] = chunk.route, {}
+            if route.beside:
+                self._send_partials(chunk, self._own(chunk), route.beside)
+            for member, held in route.inputs:
+                self._expect(member, Kind.PARTIALS, chunk, functools.partial(self._fill_partials, member, held, chunk))
+            if route.up is not None:
+                self._expect(route.up, Kind.SUM, chunk, functools.partial(self._fill_sum, route.up, chunk))
+            if not route.inputs:
+                self._add_up(chunk)
+
+    def _own(self, chunk: Chunk) -> dict[Subtree, list[Tensor]]:
+        part = slice(chunk.start, chunk.stop)
+        return {subtree: within(value, part) for subtree, value in self._call.partials.items()}
+
+    def _sum_of(self, chunk: Chunk) -> Tensor:
+        return cut_out(self._sum, chunk.start, chunk.stop)
+
+    def _send_partials(self, chunk: Chunk, values: Mapping[Subtree, Sequence[Tensor]], to: Sequence[int]) -> None:
+        if values:
+            self._send(Kind.PARTIALS, chunk, [piece for subtree in sorted(values) for piece in values[subtree]], to)
+
+    def _fill_partials(self, member: int, held: Sequence[Subtree], chunk: Chunk, header: Header) -> Fill:
+        parts = [empty(chunk.stop - chunk.start, self._call.dtype_of(subtree)) for subtree in held]
+        views = [*map(bytes_of, parts)]
+        self._check(member, header, sum(map(len, views)))
+        yield views
+        self._arrived[chunk.number].update(zip(held, parts, strict=True))
+        self._waiting[chunk.number] -= 1
+        if not self._waiting[chunk.number]:
+            self._add_up(chunk)
+
+    def _add_up(self, chunk: Chunk) -> None:
+        """Add a chunk's partial sums once all have arrived, and send the result on.
+
+        This member's own partials are maximal, so each addition has an operand in scratch memory that can take the
+        result.
+        """
+        route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum_of(chunk)
+        values = self._own(chunk) | {subtree: [value] for subtree, value in scratch.items()}
+        weights = self._call.weights
+        for left, right, subtree in route.additions:
+            for operand in (left, right):
+                if weights is not None and is_single(operand):
+                    scratch[operand] = weights.widened(operand, values[operand])
+                    values[operand] = [scratch[operand]]
+            is_total = route.up is None and subtree in route.sums and weights is None
+            target = out if is_total else scratch[left if left in scratch else right]
+            add(values.pop(left), values.pop(right), target)
+            scratch[subtree], values[subtree] = target, [target]
+        if route.up is not None:
+            self._send_partials(chunk, values, (route.up,))
+            return
+        [[total, *rest]] = values.values()
+        if rest:  # only this member has contributed
+            total = torch.cat([total, *rest], out=out)
+        self._call.conclude(total, self._context.shards, out)
+        self._end_chunk(chunk, out)
+
+    def _fill_sum(self, member: int, chunk: Chunk, header: Header) -> Fill:
+        out = self._sum_of(chunk)
+        self._check(member, header, out.nbytes)
+        yield [bytes_of(out)]
+        self._end_chunk(chunk, out)
+
+    def _end_chunk(self, chunk: Chunk, out: Tensor) -> None:
+        if chunk.route.down:
+            self._send(Kind.SUM, chunk, [out], chunk.route.down)
+        del self._waiting[chunk.number], self._arrived[chunk.number]
+        if not self._waiting:
+            self._ended(self._sum)
+
+    def _send(self, kind: Kind, chunk: Chunk, pieces: Sequence[Tensor], to: Sequence[int]) -> None:
+        call, where, views = self._call, self._context, [bytes_of(piece) for piece in pieces]
+        assert where.group is not None
+        key = kind, where.step, call.bucket, call.round, chunk.number
+        header = Header(*key, self._signature, sum(map(len, views)), mark=where.mark)
+        for member in to:
+            where.group.send(member, header, views)
+
+    def _expect(self, member: int, kind: Kind, chunk: Chunk, fill: Callable[[Header], Fill]) -> None:
+        assert self._context.group is not None
+        key = Key(kind, self._context.step, self._call.bucket, self._call.round, chunk.number)
+        self._context.group.expect(member, key, fill)
+
+    def _check(self, member: int, header: Header, length: int) -> None:
+        """Verify a frame's script position, operation and length before its payload is added."""
+        check_mark(self._context.mark, member, header)
+        if header.signature != self._signature or header.length != length:
+            call, context = self._call, self._context
+            raise StrategyError(
+                f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
+                f"{call.round} of step {context.made}: here it is a {call.operation}, there something else; every "
+                f"shard must issue the same rounds with the same shapes"
+            )
+
+
+def chunk_size(call: Call[Operation]) -> int:
+    """Return the number of elements in a chunk of `call`."""
+    return CHUNK_BYTES // (call.operation.added_in if call.weights is None else WIDE).itemsize

@@ -1,0 +1,109 @@
+"""The mean of 16-bit gradients, which is computed in float32 although they are kept and sent in 16 bits.
+
+A shard's gradient stays unweighted, in its own dtype, until it is added. Whoever adds it converts it to float32 and
+multiplies it by the shard's weight. Sums of several shards are float32. The mean is rounded to 16 bits where it is
+computed, because `.grad` would round it anyway. So no bit differs from converting first and rounding last.
+
+Both ends need the weights of all shards. The members exchange them before their first such round in a step.
+"""
+
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.tensors.scattered import empty_on
+from orch_runtime.protocol.sharding.summation_tree import Subtree
+
+WIDE = torch.float32
+_SHARD = struct.Struct("<Id?")
+
+
+@dataclass(frozen=True, slots=True)
+class Weight:
+    """A shard's factor in the mean. `is_explicit` means that it comes from ``run.weigh``."""
+
+    factor: float
+    is_explicit: bool = False
+
+
+UNWEIGHTED = Weight(1.0)
+
+
+def correction(weights: Mapping[Shard, Weight], shards: int) -> float:
+    """Return the factor that turns a mean over shards into a mean over the ``run.weigh`` weights; 1 without those."""
+    if not any(weight.is_explicit for weight in weights.values()):
+        return 1.0
+    total = sum(weights[shard].factor for shard in sorted(weights))
+    return shards / total if total else 0.0
+
+
+def is_single(subtree: Subtree) -> bool:
+    """Return whether a partial sum covers one shard, and so is still narrow and unweighted."""
+    return subtree.hi - subtree.lo == 1
+
+
+def widened(pieces: Sequence[Tensor], factor: float) -> Tensor:
+    """Return the concatenation of a shard's narrow `pieces` as a new float32 tensor, times `factor`."""
+    sizes = [piece.numel() for piece in pieces]
+    wide = empty_on(pieces[0].device, sum(sizes), WIDE)
+    if len(pieces) == 1:
+        wide.copy_(pieces[0])
+    else:
+        torch._foreach_copy_(wide.split_with_sizes(sizes), [*pieces])
+    return wide if factor == 1.0 else wide.mul_(factor)
+
+
+@dataclass(slots=True)
+class ShardWeights:
+    """The weights of all shards of one step, which the rounds of 16-bit buckets wait for."""
+
+    shards: int
+    _weights: dict[Shard, Weight] = field(default_factory=dict)
+    _correction: float = 1.0
+    _waiting: list[Callable[[], None]] = field(default_factory=list)
+
+    @staticmethod
+    def pack(own: Mapping[Shard, Weight]) -> bytes:
+        """Return a member's message with the weights of its shards."""
+        return b"".join(_SHARD.pack(shard, weight.factor, weight.is_explicit) for shard, weight in own.items())
+
+    def receive(self, messages: Sequence[bytes | bytearray]) -> None:
+        """Take the messages of all members, and start the rounds that have waited for them."""
+        self._weights = {shard: Weight(*rest) for one in messages for shard, *rest in _SHARD.iter_unpack(one)}
+        self._correction = correction(self._weights, self.shards)
+        waiting, self._waiting = self._waiting, []
+        for start in waiting:
+            start()
+
+    def deferred(self, start: Callable[[], None]) -> Callable[[], None]:
+        """Return a function that calls `start` as soon as the weights are known."""
+        return partial(self._when_known, start)
+
+    def abandon(self) -> None:
+        """Release the rounds that still wait, because their view has ended."""
+        self._waiting.clear()
+
+    def _when_known(self, start: Callable[[], None]) -> None:
+        if self._weights:
+            start()
+        else:
+            self._waiting.append(start)
+
+    def widened(self, subtree: Subtree, pieces: Sequence[Tensor]) -> Tensor:
+        """Return the narrow gradient of the single shard `subtree` as a weighted float32 tensor."""
+        return widened(pieces, self._weights[Shard(subtree.lo)].factor)
+
+    def conclude(self, total: Tensor, out: Tensor) -> None:
+        """Write the weighted mean to the narrow `out`. `total`, the sum over all shards, stays unchanged."""
+        if self.shards == 1:
+            total = self.widened(Subtree(0, 1), [total])
+        if self._correction == 1.0:
+            torch.mul(total, 1.0 / self.shards, out=out)
+        else:
+            mean = torch.mul(total, 1.0 / self.shards, out=empty_on(total.device, len(total), WIDE))
+            torch.mul(mean, self._correction, out=out)

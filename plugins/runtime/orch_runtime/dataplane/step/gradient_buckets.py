@@ -1,0 +1,134 @@
+"""A job's gradient buckets from step to step: which parameters they cover, their rounds, and the strategy's state."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_core.contracts.sync import GradientSync
+from orch_runtime.dataplane.reduce.widening import Weight
+from orch_runtime.dataplane.step.mean_round import MeanRound
+from orch_runtime.dataplane.step.open_step import OpenStep
+from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.dataplane.step.trained_parameters import TrainedParameters
+from orch_runtime.dataplane.strategy.bucket_rounds import BucketRounds
+from orch_runtime.dataplane.strategy.comm import Reducer, ShardComm, mean_of
+from orch_runtime.dataplane.strategy.strategy_state import StateKey, StrategyState
+from orch_runtime.dataplane.tensors.bucket_layout import BucketLayout, Layout
+from orch_runtime.dataplane.wire.peer_group import Blob
+
+Release = Callable[[Iterable[int]], None]  # frees the gradients of the parameters at some positions
+
+
+class GradientBuckets:
+    """The layout of the trained parameters, together with the sync strategy's state, which is kept by bucket."""
+
+    def __init__(self, strategy: GradientSync[Tensor], name: str, layout: Layout, *, seed: int, shards: int) -> None:
+        self.layout, self.shards = layout, shards
+        self.trained = TrainedParameters()
+        self.state = StrategyState(shards)
+        self.strategy, self._name, self._seed = strategy, name, seed
+        self._laid_out: int | None = None  # the choice of parameters that `layout` follows
+        self._dtypes: list[torch.dtype] = []
+        self._made = GlobalStep(0)
+
+    # ---------------------------------------------------------------- a step
+
+    def open(self, made: GlobalStep, parameters: Sequence[Tensor]) -> None:
+        """Begin global step `made` with `parameters`, which may be left out if none is ever frozen or cast."""
+        self._made = made
+        self.trained.open(made, parameters)
+        if self.strategy.is_mean and (dtypes := [parameter.dtype for parameter in parameters]) != self._dtypes:
+            self._dtypes, self.layout = dtypes, self.layout.with_dtypes_of(parameters)
+        self._rearrange(self.layout.buckets)
+
+    def rounds(self, layout: Layout, others: Sequence[str] = ()) -> list[BucketRounds | MeanRound]:
+        """Return new rounds for the buckets of `layout`, followed by one coroutine's rounds for each of `others`."""
+        strategy, shards = self.strategy, self.shards
+        rounds = [
+            MeanRound(bucket, self._name, shards, adds_bfloat16=strategy.adds_bfloat16)
+            if strategy.is_mean and bucket.size
+            else BucketRounds(bucket.index, self._name, self._comm, shards=shards)
+            for bucket in layout.buckets
+        ]
+        return rounds + [
+            BucketRounds(at, name, self._comm, shards=shards) for at, name in enumerate(others, len(rounds))
+        ]
+
+    def set_aside(self, grads: Sequence[Tensor | None], presence: int, release: Release) -> list[Tensor | None]:
+        """Return host copies of the `grads` that are in no bucket, by position, or an empty list if there are none."""
+        if not (uncovered := presence & ~self.layout.covered):
+            return []
+        positions = [position for position in range(len(grads)) if uncovered >> position & 1]
+        copies: list[Tensor | None] = [None] * len(grads)
+        for position in positions:
+            if (grad := grads[position]) is not None:
+                copies[position] = grad.detach().to("cpu", copy=True)
+            release((position,))
+        return copies
+
+    def reduces(
+        self, step: OpenStep, grads: Sequence[Tensor | None], weight: Weight, release: Release = lambda positions: None
+    ) -> Iterator[Reducer]:
+        """Yield one shard's reduce function for each gradient bucket of `step` that is not a plain mean."""
+        assert step.layout is not None
+        lasting = self.strategy.reads_grad_later or self.state.has_shard_state  # `start_again` needs all gradients
+        for bucket, rounds in zip(step.layout.buckets, step.buckets, strict=False):
+            if isinstance(rounds, MeanRound):
+                continue
+            if not bucket.size:  # only empty parameters: strategies need not handle those
+                yield partial(mean_of, torch.empty(0, dtype=bucket.dtype))
+                continue
+            flat = step.layout.flat(bucket) if rounds.scratch is None else rounds.scratch
+            rounds.scratch = None if lasting else flat
+            step.layout.gather(bucket, grads, flat)
+            release(bucket.positions)
+            if weight.factor != 1.0:
+                flat.mul_(weight.factor)
+            yield partial(self.strategy.reduce, step.layout.bucket(bucket, flat))
+
+    def apply(self, steps: Sequence[OpenStep], decision: Decision) -> list[str]:
+        """Commit the state that the rounds of `steps` have staged, and follow the parameters that the script trains.
+
+        Return the names of the state that restarts because of that.
+        """
+        staged: dict[StateKey, Tensor] = {}
+        for step in steps:
+            for rounds in step.buckets:
+                for key, value in rounds.staged():
+                    staged.setdefault(key, value)
+        self.state.apply(staged.items(), steps[0].contributions)
+        self.trained.apply(self._made, decision)
+        return self._rearrange([bucket for step in steps if step.layout for bucket in step.layout.buckets])
+
+    # ---------------------------------------------------------------- the state that all shards share
+
+    def export(self) -> Blob:
+        """Serialize the choice of parameters and the strategy's job-wide state."""
+        state = self.state.export(None)
+        return Blob(state.header | self.trained.export(), state.tensors)
+
+    def load(self, blob: Blob) -> None:
+        """Adopt the result of :meth:`export`. Raises MalformedMessage."""
+        self.state.take(blob)
+        self.trained.load(blob.header)
+        self.layout = self.layout.covering(-1 if self.trained.mask is None else self.trained.mask)
+        self._laid_out = self.trained.mask
+
+    def choose(self, requires_grad: Sequence[bool]) -> list[str]:
+        """Leave out the frozen parameters if no choice has been made yet, and return the names of lost state."""
+        self.trained.choose(requires_grad)
+        return self._rearrange(self.layout.buckets)
+
+    def _rearrange(self, old: Sequence[BucketLayout]) -> list[str]:
+        if (mask := self.trained.mask) is None or mask == self._laid_out:
+            return []
+        self.layout, self._laid_out = self.layout.covering(mask), mask
+        return self.state.rearrange(old, self.layout.buckets)
+
+    def _comm(self, shard: Shard, bucket: int) -> ShardComm:
+        return ShardComm(
+            step=self._made, shard=shard, shards=self.shards, seed=self._seed, bucket=bucket, read=self.state.read
+        )

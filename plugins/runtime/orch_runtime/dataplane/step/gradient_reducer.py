@@ -1,0 +1,626 @@
+"""One worker's gradient reducer: shard contributions in, mean gradients out. It lives across views, as long as the job.
+
+::
+
+    reducer = GradientReducer(strategy, "topk", Layout.of(named_parameters, bucket_bytes),
+                              BufferLayout.of(named_buffers), seed=7, shards=12)
+
+    reducer.open(s, buffers, parameters=parameters)     # opens step s, and drops all earlier contributions
+    reducer.restore_buffers(buffers)                    # before each pass: as at the start of the step
+    reducer.contribute(shard, grads, buffers, logged)   # after each pass: starts the strategy's coroutines
+    results = reducer.finish(deal, me, group, report)   # runs all rounds, then the barrier
+    results = reducer.finish_by(decision)               # instead, if only the barrier's decision was missing
+    results = reducer.finish_from(results)              # instead, if everything came from another member
+    results.means, results.stop, results.difference     # what the step decided, equal on all members
+    reducer.write(results, parameters, left_grads)      # fills `.grad`
+    reducer.write_buffers(results, buffers)
+    reducer.apply(results)                              # commits the strategy's staged state
+
+* `deal` is the shard assignment: one collection of shards per member of the view. `me` is this member's index in it,
+  and `group` is None in a view of one. If the view ends, `finish` raises ViewBroken and commits nothing. Call it again
+  with the next view's assignment and group, after the passes over newly assigned shards: all rounds run again and give
+  the same bits. If strategy state was lost, every member calls `start_again` first.
+* `grads` has one entry per parameter: its `.grad` or None. `buffers` has one entry per buffer of the
+  layout: its current tensor, which may be another object than last time.
+* An evaluation sends only logged values: `open(s, buffers, sums=False)`, then `report(shard, sums, counts)`.
+* With `carries`, each pass may leave bytes for the next pass over its shard: `contribute(..., carried=...)`. Every
+  member receives all of them with the step's sums: `carried(results)`.
+* Strategy state: `state_shards` lists the shards whose state is here. `export_state` and `import_state` transfer the
+  state that all shards share, which a joiner gets with the training state. `export_shard` and `import_shard` move one
+  shard's state, which is unnecessary while `has_shard_state` is False. A shard whose state is not here starts from
+  zeros, and is listed in `results.reset`.
+
+**A member without shards runs a phantom shard** with zero gradients that counts nowhere. By the strategies' contract it
+issues the same rounds as every other shard, so no member has to announce what a strategy will do.
+
+**A gradient for a parameter outside the buckets**, which the script has just unfrozen, waits on the host. The barrier
+shows it to all members. Instead of applying the step, they then run rounds for those parameters, and a second barrier.
+So a member that has applied a step still knows that all others have every sum of it.
+
+**Gradients are copied as rarely as possible.** If the strategy is a plain mean, they stay on their device and in their
+dtype, large CPU gradients are summed where backward has left them, and a job with one worker and one shard does nothing
+at all. A member with one shard holds two copies: its own gradient, which a later view may need again, and the mean. The
+script's `.grad` is the memory in which the last round's result has arrived, unless a joiner or the strategy needs it.
+
+**One mechanism compares states.** Digests travel in the barrier of step 0 and of every 100th step (`--check-every`). So
+the code that finds states that have drifted apart also finds workers that have built different models.
+"""
+
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from itertools import chain
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from orch_core import failpoints
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, GlobalStep, Shard, Step
+from orch_core.contracts.sync import GradientSync
+from orch_runtime.dataplane.device.transport import Transport, TransportOptions
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
+from orch_runtime.dataplane.reduce.widening import UNWEIGHTED, Weight
+from orch_runtime.dataplane.step import barrier
+from orch_runtime.dataplane.step.barrier import EMPTY_REPORT, BarrierPart, MemberReport
+from orch_runtime.dataplane.step.gradient_buckets import GradientBuckets, Release
+from orch_runtime.dataplane.step.open_step import Contribution, OpenStep
+from orch_runtime.dataplane.step.overlap import LastPass, Overlap
+from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.dataplane.strategy.comm import Reducer, hand_on
+from orch_runtime.dataplane.tensors.bucket_layout import Layout, add_up
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues
+from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
+from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
+from orch_runtime.dataplane.tensors.side_stream import has_room
+from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Kind, UnexpectedFrame
+from orch_runtime.dataplane.wire.tree_exchange import tell_all
+from orch_runtime.protocol.sharding.summation_tree import maximal
+
+#: Takes a step and the functions that run its rounds and its barrier, and returns the barrier's parts.
+Lockstep: TypeAlias = Callable[
+    [Step, Callable[[], BarrierPart], Callable[[BarrierPart], tuple[BarrierPart, ...]]], tuple[BarrierPart, ...]
+]
+
+
+class GradientReducer:
+    """The object that turns the gradients of this worker's shards into the mean gradient of all members.
+
+    The module's docstring shows the order of calls. Call all methods from the script's thread.
+    """
+
+    def __init__(
+        self,
+        strategy: GradientSync[Tensor],
+        name: str,
+        layout: Layout,
+        buffer_layout: BufferLayout | None = None,
+        *,
+        seed: int,
+        shards: int,
+        carries: bool = False,
+        options: TransportOptions | None = None,
+    ) -> None:
+        """Create a reducer for `strategy`.
+
+        `carries` means that passes leave bytes for the next pass over their shard.
+        """
+        self.buffer_layout = buffer_layout or BufferLayout()
+        self.name = name
+        self.decision: Decision | None = None  # of the last applied step
+        self.results: Results | None = None  # that decision with the sums, if they were to be kept
+        self._carries = carries
+        self._buckets = GradientBuckets(strategy, name, layout, seed=seed, shards=shards)
+        self._state = self._buckets.state
+        self._open = OpenStep(BEFORE_FIRST_STEP)
+        self._extra: OpenStep | None = None  # the open step's rounds for parameters outside the layout
+        self._start = self.buffer_layout.capture(())
+        self._waiting: Callable[[], None] | None = None  # contributes the only shard, if a round is needed after all
+        self._most_members = 1  # of any view so far
+        self._options = options or TransportOptions()
+        self.transport = Transport(None, layout.device, self._options)
+        self.overlap = Overlap(layout, self._options.overlap)
+
+    @property
+    def layout(self) -> Layout:
+        """The buckets of the open or next step."""
+        return self._buckets.layout
+
+    @property
+    def strategy(self) -> GradientSync[Tensor]:
+        return self._buckets.strategy
+
+    @strategy.setter
+    def strategy(self, strategy: GradientSync[Tensor]) -> None:
+        self._buckets.strategy = strategy
+
+    @property
+    def shards(self) -> int:
+        return self._buckets.shards
+
+    def enter_view(self, group: PeerGroup | None, addresses: Sequence[str] = ()) -> None:
+        """Switch to the connections of a new view. The members' `addresses` show which of them share a host."""
+        options = self._options if self.strategy.is_mean else replace(self._options, transport="links")
+        self.transport.close()
+        self.transport = Transport(group, self.layout.device, options, addresses, self.transport)
+        self._most_members = max(self._most_members, 1 if group is None else group.members)
+        for rounds in self._all_rounds:
+            rounds.leave_view()
+
+    # The open step
+
+    @property
+    def step(self) -> Step:
+        """The number of the open protocol step, or between steps that of the last applied one."""
+        return self._open.step
+
+    @property
+    def held(self) -> tuple[tuple[Shard, ...], ...]:
+        """The partial sums of the open step that this member holds, each given as the shards that it covers."""
+        subtrees = maximal(self._open.contributions, self.shards)
+        return tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
+
+    def open(
+        self,
+        step: Step,
+        present_buffers: Sequence[Tensor] = (),
+        made: GlobalStep | None = None,
+        *,
+        sums: bool = True,
+        parameters: Sequence[Tensor] = (),
+    ) -> None:
+        """Open protocol step `step`, and drop all earlier contributions.
+
+        `present_buffers` are the model's buffers at the start of the step, and `made` is the global step, which the
+        strategy sees. Without `sums` the step has no gradients, and consists only of a barrier. `parameters` show which
+        are frozen; without them, all stay in the buckets.
+        """
+        made = GlobalStep(step) if made is None else made
+        self._start = self.buffer_layout.capture(present_buffers, self._start)
+        if sums:
+            self._buckets.open(made, parameters)
+            self.overlap.follow(self.layout)
+        self._begin(step, made, sums=sums)
+
+    @property
+    def start_buffers(self) -> BufferValues:
+        """The model's buffers as they were when the open step began."""
+        return self._start
+
+    def restore_buffers(self, present_buffers: Sequence[Tensor]) -> None:
+        """Reset `present_buffers` to their values at the start of the step, before a pass."""
+        self._start.restore(present_buffers)
+
+    def begin_last_pass(
+        self,
+        shard: Shard,
+        deal: ShardAssignment,
+        me: int,
+        cursor: Cursor,
+        parameters: Sequence[Tensor],
+        weight: Callable[[], Weight],
+    ) -> Callable[[int], None] | None:
+        """Let rounds start during this member's last pass of the step, and return the callback that triggers them.
+
+        Call the callback with the index of each parameter that gets a gradient. The result is None if no overlap is
+        possible, as in a view's first step. `weight` returns the shard's weight, as far as the script has set it.
+        """
+        if not (self._open.means and self.shards > 1 and self.transport.barriers and self.transport.group):
+            return None
+        if self._open.contributions and self._options.overlap == "auto" and self._saves_memory():
+            return None  # the earlier shards' partial sums, `.grad` and the results would exist together
+        context = self._context(deal, me, cursor)
+        self.overlap.begin(LastPass(self._open, shard, context, self.transport, parameters, weight))
+        return self.overlap.arrived
+
+    def _saves_memory(self) -> bool:
+        """Return whether this member must do without a third copy of the gradients on its accelerator.
+
+        It does if the device has no room, and while the members stand in for a missing one: a job that has fitted so
+        far must not run out of memory while it recovers.
+        """
+        layout, members = self.layout, 1 if self.transport.group is None else self.transport.group.members
+        if layout.device.type == "cpu":
+            return False
+        size = sum(bucket.size * bucket.dtype.itemsize for bucket in layout.buckets)
+        return (members < self._most_members and self.shards % members > 0) or not has_room(layout.device, size)
+
+    @in_plain_mode
+    def contribute(
+        self,
+        shard: Shard,
+        grads: Sequence[Tensor | None],
+        present_buffers: Sequence[Tensor] = (),
+        logged: Mapping[str, float] | None = None,
+        share: float = 1.0,
+        weight: float | None = None,
+        carried: Callable[[], Tensor] | None = None,
+        release: Release = lambda positions: None,
+    ) -> None:
+        """Take the results of a pass, and run the strategy's coroutines for its shard up to their first rounds.
+
+        Args:
+            shard: The shard that was computed.
+            grads: The gradient of each parameter, or None.
+            present_buffers: The model's buffers after the pass.
+            logged: The values that the pass has logged.
+            share: The factor for the shard's gradients, averaged buffers and logged values that makes the mean over
+                shards equal the mean over samples. The shares of a step add up to the number of shards.
+            weight: Replaces `share` for gradients and logged values; :meth:`write` divides by the sum of all weights.
+            carried: Returns the bytes for the shard's next pass. It is called only if they have to be sent.
+            release: Called with the positions of gradients that have been taken, so that their memory can be freed.
+
+        Raises:
+            ConfigurationError: If a gradient is sparse.
+            StrategyError: If the strategy fails, or the shard has contributed already.
+        """
+        counts = Weight(share) if weight is None else Weight(weight, is_explicit=True)
+        if not counts.factor:
+            release(range(len(grads)))
+            grads = [None] * len(grads)  # a weight of zero discards any gradient, even NaN
+        contribution = Contribution(dict(logged or {}), self.layout.presence(grads), weight=counts)
+
+        def bring_in() -> None:
+            step = self._open
+            buffers = self._start.after(present_buffers) if present_buffers else self._start
+            uncovered = self._buckets.set_aside(grads, contribution.presence, release)
+            reduces = chain(self._buckets.reduces(step, grads, counts, release), self._others(buffers, share, carried))
+            self._contribute(step, shard, replace(contribution, uncovered=uncovered), reduces)
+            self._add(step, shard, grads, counts, release)
+            self.overlap.end()
+
+        is_mean = self.strategy.is_mean and not self.strategy.adds_bfloat16
+        is_result = self.shards == 1 and is_mean and counts.factor == 1.0
+        if is_result and all(grad is None or grad.layout == torch.strided for grad in grads):
+            self._waiting = bring_in
+            self._open.contributions[shard] = contribution
+        else:
+            bring_in()
+
+    def report(self, shard: Shard, sums: Mapping[str, float], counts: Mapping[str, float]) -> None:
+        """Contribute a shard to a step without gradients: the `sums` of its logged values, and each sum's weight."""
+        self._open.contribute(shard, Contribution(sums, 0, counts=counts), ())
+
+    def _contribute(self, step: OpenStep, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
+        if self.has_shard_state:  # for `start_again`
+            reduces = tuple(reduces)
+            contribution = replace(contribution, reduces=reduces)
+        step.contribute(shard, contribution, reduces)
+
+    def _add(
+        self, step: OpenStep, shard: Shard, grads: Sequence[Tensor | None], weight: Weight, release: Release
+    ) -> None:
+        """Add a shard's gradients to the partial sums of the buckets that are a plain mean."""
+        offloads = len(maximal(step.contributions, self.shards)) > 1 and self._saves_memory()
+        for mean in step.means:
+            value = mean.value_of(shard, self.layout, grads, weight.factor)
+            self.overlap.check(mean.layout.index, value, weight)
+            release(mean.layout.positions)
+            mean.partials.add(shard, value, given=True)
+            if offloads:
+                mean.partials.offload()
+
+    @in_plain_mode
+    def start_again(self, lost: Collection[Shard]) -> None:
+        """Restart the open step's coroutines, because the strategy state of the shards `lost` is gone.
+
+        Call it on every member, before any round of the new view. A member may have completed a round to which `lost`
+        contributed with their state. The others can no longer get that sum, so all members drop the results of rounds
+        and rerun all coroutines from the kept gradients: those of `lost` from zero state, the others from the state
+        they had.
+        """
+        if not self.has_shard_state:
+            return
+        self._state.lose(lost)
+        contributions = self._open.contributions
+        if self._open.layout is None or self.strategy.is_mean:
+            return
+        self._begin(self._open.step, self._open.made)
+        for shard, contribution in contributions.items():
+            self._contribute(self._open, shard, contribution, contribution.reduces)
+
+    # The end of the step
+
+    @in_plain_mode
+    def finish(
+        self,
+        deal: ShardAssignment,
+        me: int,
+        group: PeerGroup | None = None,
+        report: MemberReport = EMPTY_REPORT,
+        *,
+        ended_in: int = 0,
+        summed: Callable[[], None] = lambda: None,
+        keep: bool = False,
+        lockstep: Lockstep | None = None,
+    ) -> Decision:
+        """Run all rounds of the open step, and then its barrier.
+
+        Args:
+            deal: The shards of each member. Every shard in `deal[me]` must have contributed.
+            me: This member's index in the view.
+            group: The connections to the other members; None in a view of one.
+            report: The values that this member sends in the barrier.
+            ended_in: The view number to record in the decision.
+            summed: Called between the rounds and the barrier. If it raises, this member sends no barrier part.
+            keep: Whether the sums are needed even if there is only one shard.
+            lockstep: In a worker with several processes, runs the rounds on all of them and the barrier on one.
+
+        Returns:
+            The step's Results, or only its Decision if the only shard's gradients and buffers already are the results.
+
+        Raises:
+            ViewBroken: If the view ends. Call again in the next view.
+            StrategyError: If shards are missing, or the members do not issue the same rounds.
+        """
+        if sorted(chain(*deal)) != [*range(self.shards)]:
+            raise StrategyError(
+                f"the shard assignment {[sorted(mine) for mine in deal]} does not match {self.shards} shards"
+            )
+        if missing := {*deal[me]} - self._open.contributions.keys():
+            raise StrategyError(f"shards {sorted(missing)} have not contributed to step {self._open.made} yet")
+        if self._waiting is not None and (group is not None or keep):
+            self._bring_in()
+        if group is not self.transport.group:
+            self.enter_view(group)
+        self._open.keep(deal[me])
+
+        def exchange(step: OpenStep) -> Decision:
+            def run_rounds() -> BarrierPart:
+                if self._waiting is None:
+                    self._run_rounds(step, self._context(deal, me, report.cursor))
+                forms, misled, frozen = self.transport.say(), self.overlap.has_misled, self._buckets.trained.frozen
+                return self._open.part(me, self.state_shards, report, forms=forms, misled=misled, frozen=frozen)
+
+            def run_barrier(part: BarrierPart) -> tuple[BarrierPart, ...]:
+                try:
+                    summed()
+                    return self._run_barrier(part, group)
+                except UnexpectedFrame as error:
+                    raise self._explain(error) from error
+
+            parts = run_barrier(run_rounds()) if lockstep is None else lockstep(self.step, run_rounds, run_barrier)
+            self.transport.hear([one.forms for one in parts])
+            if any(one.misled for one in parts):
+                self.overlap.give_up()
+            return Decision(self.step, self.shards, parts, ended_in)
+
+        decision = exchange(self._open)
+        if self._waiting is not None:
+            return decision
+        if (extra := self._open_extra(decision)) is not None:
+            decision = exchange(extra)
+        return self._with_sums(decision)
+
+    def _run_rounds(self, step: OpenStep, context: RoundContext) -> None:
+        self._stand_in(step)
+        is_timed = len(context.hosts) > 1 and step.means
+        began = (time.perf_counter(), time.thread_time()) if is_timed else None
+        try:
+            step.run_rounds(context, self.transport)
+        except UnexpectedFrame as error:
+            raise self._explain(error) from error
+        step.is_summed = True
+        if began is not None:
+            self.overlap.measured(time.perf_counter() - began[0], time.thread_time() - began[1])
+
+    def _open_extra(self, decision: Decision) -> OpenStep | None:
+        """Set up the rounds for the gradients that `decision` shows outside the layout. Return None if there are none.
+
+        They replace those of an earlier view, whose sums no member can ask for after a barrier in this one.
+        """
+        if self._extra is not None:
+            self._extra.close()
+            self._extra = None
+        if self._open.layout is None or not (uncovered := decision.presence & ~self.layout.covered):
+            return None
+        layout = self.layout.covering(uncovered, len(self._open.buckets))
+        extra = self._extra = OpenStep(self.step, layout, self._buckets.rounds(layout), self._open.made)
+        for shard, one in self._open.contributions.items():
+            kept = one.uncovered or [None] * len(layout.parameters)
+            grads = [None if grad is None else grad.clone() for grad in kept]  # they may be added to in place
+            extra.contribute(shard, one, self._buckets.reduces(extra, grads, one.weight))
+            self._add(extra, shard, grads, one.weight, lambda positions: None)
+        return extra
+
+    def _explain(self, error: UnexpectedFrame) -> CursorMismatch | StrategyError:
+        """Return the error that names the cause of an unexpected frame."""
+        if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
+            return CursorMismatch(error.peer)
+        return StrategyError(
+            f"strategy {self.name}: members do not issue the same rounds in step {self._open.made}: {error}; every "
+            f"shard must issue the same rounds with the same shapes"
+        )
+
+    def _context(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
+        transport, mark = self.transport, 0 if cursor is None else cursor.mark
+        return RoundContext(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
+
+    @in_plain_mode
+    def finish_by(self, decision: Decision) -> Results:
+        """Finish the open step from another member's `decision` and this member's own sums. Raises StrategyError."""
+        self._check(decision)
+        return self._with_sums(decision)
+
+    def _with_sums(self, decision: Decision) -> Results:
+        buckets = [bucket for step in self._all_rounds for bucket in step.buckets]
+        for bucket in buckets:  # a shard assigned here since then is in the sums, but has not seen them
+            bucket.finish_from(bucket.results)
+        sums = {key: result for rounds in buckets for key, result in rounds.results.items()}
+        return Results.of(decision, self._gradients(), sums)
+
+    def _gradients(self) -> tuple[Tensor, ...]:
+        return tuple(gradient for step in self._all_rounds for gradient in step.gradients())
+
+    def _check(self, decision: Decision) -> None:
+        if decision.step != self.step or decision.shards != self.shards:
+            raise StrategyError(f"results of step {decision.step} were given to a member that is at step {self.step}")
+
+    def _bring_in(self) -> None:
+        """Contribute the only shard for real; that was put off because no other worker needed its gradients."""
+        bring_in, self._waiting = self._waiting, None
+        assert bring_in is not None
+        self._open.contributions.clear()
+        bring_in()
+
+    @in_plain_mode
+    def finish_from(self, results: Results) -> Results:
+        """Finish the open step from the results that another member has kept, as if this member's rounds had ended."""
+        self._check(results)
+        self._waiting = None
+        self._open_extra(results)
+        for step in self._all_rounds:
+            self._stand_in(step)
+            for bucket in step.buckets:
+                bucket.finish_from(results.rounds)
+        return Results.of(results, self._gradients(), results.rounds)
+
+    def write(
+        self,
+        results: Decision,
+        parameters: Sequence[Tensor],
+        left: Sequence[Tensor | None],
+        *,
+        keep: bool = False,
+    ) -> None:
+        """Set each parameter's `.grad` to the mean gradient plus `left`, which the script had there before the step.
+
+        `keep` means that the results are still needed, so the script must not get their memory.
+        """
+        if not isinstance(results, Results):
+            add_up(parameters, left)
+            return
+        for parameter, before in zip(parameters, left, strict=True):
+            parameter.grad = before
+        gradients = iter(results.gradients)
+        for step in self._all_rounds:
+            step.write(gradients, results, parameters, keep=keep)
+
+    def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor]) -> tuple[str, ...]:
+        """Set the buffers to the step's results, and return the names of those that took only shard 0's value."""
+        if not isinstance(results, Results) or not present_buffers:
+            return ()  # the only pass has already left the right values in them
+        sums = results.sums_of(len(self.layout.buckets))
+        taken = self.buffer_layout.write(sums, self.shards, self._start, present_buffers)
+        return tuple(taken) if self.shards > 1 else ()
+
+    def carried(self, results: Decision) -> Sequence[Tensor] | None:
+        """Return the bytes that each shard's pass has left for its next pass; None if nothing had to be sent."""
+        if not (self._carries and isinstance(results, Results)):
+            return None
+        sent = results.rounds[len(self._open.buckets) - 1, 0]
+        assert isinstance(sent, tuple)
+        return sent
+
+    def apply(self, results: Decision, *, keep: bool = False) -> list[str]:
+        """Close the step: commit the strategy's staged state, and drop the contributions. `keep` retains the sums.
+
+        Return the names of the strategy's state that restarts, because the set of trained parameters has changed.
+        """
+        lost = [] if self._open.layout is None else self._buckets.apply(self._all_rounds, results)
+        self.decision = results
+        self.results = results if keep and isinstance(results, Results) else None
+        if isinstance(results, Results) and not keep:
+            self.decision = Decision(results.step, results.shards, results.parts, results.ended_in)
+        self._begin(results.step, GlobalStep(results.step), sums=False)
+        return lost
+
+    def cut(self, shards: int) -> None:
+        """Change the shard count from the next step on, which discards all per-shard strategy state."""
+        self._buckets.shards = shards
+        self._state.cut(shards)
+
+    # State of strategies
+
+    @property
+    def state_shards(self) -> tuple[Shard, ...]:
+        """The shards whose strategy state is here; all shards while the strategy has no per-shard state."""
+        return self._state.held
+
+    @property
+    def state_shards_when_applied(self) -> tuple[Shard, ...]:
+        """The value that :attr:`state_shards` will have if the open step is applied with its current contributions."""
+        if self._open.layout is None:
+            return self.state_shards
+        staged = any(bucket.stages_shard_state for step in self._all_rounds for bucket in step.buckets)
+        return tuple(sorted(self._open.contributions)) if staged or self.has_shard_state else self.state_shards
+
+    @property
+    def has_shard_state(self) -> bool:
+        """Whether the strategy keeps per-shard state, which must move with the shards. Equal on all members."""
+        return self._state.has_shard_state
+
+    def export_state(self) -> Blob:
+        """Return the strategy state that all shards share, which is part of the training state."""
+        return self._buckets.export()
+
+    def import_state(self, blob: Blob) -> None:
+        """Replace the shared strategy state with one from :meth:`export_state`. Raises MalformedMessage."""
+        self._buckets.load(blob)
+
+    def leave_out_frozen(self, requires_grad: Sequence[bool]) -> list[str]:
+        """Convert the imported state of an older checkpoint, whose buckets cover the frozen parameters too.
+
+        Return the names of the strategy's state that restarts.
+        """
+        return self._buckets.choose(requires_grad)
+
+    def export_shard(self, shard: Shard) -> Blob:
+        """Return one shard's strategy state, as of the last applied step."""
+        return self._state.export(shard)
+
+    def import_shard(self, blob: Blob) -> None:
+        """Load one shard's strategy state from :meth:`export_shard`, before its pass. Raises MalformedMessage."""
+        self._state.take(blob)
+
+    # Internals
+
+    @property
+    def _all_rounds(self) -> tuple[OpenStep, ...]:
+        return (self._open,) if self._extra is None else (self._open, self._extra)
+
+    def _begin(self, step: Step, made: GlobalStep, *, sums: bool = True) -> None:
+        for rounds in self._all_rounds:
+            rounds.close()
+        self._waiting = self._extra = None
+        if not sums:
+            self._open = OpenStep(step, made=made)
+            return
+        others = ["buffers"] * bool(self.buffer_layout.names) + ["carried"] * self._carries
+        self._open = OpenStep(step, self.layout, self._buckets.rounds(self.layout, others), made)
+
+    def _others(self, buffers: BufferValues, share: float, carried: Callable[[], Tensor] | None) -> Iterator[Reducer]:
+        """Yield one shard's reduce functions for the model's `buffers` and for carried values."""
+        if self.buffer_layout.names:
+            yield partial(self.buffer_layout.reduce, buffers, share)
+        if self._carries:
+            yield partial(hand_on, torch.empty(0, dtype=torch.uint8) if carried is None else carried())
+
+    def _stand_in(self, step: OpenStep) -> None:
+        """Run the coroutines of `step` for a phantom shard with zero gradients, if this member has no shard."""
+        if step.layout is not None and not step.contributions:
+            zeros = self._buckets.reduces(step, [None] * len(step.layout.parameters), UNWEIGHTED)
+            step.stand_in(chain(zeros, self._others(self._start, 1.0, None) if step is self._open else ()))
+
+    def _run_barrier(self, part: BarrierPart, group: PeerGroup | None) -> tuple[BarrierPart, ...]:
+        """Exchange barrier parts with all members, and return them in the order of the view."""
+        parts = [part]
+        if group is not None:
+            kind = Kind.EVALUATION if self._open.layout is None else Kind.BARRIER
+            own = barrier.pack(part)
+            parts += (
+                barrier.unpack(one) for one in tell_all(group, kind, self.step, own, self._barrier_sent) if one != own
+            )
+        parts.sort(key=lambda part: part.member)
+        if wrong := barrier.uncovered(parts, self.shards):
+            raise StrategyError(
+                f"shards {list(wrong)} of step {self._open.made} were not carried by exactly one member"
+            )
+        return tuple(parts)
+
+    def _barrier_sent(self) -> None:
+        failpoints.reach("barrier-sent", self.step)

@@ -1,0 +1,122 @@
+"""The single round of a bucket whose strategy is a plain mean.
+
+No coroutine runs, and the sum is computed on the gradients' device. :class:`MeanRound` has the role in the open step
+that :class:`BucketRounds` has for other strategies.
+
+A round's result is never reused in another view: it may come from partial sums that were sent too early, or from an
+aborted collective. Neither happens in a view's first step, and a member to which it has happened does not take part in
+the barrier.
+"""
+
+import functools
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.device.device_round import DeviceRound
+from orch_runtime.dataplane.device.transport import Transport
+from orch_runtime.dataplane.reduce.partial_sums import PartialSums
+from orch_runtime.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
+from orch_runtime.dataplane.reduce.widening import ShardWeights
+from orch_runtime.dataplane.strategy.comm import Result
+from orch_runtime.dataplane.strategy.strategy_state import StateKey
+from orch_runtime.dataplane.tensors.bucket_layout import BucketLayout, Layout
+from orch_runtime.dataplane.tensors.scattered import Value
+from orch_runtime.protocol.sharding.summation_tree import Subtree
+
+_operation = functools.lru_cache(maxsize=1024)(Operation)  # each step has the same ones
+
+
+class MeanRound:
+    """One bucket's partial sums, and the round that averages them over all members.
+
+    With `adds_bfloat16`, every shard's gradient and every sum is rounded to bfloat16.
+    """
+
+    stages_shard_state = False
+
+    def __init__(self, layout: BucketLayout, strategy: str, shards: int, *, adds_bfloat16: bool) -> None:
+        self.layout, self._strategy, self._shards, self._adds_bfloat16 = layout, strategy, shards, adds_bfloat16
+        #: Whether the shards' weights are applied in the round, whose result is then final: see `widening.py`.
+        self.widens = layout.narrow is not None and not adds_bfloat16
+        self.dtype = torch.bfloat16 if adds_bfloat16 else layout.narrow or layout.dtype  # of a shard's contribution
+        self.partials = PartialSums(shards)
+        self._round: Round | DeviceRound | None = None  # peers may read its sum until the barrier has ended
+        self._context: RoundContext | None = None  # the context of that round
+        self._through = False
+        self._result: Tensor | None = None
+
+    def value_of(
+        self, shard: Shard, layout: Layout, grads: Sequence[Tensor | None], weight: float, out: Tensor | None = None
+    ) -> Value:
+        """Return what `shard` adds to the partial sums. `out` is memory for it, as in :meth:`Layout.weighted`."""
+        if self.widens:
+            self.partials.factors[shard], weight = weight, 1.0
+        return layout.weighted(self.layout, grads, weight, self.dtype, out)
+
+    def keep(self, shards: Collection[Shard]) -> None:
+        """Drop the contributions of all shards but `shards`."""
+        self.partials.keep(shards)
+
+    def leave_view(self, *, keeps_result: bool) -> None:
+        """Free the memory of a round whose view has ended. A result that is still needed moves to the host."""
+        self._round = None
+        self._result = self._result.cpu() if keeps_result and self._result is not None else None
+
+    def drop_partials(self) -> None:
+        """Free the partial sums, which no member needs once the step is applied."""
+        self._round, self.partials = None, PartialSums(self._shards)
+
+    def close(self) -> None:
+        self.drop_partials()
+        self._result = None
+
+    def has_begun(self, context: RoundContext) -> bool:
+        return self._context is context
+
+    def prepare(
+        self,
+        context: RoundContext,
+        transport: Transport,
+        weights: ShardWeights,
+        partials: Mapping[Subtree, Value],
+        spare: Tensor | None = None,
+    ) -> Callable[[], None]:
+        """Set up the round over `partials`, and return the function that starts it. `spare` may take the result."""
+        operation = _operation("sum" if self._adds_bfloat16 else "mean", self.dtype, (self.layout.size,), widens=False)
+        scaled_by = weights if self.widens else None
+        call = Call(self._strategy, self.layout.index, 0, operation, dict(partials), scaled_by, spare)
+        self._round, self._context, self._through = transport.round(call, context, self._end), context, False
+        return weights.deferred(self._round.start) if self.widens else self._round.start
+
+    def _end(self, result: Tensor) -> None:
+        self._result, self._through = result, True
+
+    def may_expect(self, index: int) -> bool:
+        """Return whether a frame of round `index` may still arrive for this bucket."""
+        return not index and not self._through
+
+    def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
+        """Take this bucket's result from the results of a whole step. Raises StrategyError if it is missing."""
+        result = results.get((self.layout.index, 0))
+        if not isinstance(result, Tensor) or result.shape != (self.layout.size,):
+            raise StrategyError(f"strategy {self._strategy}: the received results lack bucket {self.layout.index}")
+        self._result = result
+
+    @property
+    def results(self) -> dict[tuple[int, int], Result]:
+        return {} if self._result is None else {(self.layout.index, 0): self._result}
+
+    def staged(self) -> Iterator[tuple[StateKey, Tensor]]:
+        return iter(())
+
+    def gradient(self, layout: BucketLayout) -> Tensor:
+        assert self._result is not None
+        return self._result.to(layout.dtype).mul_(1.0 / self._shards) if self._adds_bfloat16 else self._result
+
+    def is_sum(self, gradient: Tensor) -> bool:
+        """Return True: the gradient is always memory of this round, which the script may take over."""
+        return True

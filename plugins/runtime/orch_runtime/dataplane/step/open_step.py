@@ -1,0 +1,219 @@
+"""The open step on one member: its shards' contributions and the rounds of all buckets, until the step is applied."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import GlobalStep, Shard, Step
+from orch_runtime.dataplane.device.transport import Transport
+from orch_runtime.dataplane.reduce.rounds import RoundContext, check_mark
+from orch_runtime.dataplane.reduce.widening import UNWEIGHTED, ShardWeights, Weight
+from orch_runtime.dataplane.step.barrier import BarrierPart, MemberReport
+from orch_runtime.dataplane.step.mean_round import MeanRound
+from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.dataplane.strategy.bucket_rounds import BucketRounds
+from orch_runtime.dataplane.strategy.comm import Reducer
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.wire.tcp_framing import Header, Key, Kind
+from orch_runtime.dataplane.wire.tree_exchange import AllGather
+
+
+@dataclass(frozen=True, slots=True)
+class Contribution:
+    """The record of one shard's part in a step: its logged values, its weight and which parameters had gradients."""
+
+    logged: Mapping[str, float]
+    presence: int  # bit i: parameter i had a gradient
+    reduces: Sequence[Reducer] = ()  # by bucket; kept only if the strategy may have to run again
+    weight: Weight = UNWEIGHTED
+    counts: Mapping[str, float] | None = None  # in an evaluation, the weight of each logged sum
+    uncovered: Sequence[Tensor | None] = ()  # by parameter: the gradients that the layout has no place for, if any
+
+
+class OpenStep:
+    """The contributions and rounds of a step that is not applied yet. A contribution never changes once it is added."""
+
+    def __init__(
+        self,
+        step: Step,
+        layout: Layout | None = None,
+        buckets: Sequence[BucketRounds | MeanRound] = (),
+        made: GlobalStep | None = None,
+    ) -> None:
+        """Create protocol step `step`, whose global step is `made`. A step without gradients has no `layout`."""
+        self.step = step
+        self.made = GlobalStep(step) if made is None else made
+        self.layout = layout
+        self.buckets = buckets  # those of the layout, then the model's buffers, then carried values
+        self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
+        self._coroutines = [bucket for bucket in buckets if isinstance(bucket, BucketRounds)]
+        self._first = layout.buckets[0].index if layout is not None and layout.buckets else 0
+        self.failures: list[Exception] = []  # errors of rounds that began during the last backward pass
+        self.weights = ShardWeights(0)  # of all members' shards, in the view in which rounds have begun
+        self.is_summed = False  # all rounds have ended in some view, so a later one may need their sums
+        self._begun: RoundContext | None = None
+        self.contributions: dict[Shard, Contribution] = {}
+        self._ended: list[BucketRounds] = []  # their round has a result that the coroutines have not seen
+
+    def contribute(self, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
+        """Record a shard, and start its coroutine in each bucket that is not a plain mean. Raises StrategyError."""
+        if shard in self.contributions:
+            raise StrategyError(f"shard {shard} has contributed to step {self.made} already")
+        for bucket, reduce in zip(self._coroutines, reduces, strict=True):
+            bucket.contribute(shard, reduce)
+        self.contributions[shard] = contribution
+
+    def stand_in(self, reduces: Iterable[Reducer]) -> None:
+        """Run every bucket's coroutine for a phantom shard that counts nowhere, on a member without shards."""
+        for bucket, reduce in zip(self._coroutines, reduces, strict=True):
+            bucket.stand_in(reduce)
+
+    def keep(self, shards: Collection[Shard]) -> None:
+        """Drop the contributions of all shards but `shards`. Raises StrategyError if that would split a partial sum."""
+        if not (others := self.contributions.keys() - shards):
+            return
+        for shard in others:
+            del self.contributions[shard]
+        for bucket in self.buckets:
+            bucket.keep(shards)
+
+    def leave_view(self) -> None:
+        """Free the memory of the rounds of a view that has ended, which the passes of the next view may need."""
+        self.weights.abandon()
+        for mean in self.means:
+            mean.leave_view(keeps_result=self.is_summed)
+
+    def begin(
+        self, context: RoundContext, transport: Transport, expected: Mapping[Shard, Weight] | None = None
+    ) -> None:
+        """Prepare this step's rounds, before the first of them starts in a view.
+
+        `expected` has the weight of a shard whose pass has not ended yet.
+        """
+        self._begun, self.weights = context, ShardWeights(context.shards)
+        self.failures.clear()
+        transport.begin(context, [bucket.layout.index for bucket in self.means])
+        if not any(mean.widens for mean in self.means):
+            return
+        own = ShardWeights.pack(
+            {**{shard: one.weight for shard, one in self.contributions.items()}, **(expected or {})}
+        )
+        if context.group is None:
+            self.weights.receive([own])
+        else:
+            header = Header(Kind.WEIGHTS, self.step, mark=context.mark)
+            AllGather(context.group, header, self.weights.receive, partial(check_mark, context.mark)).start(own)
+
+    def run_rounds(self, context: RoundContext, transport: Transport) -> None:
+        """Run all remaining rounds of all buckets. Raises ViewBroken, UnexpectedFrame, StrategyError."""
+        begun = self._begun
+        if begun is None or begun.group is None or begun.group is not context.group:
+            self.begin(begun := context, transport)
+        if self.failures:
+            raise self.failures.pop()
+        for mean in self.means:
+            if not mean.has_begun(begun):
+                mean.prepare(begun, transport, self.weights, mean.partials.sums)()
+        self._ended.clear()
+        for bucket in self._coroutines:
+            bucket.begin(context, self._ended.append)
+        self._advance_buckets()
+        if context.group is not None:
+            context.group.run(go_on=self._advance_buckets, to_come=self._to_come)
+
+    def part(
+        self, member: int, state: Collection[Shard], report: MemberReport, *, forms: str, misled: bool, frozen: int
+    ) -> BarrierPart:
+        """Build this member's barrier part. `state` lists the shards whose strategy state this member holds."""
+        shards, logged, shares, counts = tuple(sorted(self.contributions)), {}, {}, {}
+        weighed, bits = False, 0
+        for shard in shards:
+            one = self.contributions[shard]
+            weighed, bits = weighed or one.weight.is_explicit, bits | one.presence
+            if one.logged:
+                logged[shard] = one.logged
+            if one.weight.factor != 1.0:
+                shares[shard] = one.weight.factor
+            if one.counts is not None:
+                counts[shard] = one.counts
+        reset = tuple(sorted(self.contributions.keys() - state))
+        return BarrierPart(
+            member,
+            shards,
+            logged,
+            shares,
+            counts,
+            weighed,
+            bits,
+            stop=report.stop,
+            digests=report.digests,
+            reset=reset,
+            cost=report.pass_us,
+            cursor=report.cursor,
+            cut=report.resharding,
+            saves=report.saves,
+            taste=report.data_checksum,
+            learnt=report.gradient_checksum,
+            inexact=report.inexact,
+            said=report.payload,
+            forms=forms,
+            misled=misled,
+            frozen=f"{frozen:x}" if frozen else "",
+            leftovers=report.leftovers,
+        )
+
+    def gradients(self) -> list[Tensor]:
+        """Return the reduced gradient of each bucket of the layout. Raises StrategyError."""
+        buckets = () if self.layout is None else self.layout.buckets
+        return [rounds.gradient(bucket) for bucket, rounds in zip(buckets, self.buckets, strict=False)]
+
+    def write(
+        self, gradients: Iterator[Tensor], decision: Decision, parameters: Sequence[Tensor], *, keep: bool
+    ) -> None:
+        """Add the next of `gradients` to `.grad` for each bucket, after the barrier that gave `decision`.
+
+        `keep` means that the gradients are still needed, so the script must not get their memory.
+        """
+        assert self.layout is not None
+        for finished in self.means:
+            finished.drop_partials()
+        correction, presence = decision.correction, decision.presence
+        for bucket, rounds, mean in zip(self.layout.buckets, self.buckets, gradients, strict=False):
+            is_free = not keep and rounds.is_sum(mean)
+            if correction == 1.0 or (isinstance(rounds, MeanRound) and rounds.widens):
+                bucket.write(mean, presence, parameters, is_free=is_free)
+            else:
+                bucket.write(
+                    mean.mul_(correction) if is_free else mean * correction, presence, parameters, is_free=True
+                )
+
+    def close(self) -> None:
+        self.failures.clear()
+        self.weights.abandon()
+        for bucket in self.buckets:
+            bucket.close()
+
+    def _advance_buckets(self) -> None:
+        """Start the next round of every bucket whose round has ended, without waiting for the other buckets.
+
+        Buckets that ended together advance together, so that the same code runs for many of them while it is in the
+        cache.
+        """
+        while self._ended:
+            ended = tuple(self._ended)
+            self._ended.clear()
+            for bucket in ended:
+                bucket.take_result()
+            for bucket in ended:
+                bucket.start_round()
+
+    def _to_come(self, key: Key) -> bool:
+        """Return whether an unexpected frame is merely early, because its bucket has not reached that round here."""
+        if key.kind not in (Kind.PARTIALS, Kind.SUM, Kind.GATHERED) or key.step != self.step:
+            return False
+        follows = key.kind is Kind.GATHERED  # such a frame is expected only at the end of its round
+        at = key.bucket - self._first
+        return 0 <= at < len(self.buckets) and self.buckets[at].may_expect(key.round + follows)

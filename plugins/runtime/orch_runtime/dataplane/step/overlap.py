@@ -1,0 +1,190 @@
+"""The overlap of communication with a member's last backward pass of a step: rounds start bucket by bucket.
+
+A gradient is not known to be final before the pass has ended: the script may call backward again, change `.grad`, or
+weigh the pass. So orch guesses, and checks the guess. A bucket is copied when it has received as many gradients as in
+the previous step, and its checksums are compared when the pass has ended. Nothing is sent until a guess has been right
+once. A wrong guess turns overlap off; if it was sent, the view ends before the barrier, and the next one reduces again.
+
+The round writes its result over the copy, so on a member with one shard overlap takes no memory of its own.
+
+Each member decides for itself, because a frame that arrives early waits on its connection. While the script computes, a
+background thread drives the connections.
+"""
+
+import logging
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.device.transport import Transport
+from orch_runtime.dataplane.reduce.rounds import RoundContext
+from orch_runtime.dataplane.reduce.widening import Weight
+from orch_runtime.dataplane.step.mean_round import MeanRound
+from orch_runtime.dataplane.step.open_step import OpenStep
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
+from orch_runtime.dataplane.tensors.scattered import Value, empty_on, whole
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+
+SLOW_S = 0.002  # links are slow if a step's rounds wait longer than this,
+SLOW_SHARE = 0.05  # and for this share of the step,
+SLOW_STEPS = 3  # in this many steps in a row
+ROW_WORDS = 1021  # 64-bit words in a row of a checksum; odd, so that the same change of all of them cannot cancel
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(slots=True)
+class LastPass:
+    """The state of overlap during a member's last pass of a step."""
+
+    step: OpenStep
+    shard: Shard
+    context: RoundContext
+    transport: Transport
+    parameters: Sequence[Tensor]
+    weight: Callable[[], Weight]  # as far as the script has set it
+    guessed_weight: Weight | None = None  # at the first guess
+    counts: Counter[int] = field(default_factory=Counter)  # gradients so far, by bucket
+    guesses: dict[int, Tensor] = field(default_factory=dict)  # checksums, by bucket
+    driver: threading.Thread | None = None
+
+
+class Overlap:
+    """The policy and mechanism that start a step's rounds during its last backward pass. `mode` is ``--overlap``."""
+
+    def __init__(self, layout: Layout, mode: str) -> None:
+        self._is_off = mode == "off"
+        self._gains = mode == "on" or layout.device.type != "cpu"
+        self._slow_steps = 0  # in a row
+        self._measured_at = time.perf_counter()
+        self._pass: LastPass | None = None
+        self.has_misled = False  # this member has sent a gradient that changed afterwards
+        self.begun = 0  # the number of rounds started during backward passes
+        self._layout = layout
+        self._bucket_of: dict[int, int] = {}  # by position
+        self._usual: Counter[int] = Counter()
+        self._was_right = False
+
+    def follow(self, layout: Layout) -> None:
+        """Use the buckets of `layout` in the open step. If they are new, no guess has been right for them yet."""
+        if layout is not self._layout or not self._bucket_of:
+            self._layout, self._usual, self._was_right = layout, Counter(), False
+            self._bucket_of = {position: bucket.index for bucket in layout.buckets for position in bucket.positions}
+
+    @property
+    def is_wanted(self) -> bool:
+        return self._gains and not self._is_off and len(self._layout.buckets) > 1
+
+    def measured(self, took_s: float, computed_s: float) -> None:
+        """Record the wall and CPU time of a step's rounds between hosts, and enable overlap if the links prove slow."""
+        before, self._measured_at = self._measured_at, time.perf_counter()
+        is_slow = took_s - computed_s > max(SLOW_S, SLOW_SHARE * (self._measured_at - before))
+        self._slow_steps = self._slow_steps + 1 if is_slow else 0
+        self._gains = self._gains or self._slow_steps >= SLOW_STEPS
+
+    def begin(self, last: LastPass) -> None:
+        self._pass = last
+
+    def give_up(self) -> None:
+        """Turn overlap off, because a member's wrong guess has cost a view, and each other member's would cost one
+        more.
+        """
+        self._is_off = True
+
+    def arrived(self, position: int) -> None:
+        """Count a gradient of the parameter at `position`, and copy its bucket if that looks complete.
+
+        This runs in the thread that computes the gradients.
+        """
+        last, index = self._pass, self._bucket_of.get(position)
+        assert last is not None
+        if index is None:
+            return
+        last.counts[index] += 1
+        if last.counts[index] == self._usual[index]:
+            before = [one for one in range(index) if not self._usual[one] and one not in last.guesses]  # unused ones
+            for one in (*before, index):
+                self._guess(last, one)
+
+    @in_plain_mode
+    def _guess(self, last: LastPass, index: int) -> None:
+        """Copy bucket `index` as it is now, and start its round if an earlier guess was right."""
+        bucket, group = last.step.buckets[index], last.context.group
+        if not isinstance(bucket, MeanRound) or group is None or group.aborted:
+            return
+        weight = last.guessed_weight = last.guessed_weight or last.weight()
+        grads: list[Tensor | None] = [None] * len(last.parameters)
+        for position in bucket.layout.positions if weight.factor else ():
+            grads[position] = last.parameters[position].grad
+        room = empty_on(self._layout.device, last.transport.padded(bucket.layout.size), bucket.dtype)
+        guess = whole(bucket.value_of(last.shard, self._layout, grads, weight.factor, room[: bucket.layout.size]))
+        last.guesses[index] = checksums(guess)
+        if not self._was_right:
+            return
+        if last.driver is None:
+            last.step.begin(last.context, last.transport, {last.shard: weight})
+            group.callbacks.listens = True
+            last.driver = threading.Thread(target=_drive, args=(last, group), name="orch-overlaps", daemon=True)
+            last.driver.start()
+        partials = bucket.partials.with_(last.shard, guess)
+        group.callbacks.post(bucket.prepare(last.context, last.transport, last.step.weights, partials, room))
+        self.begun += 1
+
+    def check(self, index: int, value: Value, weight: Weight) -> None:
+        """Compare a bucket's final `value` and the pass's `weight` with the guess.
+
+        A mismatch turns overlap off, and ends the view if any guess has been sent.
+        """
+        last = self._pass
+        if last is None or (guess := last.guesses.get(index)) is None:
+            return
+        if weight == last.guessed_weight and torch.equal(guess, checksums(whole(value))):
+            return
+        if not self._is_off:
+            logger.info("event=overlap-off step=%d why='a gradient has changed after it was taken'", last.step.made)
+        self._is_off = True
+        if last.driver is not None:
+            self.has_misled = True
+            last.step.failures.append(ViewBroken("a gradient has changed after it was sent"))
+
+    def end(self) -> None:
+        """Finish the pass after all buckets are checked, and stop the background thread.
+
+        The script's thread drives the connections again, and finds out there if the view has ended.
+        """
+        last, self._pass = self._pass, None
+        if last is None:
+            return
+        self._usual, self._was_right = last.counts, self._was_right or bool(last.guesses)
+        if last.driver is not None and (group := last.context.group) is not None:
+            group.callbacks.post(lambda: setattr(group.callbacks, "listens", False))
+            last.driver.join()
+        last.guesses.clear()
+
+
+def checksums(flat: Tensor) -> Tensor:
+    """Return the sums of the rows and of the columns of a matrix of `flat`'s bits, and the bytes that fill no row.
+
+    They change with any change that is not designed to evade them, and need no temporary memory.
+    """
+    raw = flat.view(torch.uint8)
+    rows = len(raw) // (8 * ROW_WORDS)
+    words = raw[: rows * 8 * ROW_WORDS].view(torch.int64).view(rows, ROW_WORDS)
+    return torch.cat([words.sum(0), words.sum(1), raw[words.nbytes :].long()])
+
+
+def _drive(last: LastPass, group: PeerGroup) -> None:
+    """Drive the group's connections in the background thread until the pass ends, and record any error."""
+    try:
+        group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
+    except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread
+        last.step.failures.append(error)
+        last.transport.let_go()  # the script may wait for a device on which the collective hangs

@@ -1,0 +1,79 @@
+"""The transfer of new parameter values from the members that have updated them to those that have not.
+
+Contiguous CPU tensors are sent from and received into the parameters' own memory. A member may write them even if the
+view ends before the barrier, because any member that sends them again sends the same bits.
+"""
+
+import functools
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.tensors.buffer_pool import empty
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Key, Kind, bytes_of
+from orch_runtime.dataplane.wire.tree_exchange import check_in
+
+Values = Mapping[int, Tensor]  # by the index of the parameter
+
+
+def exchange(
+    group: PeerGroup, step: int, mark: int, sends: Mapping[int, Values], receives: Mapping[int, Values]
+) -> None:
+    """Send and receive parameter values, and return when all transfers are complete.
+
+    `sends` and `receives` are keyed by member index, and `mark` is the checksum of the cursor. Raises ViewBroken,
+    CursorMismatch, UnexpectedFrame, StrategyError.
+    """
+    arrived: list[tuple[Tensor, Tensor]] = []
+    check_in(group, Header(Kind.UPDATE, step, mark=mark), functools.partial(_check_mark, mark))
+    for member, values in receives.items():
+        if values:
+            fill = functools.partial(_fill, member=member, mark=mark, values=values, arrived=arrived)
+            group.expect(member, Key(Kind.UPDATE, step), fill)
+    for member, values in sends.items():
+        if values:
+            tensors = [tensor.detach().cpu().contiguous() for tensor in values.values()]
+            group.until_barrier += tensors  # they may be copies, which a peer reads after `run` has returned
+            views = [bytes_of(tensor) for tensor in tensors]
+            length, signature = sum(len(view) for view in views), _signature(values)
+            group.send(member, Header(Kind.UPDATE, step, signature=signature, length=length, mark=mark), views)
+    group.run()
+    with torch.no_grad():
+        for parameter, value in arrived:
+            parameter.copy_(value)
+
+
+def _fill(header: Header, *, member: int, mark: int, values: Values, arrived: list[tuple[Tensor, Tensor]]) -> Fill:
+    """Check a frame's header, then yield the memory into which its values are received."""
+    _check_mark(mark, member, header)
+    if header.signature != _signature(values) or header.length != sum(tensor.nbytes for tensor in values.values()):
+        raise StrategyError(
+            f"member {member} sends new values of other parameters than this one expects: optimizers must have the "
+            f"same parameters on every worker, and the strategy's owners() must be a pure function"
+        )
+    yield list(_targets(values.values(), arrived))
+
+
+def _check_mark(mark: int, member: int, header: Header) -> None:
+    if header.mark != mark:
+        raise CursorMismatch(member)
+
+
+def _targets(parameters: Iterable[Tensor], arrived: list[tuple[Tensor, Tensor]]) -> Iterable[memoryview]:
+    """Yield each parameter's own memory, or a temporary CPU tensor that is listed in `arrived` to be copied later."""
+    for parameter in parameters:
+        if parameter.device.type == "cpu" and parameter.is_contiguous():
+            yield bytes_of(parameter)
+        else:
+            value = empty(tuple(parameter.shape), parameter.dtype)
+            arrived.append((parameter, value))
+            yield bytes_of(value)
+
+
+def _signature(which: Sequence[int] | Values) -> int:
+    return zlib.crc32(str(list(which)).encode())

@@ -1,0 +1,175 @@
+"""The results of a step: the decision of its barrier, and the sums for workers that did not take part in its rounds.
+
+A member sends its barrier part only after all rounds. So a member that is one step behind has the sums, and needs only
+the decision.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.cursor import Resharding
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import Shard, Step
+from orch_runtime.dataplane.step import barrier
+from orch_runtime.dataplane.step.barrier import BarrierPart, Difference
+from orch_runtime.dataplane.strategy.comm import Result
+from orch_runtime.dataplane.wire.peer_group import Blob
+
+VERSION = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The outcome of a step's barrier: the parts of all members and what follows from them. Equal on all members."""
+
+    step: Step
+    shards: int  # the shard count
+    parts: tuple[BarrierPart, ...]
+    ended_in: int  # the view in which the barrier ended, as given to :meth:`GradientReducer.finish`
+
+    @property
+    def means(self) -> dict[str, float]:
+        """The weighted mean of each value that the shards have logged."""
+        return barrier.means(self.parts, self.shards)
+
+    @property
+    def totals(self) -> dict[str, tuple[float, float]]:
+        """The weighted sum and the total weight of each value that the shards have logged."""
+        return barrier.totals(self.parts, self.shards)
+
+    @property
+    def correction(self) -> float:
+        """The factor for the gradients if the script has weighed its passes with ``run.weigh``; otherwise 1."""
+        return barrier.correction(self.parts, self.shards)
+
+    @property
+    def presence(self) -> int:
+        """A bit mask in which bit i is set if parameter i had a gradient in any shard."""
+        return barrier.presence(self.parts)
+
+    @property
+    def stop(self) -> bool:
+        return barrier.stop(self.parts)
+
+    @property
+    def reset(self) -> tuple[Shard, ...]:
+        """Shards whose strategy state was lost."""
+        return barrier.reset(self.parts)
+
+    @property
+    def difference(self) -> Difference | None:
+        """The first difference between the members' state digests; None if they agree or this step was not checked."""
+        return barrier.difference(self.parts)
+
+    @property
+    def costs(self) -> tuple[int, ...]:
+        """The duration of one pass on each member, in microseconds; 0 if unknown."""
+        return tuple(part.cost for part in self.parts)
+
+    @property
+    def cut(self) -> Resharding:
+        """The newest resharding request that all members have received."""
+        return barrier.cut(self.parts)
+
+    @property
+    def saves(self) -> int:
+        """The number of the newest checkpoint request that all members can follow."""
+        return min(part.saves for part in self.parts)
+
+    @property
+    def taste(self) -> int:
+        """A checksum of part of the data that were read for shard 0; 0 if unknown."""
+        return barrier.taste(self.parts)
+
+    @property
+    def learnt(self) -> int:
+        """A checksum of part of shard 0's gradient, which a joiner compares with its own; 0 if unknown."""
+        return barrier.learnt(self.parts)
+
+    @property
+    def inexact(self) -> str:
+        """The reason why the weights depend on which workers computed them from this step on, or "" if they do not."""
+        return barrier.inexact(self.parts)
+
+    @property
+    def strays(self) -> tuple[int, ...]:
+        """The members whose cursors differed from the first member's."""
+        return barrier.strays(self.parts)
+
+    def encode(self) -> Blob:
+        """Serialize the decision, to the same bytes on all members."""
+        return Blob(self._header())
+
+    def _header(self) -> dict[str, Any]:
+        return {
+            "version": VERSION,
+            "step": self.step,
+            "shards": self.shards,
+            "ended_in": self.ended_in,
+            "parts": [barrier.encode(part) for part in self.parts],
+        }
+
+    @classmethod
+    def decode(cls, blob: Blob) -> "Decision":
+        """Parse the decision from an encoded Decision or Results. Raises MalformedMessage."""
+        raw: Any = blob.header
+        try:
+            if raw["version"] != VERSION:
+                raise MalformedMessage(
+                    f"results have version {raw['version']}; this program supports version {VERSION}"
+                )
+            parts = tuple(barrier.decode(part) for part in raw["parts"])
+            return Decision(Step(int(raw["step"])), int(raw["shards"]), parts, int(raw["ended_in"]))
+        except (KeyError, TypeError, ValueError) as error:
+            raise MalformedMessage(f"a step's results cannot be read: {error!r}") from error
+
+
+@dataclass(frozen=True, slots=True)
+class Results(Decision):
+    """A step's decision together with the results of its rounds. Do not change the tensors while others need them."""
+
+    gradients: tuple[Tensor, ...]  # the strategy's flat result per bucket; not serialized, see `encode`
+    rounds: Mapping[tuple[int, int], Result]  # by (bucket, round); buffers come after the buckets
+
+    def sums_of(self, bucket: int) -> list[Tensor]:
+        """Return the results of all rounds of `bucket`, which must be sums, in their order."""
+        sums: list[Tensor] = []
+        while isinstance(result := self.rounds.get((bucket, len(sums))), Tensor):
+            sums.append(result)
+        return sums
+
+    @classmethod
+    def of(
+        cls, decision: Decision, gradients: tuple[Tensor, ...], rounds: Mapping[tuple[int, int], Result]
+    ) -> "Results":
+        return cls(decision.step, decision.shards, decision.parts, decision.ended_in, gradients, rounds)
+
+    def encode(self) -> Blob:
+        """Serialize the decision and the rounds' results, but not the gradients.
+
+        The receiver computes those from the rounds (:meth:`GradientReducer.finish_from`), so a strategy that compresses
+        its traffic sends less here, too.
+        """
+        tensors: list[Tensor] = []
+        rounds: list[list[int | None]] = []
+        for (bucket, index), result in sorted(self.rounds.items()):
+            rounds.append([bucket, index, None if isinstance(result, Tensor) else len(result)])
+            tensors.extend((result,) if isinstance(result, Tensor) else result)
+        return Blob(self._header() | {"rounds": rounds}, tensors)
+
+    @classmethod
+    def decode(cls, blob: Blob) -> "Results":
+        """Parse encoded results, whose `gradients` are empty. Raises MalformedMessage."""
+        decision, raw = Decision.decode(blob), blob.header
+        try:
+            tensors = iter(blob.tensors)
+            rounds: dict[tuple[int, int], Result] = {}
+            for bucket, index, gathered in raw["rounds"]:
+                results = tuple(next(tensors) for _ in range(1 if gathered is None else int(gathered)))
+                rounds[int(bucket), int(index)] = results[0] if gathered is None else results
+        except (KeyError, TypeError, ValueError, RuntimeError) as error:  # RuntimeError: too few tensors
+            raise MalformedMessage(f"a step's results cannot be read: {error!r}") from error
+        return cls.of(decision, (), rounds)

@@ -1,0 +1,69 @@
+"""The choice of the parameters that the gradient buckets cover, so that frozen ones cost no memory and no traffic.
+
+A job begins with the parameters that require a gradient in its first step. Later changes follow from barriers alone, so
+all members make them at the same step, and a joiner receives the present choice with the state:
+
+* A parameter outside the buckets that gets a gradient is reduced by extra rounds in that step (see `reducer.py`), and
+  is covered from then on.
+* A parameter that is frozen, and has had no gradient for a whole window of steps, leaves the buckets. The window keeps
+  a script that freezes and unfreezes in turns, as for a GAN, from changing the buckets in every step.
+"""
+
+import functools
+import operator
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.ids import GlobalStep
+from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.dataplane.tensors.bucket_layout import mask_of
+
+WINDOW = 16  # steps
+
+
+class TrainedParameters:
+    """The set of parameters that the buckets should cover, as a bit mask over their positions."""
+
+    def __init__(self) -> None:
+        self.mask: int | None = None  # None until it is chosen: the buckets cover all parameters
+        self._recent = 0  # the parameters that have had a gradient in the present window
+        self._frozen = 0  # those that this member would leave out after the open step
+
+    @property
+    def frozen(self) -> int:
+        """The mask that this member reports in the open step's barrier: empty, except at the end of a window."""
+        return self._frozen
+
+    def choose(self, requires_grad: Sequence[bool]) -> None:
+        """Make the first choice, unless there is one already."""
+        if self.mask is None:
+            self.mask = mask_of(requires_grad)
+
+    def open(self, made: GlobalStep, parameters: Sequence[Tensor]) -> None:
+        """Look at the parameters with which global step `made` begins, if that step needs them."""
+        self._frozen = 0
+        if parameters and (self.mask is None or not made % WINDOW):
+            requires_grad = [parameter.requires_grad for parameter in parameters]
+            self.choose(requires_grad)
+            self._frozen = 0 if made % WINDOW else (self.mask or 0) & ~mask_of(requires_grad)
+
+    def apply(self, made: GlobalStep, decision: Decision) -> None:
+        """Update the choice from the barrier of global step `made`."""
+        if self.mask is None:
+            return
+        self._recent |= decision.presence
+        self.mask |= self._recent
+        if not made % WINDOW:
+            frozen = functools.reduce(operator.and_, (int(part.frozen or "0", 16) for part in decision.parts))
+            self.mask, self._recent = self.mask & ~(frozen & ~self._recent), 0
+
+    def export(self) -> dict[str, str]:
+        """Return the choice as JSON data, which is part of the training state."""
+        return {} if self.mask is None else {"trained": f"{self.mask:x}", "recent": f"{self._recent:x}"}
+
+    def load(self, header: Mapping[str, Any]) -> None:
+        """Adopt the result of :meth:`export`. Older checkpoints have none, and buckets for all parameters."""
+        self.mask = int(header["trained"], 16) if "trained" in header else None
+        self._recent = int(header.get("recent", "0"), 16)

@@ -1,0 +1,281 @@
+"""Execution of a sync strategy for one bucket in the open step: its coroutines, their rounds and the results.
+
+::
+
+    bucket = BucketRounds(0, "topk", comm, shards=12)
+    bucket.contribute(shard, reduce)                # after each pass: reduce(comm) runs up to its first round
+    bucket.begin(context, ended)                    # once per view, when all of this member's shards have contributed
+    bucket.take_result(); bucket.start_round()      # whenever a round has ended
+    bucket.gradient(layout)                         # the tensor that all shards returned
+
+Buckets do not wait for each other. In a new view all rounds run again from the same partial sums, because other members
+may lack their results. A coroutine that has already received a result is not rewound, since it would get the same bits.
+"""
+
+import itertools
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass
+
+from torch import Tensor
+
+from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.reduce.gather_round import Gather, GatherRound, Pieces
+from orch_runtime.dataplane.reduce.partial_sums import PartialSums
+from orch_runtime.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
+from orch_runtime.dataplane.strategy.comm import Reducer, Result, Run, ShardComm
+from orch_runtime.dataplane.strategy.strategy_state import StateKey
+from orch_runtime.dataplane.tensors.bucket_layout import BucketLayout
+from orch_runtime.dataplane.tensors.buffer_values import same_bits
+
+PHANTOM = Shard(0)
+
+
+@dataclass(slots=True)
+class _Asked:
+    """A round that the coroutines have requested, with its partial sums and, once known, its result."""
+
+    operation: Operation | Gather
+    partials: PartialSums
+    result: Result | None = None
+
+
+class BucketRounds:
+    """The driver of one bucket's strategy coroutines, one per local shard, through the rounds of a step."""
+
+    def __init__(
+        self,
+        index: int,
+        strategy: str,
+        comm: Callable[[Shard, int], ShardComm],
+        *,
+        shards: int,
+    ) -> None:
+        self.index = index
+        self._strategy = strategy
+        self._comm = comm
+        #: A shard's flat gradient that the strategy does not read after its first round. If a partial sum takes over
+        #: its memory, this becomes None. Otherwise the next pass overwrites it.
+        self.scratch: Tensor | None = None
+        self._shards = shards
+        self._runs: list[Run] = []  # one per shard; or the stand-in, on a member without shards
+        self._stands_in = False
+        self._asked: list[_Asked] = []
+        self._rounds: list[
+            Round | GatherRound
+        ] = []  # of the current view: peers may read their sums until the barrier completes
+        self._at = -1  # the round in progress
+        self._through = False
+
+    # Contributions
+
+    def contribute(self, shard: Shard, reduce: Reducer) -> None:
+        """Run a shard's coroutine up to its first round. Raises StrategyError."""
+        if self._stands_in:
+            self.close()
+            self._runs, self._stands_in = [], False
+        self._start(shard, reduce)
+
+    def stand_in(self, reduce: Reducer) -> None:
+        """Run the strategy for a phantom shard that contributes nothing, if this member has no shards.
+
+        Every shard issues the same rounds whatever its gradient, and all return the same tensor. So this member can
+        determine which rounds take place, and compute their outcome, without extra messages.
+        """
+        if not self._runs:
+            self._stands_in = True
+            self._start(PHANTOM, reduce)
+
+    def keep(self, shards: Collection[Shard]) -> None:
+        """Discard the contributions of all shards except `shards`. Raises StrategyError if that would split a sum."""
+        if self._stands_in:
+            return
+        for run in self._runs:
+            if run.comm.shard not in shards:
+                run.close()
+        self._runs = [run for run in self._runs if run.comm.shard in shards]
+        for asked in self._asked:
+            asked.partials.keep(shards)
+
+    def close(self) -> None:
+        """Close all coroutines without finishing them, and release the rounds."""
+        for run in self._runs:
+            run.close()
+        self._rounds.clear()
+
+    # Rounds
+
+    def begin(self, context: RoundContext, ended: Callable[["BucketRounds"], object]) -> None:
+        """Start the first round in a new view. Raises StrategyError.
+
+        `ended(self)` is called whenever a round has a result, either immediately or from the group's run. The caller
+        must then call `take_result` and `start_round`.
+        """
+        self._context, self._ended, self._at, self._through = context, ended, 0, False
+        self._rounds.clear()
+        self.start_round()
+
+    def start_round(self) -> None:
+        """Start the next round, if the coroutines have requested one. Raises StrategyError."""
+        if not self._takes_place(self._at):
+            self._through = True
+            return
+        asked, where = self._asked[self._at], (self._strategy, self.index, self._at)
+        if isinstance(asked.operation, Gather):
+            gather = Call(*where, asked.operation, asked.partials.sums)
+            self._rounds.append(GatherRound(gather, self._context, self._end_round))
+        else:
+            call = Call(*where, asked.operation, asked.partials.sums)
+            self._rounds.append(
+                Round(call, self._context, lambda flat: self._end_round(call.operation.shape_result(flat)))
+            )
+        self._rounds[-1].start()
+
+    def take_result(self) -> None:
+        """Pass the current round's result to the coroutines, and move to the next round. Raises StrategyError."""
+        result = self._asked[self._at].result
+        assert result is not None
+        self._feed(self._at, result)
+        self._at += 1
+
+    def may_expect(self, index: int) -> bool:
+        """Return whether round `index` may still start on this member."""
+        return index > self._at and not self._through
+
+    def finish_from(self, results: Mapping[tuple[int, int], Result]) -> None:
+        """Run the coroutines to the end with another member's stored `results`, which are keyed by (bucket, round)."""
+        for index in itertools.count():
+            if not self._takes_place(index):
+                return
+            if (self.index, index) not in results:
+                raise StrategyError(f"{self._runs[0].where}: the results that were fed have no round {index}")
+            self._feed(index, results[self.index, index])
+
+    # Results
+
+    @property
+    def results(self) -> dict[tuple[int, int], Result]:
+        """The results of the finished rounds, keyed by (bucket, round)."""
+        return {
+            (self.index, index): asked.result for index, asked in enumerate(self._asked) if asked.result is not None
+        }
+
+    @property
+    def stages_shard_state(self) -> bool:
+        return any(scope == "shard" for run in self._runs for _, scope in run.comm.staged)
+
+    def staged(self) -> Iterator[tuple[StateKey, Tensor]]:
+        """Yield the state changes that the coroutines have staged. A phantom shard's are reported as shard 0's."""
+        for run in self._runs:
+            for (name, scope), value in run.comm.staged.items():
+                yield StateKey(name, run.comm.shard if scope == "shard" else None, self.index), value
+
+    def gradient(self, layout: BucketLayout) -> Tensor:
+        """Return the reduced gradient. Raises StrategyError unless all local shards returned the same valid tensor."""
+        first = self._runs[0].result
+        assert first is not None
+        for run in self._runs:
+            assert run.result is not None
+            if run.result.shape != (layout.size,) or run.result.dtype != layout.dtype:
+                raise StrategyError(
+                    f"{run.where}: it returned {run.result.dtype} of shape {tuple(run.result.shape)}; the gradient is "
+                    f"{layout.dtype} of shape {(layout.size,)}"
+                )
+            if run.result is not first and not same_bits(run.result, first):
+                raise StrategyError(
+                    f"{run.where}: it returned something else than shard {self._runs[0].comm.shard}; every shard must "
+                    f"return the same tensor, so make it from results of rounds and rng('step') only"
+                )
+        return first.contiguous()
+
+    def is_sum(self, gradient: Tensor) -> bool:
+        """Return whether `gradient` is a round's result that no staged state refers to, so the script may modify it."""
+        memory = gradient.untyped_storage().data_ptr()
+        results = (asked.result for asked in self._asked if isinstance(asked.result, Tensor))
+        return not any(run.comm.staged for run in self._runs) and any(
+            result.untyped_storage().data_ptr() == memory for result in results
+        )
+
+    def _end_round(self, result: Result) -> None:
+        asked = self._asked[self._at]
+        if asked.result is None:  # otherwise an earlier view gave the same bits, which are already in use
+            asked.result = result
+        self._ended(self)
+
+    def _takes_place(self, index: int) -> bool:
+        """Return whether the coroutines request round `index`. Raises StrategyError if they disagree."""
+        going = [run for run in self._runs if run.rounds > index]
+        if going and len(going) < len(self._runs):
+            through = next(run for run in self._runs if run not in going)
+            rounds = "1 round" if index == 1 else f"{index} rounds"
+            raise StrategyError(
+                f"{through.where}: it returned after {rounds}, but shard {going[0].comm.shard} goes on; every shard "
+                f"must issue the same rounds"
+            )
+        return bool(going)
+
+    def _feed(self, index: int, result: Result) -> None:
+        """Pass a round's result to the coroutines that wait for it."""
+        for run in self._runs:
+            if run.rounds == index + 1 and run.result is None:
+                self._advance(run, result)
+
+    # Coroutines
+
+    def _start(self, shard: Shard, reduce: Reducer) -> None:
+        run = Run(self._strategy, self.index, self._comm(shard, self.index), reduce)
+        self._runs.append(run)
+        self._advance(run, None)
+
+    def _advance(self, run: Run, result: Result | None) -> None:
+        request = run.advance(result)
+        if self.scratch is not None:
+            run.comm.staged = {key: self._lasting(value) for key, value in run.comm.staged.items()}
+        if request is None:
+            assert run.result is not None
+            run.result = self._lasting(run.result)
+            return
+        asked = self._ask(run, request.operation)
+        if self._stands_in:
+            return
+        value = request.operation.flatten(request.value)
+        if self._is_scratch(value):
+            if asked.partials.add(run.comm.shard, value, given=True):
+                self.scratch = None
+            return
+        given = value.untyped_storage().data_ptr() != request.value.untyped_storage().data_ptr()
+        asked.partials.add(run.comm.shard, value, given=given)
+        run.protect(request.given)
+
+    def _ask(self, run: Run, operation: Operation | Gather) -> _Asked:
+        """Return the record of the round that `run` has just requested. Raises StrategyError if other shards differ."""
+        index = run.rounds - 1
+        if index == len(self._asked):
+            if isinstance(operation, Gather):
+                partials: PartialSums = Pieces(self._shards)
+            else:
+                partials = self._partials(run, operation)
+            self._asked.append(_Asked(operation, partials))
+        elif self._asked[index].operation != operation:
+            raise StrategyError(
+                f"{run.where}: it asks for a {operation} in round {index}, but another shard for a "
+                f"{self._asked[index].operation}; every shard must issue the same rounds with the same shapes"
+            )
+        return self._asked[index]
+
+    def _partials(self, run: Run, operation: Operation) -> PartialSums:
+        try:
+            _ = operation.added_in
+        except StrategyError as error:
+            raise StrategyError(f"{run.where}: {error}") from error
+        return PartialSums(self._shards)
+
+    # Memory
+
+    def _is_scratch(self, value: Tensor) -> bool:
+        scratch = self.scratch
+        return scratch is not None and scratch.untyped_storage().data_ptr() == value.untyped_storage().data_ptr()
+
+    def _lasting(self, value: Tensor) -> Tensor:
+        """Return `value`, cloned if it is in the scratch memory that the next pass overwrites."""
+        return value.clone() if self._is_scratch(value) else value

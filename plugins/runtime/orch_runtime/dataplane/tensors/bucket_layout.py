@@ -1,0 +1,350 @@
+"""The assignment of gradients to flat buckets: a pure function of names, shapes, dtypes and the bucket size.
+
+Buckets are filled in reverse parameter order, because backward produces the last gradients first. Values are added in
+float32 (float64 for float64 and complex128 parameters), and complex values are sent as pairs of reals. A layout may
+cover only some of the parameters: `step/trained_parameters.py` leaves out the frozen ones.
+
+`.grad` is aligned to 64 bytes, as in plain PyTorch, because some kernels add in a different order otherwise.
+"""
+
+import functools
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import overload
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.sync import Bucket, BucketParameter
+from orch_runtime.dataplane.tensors.scattered import Scattered, Value, empty_on
+from orch_runtime.dataplane.tensors.side_stream import pinned
+
+ALIGNED = 64  # bytes
+LARGE = 1 << 14  # the mean number of reals per parameter from which a bucket is added in place
+#: A plain mean has at least this many buckets, because the last one cannot overlap the backward pass,
+FEWEST_BUCKETS = 8
+SMALLEST_BYTES = 4 << 20  # unless that makes them smaller than this
+NARROW = (torch.bfloat16, torch.float16)
+CPU = torch.device("cpu")
+_DIGITS = bytes.maketrans(b"\0\1", b"01")
+
+
+@dataclass(frozen=True, slots=True)
+class ParameterSpan:
+    """One parameter's part of a bucket: `size` real numbers starting at `offset`."""
+
+    name: str
+    position: int  # among all parameters
+    shape: tuple[int, ...]
+    dtype: torch.dtype
+    offset: int
+    size: int
+    strides: tuple[int, ...]  # of a contiguous tensor of its shape
+    padding: int = 0  # reals between it and the next one
+
+
+@dataclass(frozen=True)
+class BucketLayout:
+    index: int
+    dtype: torch.dtype  # the dtype in which values are added
+    size: int  # reals
+    slots: tuple[ParameterSpan, ...]
+    in_place: bool = False  # its gradients are large and need no conversion, so they can be added in place
+    narrow: torch.dtype | None = None  # the 16-bit dtype of all its gradients, in which they can be kept and sent
+
+    @functools.cached_property
+    def positions(self) -> tuple[int, ...]:
+        """The positions of this bucket's parameters."""
+        return tuple(slot.position for slot in self.slots)
+
+    def write(self, mean: Tensor, presence: int, parameters: Sequence[Tensor], *, is_free: bool = False) -> None:
+        """Add this bucket's flat `mean` to `.grad` of those `parameters` whose bits are set in `presence`.
+
+        `is_free` means that nothing else needs `mean`, so that `.grad` may use its memory directly.
+        """
+        fresh: tuple[list[Tensor], list[Tensor]] = ([], [])
+        added: tuple[list[Tensor], list[Tensor]] = ([], [])
+        by_device = {mean.device: mean.contiguous()}
+        for slot in self.slots:
+            if not presence >> slot.position & 1:
+                continue
+            parameter = parameters[slot.position]
+            if (flat := by_device.get(parameter.device)) is None:
+                flat = by_device[parameter.device] = mean.to(parameter.device).contiguous()
+            value, before = _shaped(slot, flat), parameter.grad
+            fits = is_free and parameter.dtype == value.dtype and parameter.is_contiguous()
+            if before is None and fits and value.data_ptr() % ALIGNED == 0:
+                parameter.grad = value.detach()  # not a view to autograd: scripts may call detach_() on it
+            elif before is None:
+                parameter.grad = torch.empty_like(parameter, requires_grad=False)
+                fresh[0].append(parameter.grad)
+                fresh[1].append(value)
+            else:
+                added[0].append(before)
+                added[1].append(value.to(before.dtype))
+        for change, (targets, values) in ((torch._foreach_copy_, fresh), (torch._foreach_add_, added)):
+            if targets:
+                with torch.no_grad():
+                    change(targets, values)
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The division of a job's parameters into gradient buckets."""
+
+    parameters: tuple[ParameterSpan, ...]  # all of them, whether or not they are in a bucket
+    bucket_bytes: int
+    aligned: bool
+    device: torch.device  # of all parameters; the CPU if they are on several
+    covered: int = 0  # bit i: parameter i is in a bucket
+    buckets: tuple[BucketLayout, ...] = ()
+
+    @classmethod
+    def of(cls, parameters: Iterable[tuple[str, Tensor]], bucket_bytes: int, *, aligned: bool = False) -> "Layout":
+        """Compute the layout of named parameters. A parameter larger than `bucket_bytes` gets its own bucket.
+
+        `aligned` is for a plain mean, whose buckets no strategy reads. Each gradient is then padded to start at a
+        multiple of 64 bytes, 16-bit gradients get buckets of their own, and a small model gets smaller buckets.
+        """
+        named = list(parameters)
+        spans = tuple(_span(position, name, parameter) for position, (name, parameter) in enumerate(named))
+        devices = {parameter.device for _, parameter in named}
+        return cls(spans, bucket_bytes, aligned, devices.pop() if len(devices) == 1 else CPU).covering(-1)
+
+    def covering(self, mask: int, first_index: int = 0) -> "Layout":
+        """Return the layout of the parameters whose bits are set in `mask`, with buckets from `first_index` on."""
+        spans = [span for span in reversed(self.parameters) if mask >> span.position & 1 and added_in(span.dtype)]
+        limit = self.bucket_bytes
+        if self.aligned:
+            limit = min(limit, max(SMALLEST_BYTES, 4 * sum(span.size for span in spans) // FEWEST_BUCKETS))
+        closed: list[list[ParameterSpan]] = []
+        open_: dict[torch.dtype, list[ParameterSpan]] = {}
+        for span in spans:
+            wide = added_in(span.dtype)
+            assert wide is not None
+            dtype = self._narrow(span) or wide
+            slots = open_.setdefault(dtype, [])
+            offset = _end(slots)
+            if self.aligned and slots:
+                padding = -offset % (ALIGNED // dtype.itemsize)
+                slots[-1] = replace(slots[-1], padding=padding)
+                offset += padding
+            if slots and (offset + span.size) * wide.itemsize > limit:
+                closed.append(open_.pop(dtype))
+                slots, offset = open_.setdefault(dtype, []), 0
+            slots.append(replace(span, offset=offset))
+        closed.extend(open_.values())
+        buckets = tuple(self._bucket(index, slots) for index, slots in enumerate(closed, first_index))
+        return replace(self, covered=sum(1 << span.position for span in spans), buckets=buckets)
+
+    def with_dtypes_of(self, parameters: Sequence[Tensor]) -> "Layout":
+        """Return this layout for the present dtypes of `parameters`, which the script may have cast."""
+        spans = (replace(span, dtype=one.dtype) for span, one in zip(self.parameters, parameters, strict=True))
+        return replace(self, parameters=tuple(spans)).covering(self.covered)
+
+    def _narrow(self, span: ParameterSpan) -> torch.dtype | None:
+        return span.dtype if self.aligned and span.dtype in NARROW else None
+
+    def _bucket(self, index: int, slots: list[ParameterSpan]) -> BucketLayout:
+        dtype, narrow, size = added_in(slots[0].dtype), self._narrow(slots[0]), _end(slots)
+        assert dtype is not None
+        is_large = self.aligned and self.device == CPU and size >= LARGE * len(slots)
+        in_place = is_large and all(slot.dtype == (narrow or dtype) for slot in slots)
+        return BucketLayout(index, dtype, size, (*slots[:-1], replace(slots[-1], padding=0)), in_place, narrow)
+
+    def presence(self, grads: Sequence[Tensor | None]) -> int:
+        """Return a bit mask in which bit i is set if parameter i has a gradient."""
+        return mask_of([grad is not None for grad in grads])
+
+    def flat(self, bucket: BucketLayout) -> Tensor:
+        """Allocate an uninitialized host tensor for one shard's gradient of `bucket`."""
+        return pinned(bucket.size, bucket.dtype, self.device)
+
+    def weighted(
+        self,
+        bucket: BucketLayout,
+        grads: Sequence[Tensor | None],
+        weight: float,
+        dtype: torch.dtype,
+        out: Tensor | None = None,
+    ) -> Value:
+        """Return a bucket's gradients times `weight` as a flat value of `dtype`, on their device.
+
+        The value is written to `out` if that is given. Otherwise large gradients are scaled in place, to save a copy.
+        """
+        exact = dtype if weight == 1.0 and dtype == bucket.narrow else bucket.dtype
+        if out is None and bucket.in_place and dtype == exact == (bucket.narrow or bucket.dtype):
+            pieces = self.pieces(bucket, grads)
+            if weight != 1.0:
+                torch._foreach_mul_(pieces, weight)
+            return Scattered(pieces)
+        flat = out if out is not None and dtype == exact else empty_on(self.device, bucket.size, exact)
+        self.gather(bucket, grads, flat)
+        if weight != 1.0:
+            flat.mul_(weight)
+        return flat if dtype == exact else flat.to(dtype) if out is None else out.copy_(flat)
+
+    def gather(self, bucket: BucketLayout, grads: Sequence[Tensor | None], flat: Tensor) -> None:
+        """Copy one bucket's gradients into `flat`; None counts as zeros. Raises ConfigurationError for sparse ones."""
+        narrow = bucket.narrow
+        present = [_real(slot, grad, narrow) for slot in bucket.slots if (grad := grads[slot.position]) is not None]
+        if not present:
+            flat.zero_()
+            return
+        device = present[0].device
+        target = flat if device == flat.device else torch.empty(bucket.size, dtype=flat.dtype, device=device)
+        if len(present) == len(bucket.slots) and {(one.dtype, one.device) for one in present} == {(flat.dtype, device)}:
+            torch.cat(_padded(bucket, present, flat.dtype, device), out=target)
+        else:
+            if any(slot.padding for slot in bucket.slots):
+                target.zero_()
+            views = [(target.narrow(0, slot.offset, slot.size), grads[slot.position]) for slot in bucket.slots]
+            missing = [view for view, grad in views if grad is None]
+            if missing:
+                torch._foreach_zero_(missing)
+            torch._foreach_copy_([view for view, grad in views if grad is not None], present)
+        if target is not flat:
+            flat.copy_(target)  # waits for the device
+
+    def pieces(self, bucket: BucketLayout, grads: Sequence[Tensor | None]) -> list[Tensor]:
+        """Return the gradients of an in-place bucket as flat tensors, whose concatenation equals what `gather` writes.
+
+        The caller may modify them: a gradient that the script also refers to is copied first. Raises ConfigurationError
+        for sparse gradients.
+        """
+        pieces, dtype = [], bucket.narrow or bucket.dtype
+        for slot in bucket.slots:
+            ours = references(grads, slot.position) == usual_references()  # before a local variable adds a reference
+            grad = grads[slot.position]
+            if grad is None:
+                pieces.append(torch.zeros(slot.size, dtype=dtype))
+            else:
+                piece = _real(slot, grad, bucket.narrow)
+                pieces.append(piece if ours else piece.clone())
+        return _padded(bucket, pieces, dtype, CPU)
+
+    def bucket(self, bucket: BucketLayout, flat: Tensor) -> Bucket[Tensor]:
+        """Wrap the flat gradient of a bucket in the `Bucket` object that a sync strategy receives."""
+        return Bucket(bucket.index, flat, _Parameters(bucket.slots, flat))
+
+
+def mask_of(flags: Sequence[bool]) -> int:
+    """Return the integer whose bit i is ``flags[i]``."""
+    return int(bytes(reversed(flags)).translate(_DIGITS) or b"0", 2)
+
+
+def add_up(parameters: Sequence[Tensor], left: Sequence[Tensor | None]) -> None:
+    """Set each parameter's `.grad` to its sum with the earlier gradient in `left`, reusing that tensor."""
+    with torch.no_grad():
+        for parameter, before in zip(parameters, left, strict=True):
+            if before is not None:
+                parameter.grad = before if parameter.grad is None else before.add_(parameter.grad)
+
+
+def references(grads: Sequence[Tensor | None], position: int) -> tuple[int, int]:
+    """Return the reference counts of the gradient at `position` and of its storage; zeros if it is None or sparse."""
+    grad = grads[position]
+    if grad is None or grad.layout != torch.strided:
+        return 0, 0
+    return sys.getrefcount(grad), torch._C._storage_Use_Count(grad.untyped_storage()._cdata)
+
+
+@functools.cache
+def usual_references() -> tuple[int, int]:
+    """Return the result of :func:`references` for a gradient to which the script holds no reference."""
+    parameter = torch.nn.Parameter(torch.zeros(1))
+    parameter.grad = torch.zeros(1)
+    return references([parameter.grad], 0)
+
+
+def added_in(dtype: torch.dtype) -> torch.dtype | None:
+    """Return the dtype in which gradients of `dtype` are added, or None if that dtype cannot have gradients."""
+    if dtype in (torch.float64, torch.complex128):
+        return torch.float64
+    return torch.float32 if dtype.is_floating_point or dtype.is_complex else None
+
+
+class _Parameters(Sequence[BucketParameter[Tensor]]):
+    """A lazy sequence of a bucket's parameters: a bucket may hold thousands, and most strategies use none."""
+
+    def __init__(self, slots: tuple[ParameterSpan, ...], flat: Tensor) -> None:
+        self._slots = slots
+        self._flat = flat
+
+    def __len__(self) -> int:
+        return len(self._slots)
+
+    @overload
+    def __getitem__(self, index: int) -> BucketParameter[Tensor]: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[BucketParameter[Tensor]]: ...
+
+    def __getitem__(self, index: int | slice) -> BucketParameter[Tensor] | Sequence[BucketParameter[Tensor]]:
+        if isinstance(index, slice):
+            return [self[i] for i in range(*index.indices(len(self)))]
+        slot = self._slots[index]
+        pair = (2,) if slot.dtype.is_complex else ()
+        view = self._flat[slot.offset : slot.offset + slot.size].view(slot.shape + pair)
+        return BucketParameter(slot.name, slot.shape, view)
+
+
+def _span(position: int, name: str, parameter: Tensor) -> ParameterSpan:
+    size = parameter.numel() * (2 if parameter.dtype.is_complex else 1)
+    strides = torch.empty(parameter.shape, device="meta").stride()
+    return ParameterSpan(name, position, tuple(parameter.shape), parameter.dtype, 0, size, strides)
+
+
+def _end(slots: Sequence[ParameterSpan]) -> int:
+    return slots[-1].offset + slots[-1].size if slots else 0
+
+
+def _padded(bucket: BucketLayout, parts: Sequence[Tensor], dtype: torch.dtype, device: torch.device) -> list[Tensor]:
+    """Return `parts` with tensors of zeros inserted where the bucket has padding."""
+    padded = []
+    for slot, part in zip(bucket.slots, parts, strict=True):
+        padded.append(part)
+        if slot.padding:
+            padded.append(_zeros(slot.padding, dtype, device))
+    return padded
+
+
+@functools.cache
+def _zeros(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    return torch.zeros(size, dtype=dtype, device=device)
+
+
+def _real(slot: ParameterSpan, grad: Tensor, narrow: torch.dtype | None) -> Tensor:
+    """Return a gradient as a flat real tensor. Raises ConfigurationError if it does not fit its bucket."""
+    if grad.layout != torch.strided:
+        raise ConfigurationError(
+            f"the gradient of {slot.name} is sparse, which orch cannot add up yet: build its layer with sparse=False"
+        )
+    if grad.shape != slot.shape:
+        raise ConfigurationError(
+            f"the gradient of {slot.name} has shape {tuple(grad.shape)}, but the parameter had {slot.shape} when it "
+            f"was prepared: parameters must keep their shapes"
+        )
+    if narrow is not None and grad.dtype != narrow:
+        raise ConfigurationError(
+            f"the gradient of {slot.name} is {grad.dtype}, but the parameter was {slot.dtype} when the step began: "
+            f"cast the model before the loop over batches, and do not set a parameter's grad_dtype"
+        )
+    if grad.requires_grad:
+        grad = grad.detach()
+    if grad.dtype.is_complex:
+        grad = torch.view_as_real(grad.resolve_conj())
+    return grad.flatten()
+
+
+def _shaped(slot: ParameterSpan, flat: Tensor) -> Tensor:
+    """Return one parameter's part of a contiguous bucket, in the parameter's shape.
+
+    A real parameter takes a single torch call, because each call costs more than a small parameter's arithmetic.
+    """
+    if slot.dtype.is_complex:
+        pairs = flat.narrow(0, slot.offset, slot.size).clone()  # a view would need an even offset
+        return torch.view_as_complex(pairs.view(*slot.shape, 2))
+    return flat.as_strided(slot.shape, slot.strides, flat.storage_offset() + slot.offset)

@@ -1,0 +1,172 @@
+"""Synchronization of model buffers, such as BatchNorm's running averages, tables and counters, across shards.
+
+Every pass starts from the buffers as they were at the start of the step. After the step, a buffer that no shard changed
+is unchanged, and running means and variances become the canonical mean over the shards. All other buffers take the
+values of shard 0, as under DistributedDataParallel, because a mean of codebooks, queues or pointers is meaningless.
+
+The first round finds the buffers that any shard has changed. It also carries those of the normalization layers, which
+change in nearly every step. Other buffers need a round of their own, but only if they have changed, so constant tables
+cost no traffic.
+"""
+
+import functools
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from orch_core.contracts.sync import Comm
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues, Flags, Positions, bits
+from orch_runtime.dataplane.tensors.dtypes import OPAQUE
+
+AVERAGED = ("running_mean", "running_var")  # the names in torch's normalization layers
+COUNTED = "num_batches_tracked"  # equal in all shards
+_DIGITS = 4  # a counter is sent as this many 16-bit digits, which float32 holds exactly
+
+
+@dataclass(frozen=True, slots=True)
+class BufferGroup:
+    """A set of buffers that are reduced together in one dtype: float32, float64 or int64."""
+
+    dtype: torch.dtype
+    averaged: bool  # averaged over the shards; otherwise taken from shard 0
+    is_usual: bool  # they belong to normalization layers, and travel in the first round
+    positions: Positions  # among the layout's buffers
+
+
+@dataclass(frozen=True)
+class BufferLayout:
+    """The division of a model's buffers into groups."""
+
+    names: tuple[str, ...] = ()
+    groups: tuple[BufferGroup, ...] = ()
+
+    @classmethod
+    def of(cls, buffers: Iterable[tuple[str, Tensor]]) -> "BufferLayout":
+        named = list(buffers)
+        positions: dict[tuple[torch.dtype, bool, bool], list[int]] = {}
+        for position, (name, buffer) in enumerate(named):
+            dtype, key = _added_in(buffer.dtype), name.rpartition(".")[2]
+            averaged = dtype.is_floating_point and key in AVERAGED
+            is_usual = dtype == torch.float32 if averaged else key == COUNTED and buffer.dtype == torch.int64
+            positions.setdefault((dtype, averaged, is_usual), []).append(position)
+        groups = tuple(BufferGroup(*kind, tuple(where)) for kind, where in positions.items())
+        return cls(tuple(name for name, _ in named), groups)
+
+    @functools.cached_property
+    def _positions(self) -> tuple[Positions, ...]:
+        return tuple(group.positions for group in self.groups)
+
+    def capture(self, buffers: Sequence[Tensor], earlier: BufferValues | None = None) -> BufferValues:
+        """Return a copy of `buffers`, which are those of this layout, or none. An `earlier` copy makes that faster."""
+        return BufferValues(buffers, self._positions if buffers else (), earlier=earlier)
+
+    async def reduce(self, values: BufferValues, share: float, comm: Comm[Tensor]) -> Tensor:
+        """Reduce the `values` that one shard's pass has left. `share` is the shard's relative weight in a mean."""
+        first = [torch.from_numpy(values.changed.astype(np.float32))]
+        for group in self.groups:
+            if group.is_usual:
+                own = _contribution(group, group.positions, values, share, comm)
+                first.append(
+                    own if group.averaged else torch.from_numpy(own.numpy().view(np.uint16).astype(np.float32))
+                )
+        moved = self._moved(await comm.sum(torch.cat(first)))
+        for group in self.groups:
+            if not group.is_usual and (positions := _among(group, moved)):
+                await comm.sum(_contribution(group, positions, values, share, comm))
+        return torch.empty(0)
+
+    def write(self, sums: Sequence[Tensor], shards: int, start: BufferValues, buffers: Sequence[Tensor]) -> list[str]:
+        """Set `buffers` to a step's results, from the `sums` of its rounds and their values at its `start`.
+
+        Return the names of the changed buffers that take shard 0's values, except BatchNorm's batch counters.
+        """
+        moved, end, later, taken = self._moved(sums[0]), len(self.names), iter(sums[1:]), []
+        if not moved.all():
+            start.restore(buffers)
+        for group in self.groups:
+            if group.is_usual:
+                positions, begin = group.positions, end
+                end += _size(positions, start) * (1 if group.averaged else _DIGITS)
+                total = sums[0][begin:end]
+                if not group.averaged:
+                    total = torch.from_numpy(total.numpy().astype(np.uint16).view(np.int64))
+            elif positions := _among(group, moved):
+                total = next(later)
+                taken += [] if group.averaged else [self.names[position] for position in positions]
+            else:
+                continue
+            _put(positions, total * (1.0 / shards) if group.averaged else total, start, buffers, moved)
+        return [name for name in taken if not name.endswith(COUNTED)]
+
+    def _moved(self, first: Tensor) -> Flags:
+        """Return which buffers any shard has changed, from the sum of the first round."""
+        moved: Flags = first.numpy()[: len(self.names)] != 0
+        return moved
+
+
+def _among(group: BufferGroup, moved: Flags) -> Positions:
+    return tuple(position for position in group.positions if moved[position])
+
+
+def _contribution(
+    group: BufferGroup, positions: Positions, values: BufferValues, share: float, comm: Comm[Tensor]
+) -> Tensor:
+    """Return what a shard adds to the sum of the buffers at `positions`, as a flat tensor on the host."""
+    if not group.averaged and comm.shard:
+        return torch.zeros(_size(positions, values), dtype=group.dtype)
+    if (flat := values.packed(positions)) is None:
+        flat = _together([_reals(values[position], group.dtype) for position in positions])
+    flat = flat.to(group.dtype)
+    return flat * share if group.averaged and share != 1.0 else flat
+
+
+def _put(positions: Positions, flat: Tensor, start: BufferValues, buffers: Sequence[Tensor], moved: Flags) -> None:
+    """Copy the parts of `flat` into those of the buffers at `positions` that have moved."""
+    if start.packed(positions) is not None:
+        start.put(positions, flat, buffers, moved)
+        return
+    if len({buffers[position].device for position in positions}) == 1:
+        flat = flat.to(buffers[positions[0]].device)
+    with torch.no_grad():
+        for position, part in zip(positions, flat.split([_size((at,), start) for at in positions]), strict=True):
+            if moved[position]:
+                buffers[position].copy_(_like(start[position], part))
+
+
+def _size(positions: Positions, values: BufferValues) -> int:
+    """Return the number of reals in the buffers at `positions`."""
+    if (flat := values.packed(positions)) is not None:
+        return len(flat)
+    return sum(values[position].numel() * (2 if values[position].is_complex() else 1) for position in positions)
+
+
+def _added_in(dtype: torch.dtype) -> torch.dtype:
+    if dtype in (torch.float64, torch.complex128):
+        return torch.float64
+    is_real = (dtype.is_floating_point or dtype.is_complex) and dtype not in OPAQUE
+    return torch.float32 if is_real else torch.int64
+
+
+def _together(parts: Sequence[Tensor]) -> Tensor:
+    """Concatenate tensors into one on the CPU. Tensors on different devices are transferred separately."""
+    alone = len({part.device for part in parts}) > 1
+    return torch.cat([part.cpu() for part in parts] if alone else list(parts)).cpu()
+
+
+def _reals(buffer: Tensor, dtype: torch.dtype) -> Tensor:
+    if buffer.is_complex():
+        buffer = torch.view_as_real(buffer.resolve_conj())
+    elif buffer.dtype in OPAQUE:
+        buffer = bits(buffer)
+    return buffer.reshape(-1).to(dtype)
+
+
+def _like(start: Tensor, flat: Tensor) -> Tensor:
+    if start.is_complex():
+        return torch.view_as_complex(flat.clone().view(*start.shape, 2)).to(start.dtype)  # see bucket_layout.py
+    if start.dtype in OPAQUE:
+        return flat.view(start.shape).to(bits(start).dtype).view(start.dtype)
+    return flat.view(start.shape).to(start.dtype)

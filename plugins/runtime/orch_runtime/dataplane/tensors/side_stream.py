@@ -1,0 +1,69 @@
+"""Device streams for orch's background threads, pinned host memory, and the test for free device memory.
+
+The CPU has no streams, so there the same calls do their work synchronously.
+"""
+
+import functools
+import threading
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_runtime.dataplane.tensors.buffer_pool import empty
+
+_THREAD = threading.local()  # one stream per thread, because PyTorch reuses a small pool of streams
+
+
+def moment(device: torch.device) -> Any:
+    """Record an event after the work queued so far on the device's current stream. Returns None without streams."""
+    module = _with_streams(device)
+    return None if module is None else module.current_stream(device).record_event()
+
+
+class SideStream:
+    """The calling thread's private device stream. Creating the object makes that stream current for the thread."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = getattr(_THREAD, "stream", None)
+        if self._stream is None and (module := _with_streams(device)) is not None:
+            if device.index:
+                module.set_device(device)
+            # High priority, so that NCCL's kernels do not queue behind the backward pass while the peers wait.
+            self._stream = _THREAD.stream = module.Stream(priority=-1) if device.type == "cuda" else module.Stream()
+            module.set_stream(self._stream)
+
+    def after(self, moment: Any) -> None:
+        if self._stream is not None and moment is not None:
+            self._stream.wait_event(moment)
+
+    def is_idle(self) -> bool:
+        """Return whether the stream's work is done, without waiting for it."""
+        return self._stream is None or bool(self._stream.query())
+
+    def finish(self) -> None:
+        """Wait until the stream's work is done, after which any stream may use the results."""
+        if self._stream is not None:
+            self._stream.synchronize()
+
+
+def pinned(size: int, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Allocate a host tensor for transfers to and from `device`: pinned for CUDA, otherwise from the pool."""
+    return (
+        torch.empty(size, dtype=dtype, device="cpu", pin_memory=True) if device.type == "cuda" else empty(size, dtype)
+    )
+
+
+def has_room(device: torch.device, size: int) -> bool:
+    """Return whether the device has twice `size` bytes free outside of PyTorch's cache.
+
+    The margin keeps a copy from making training run out of memory.
+    """
+    free = getattr(_with_streams(device), "mem_get_info", None)
+    return free is not None and 2 * size <= free(device)[0]
+
+
+@functools.cache
+def _with_streams(device: torch.device) -> Any:
+    module = None if device.type == "cpu" else getattr(torch, device.type)
+    return module if hasattr(module, "set_stream") else None

@@ -1,0 +1,134 @@
+"""The sockets of one view's links, including those that are dialled only when a frame first needs them.
+
+An end of a link may exist before its socket does: frames are queued or expected, and wait. The sending member dials, on
+its control thread, and on both members that thread hands the socket over. So a link never waits for the peer's script,
+and any number of links can be dialled at once, in any order.
+"""
+
+import contextlib
+import socket
+import threading
+from collections import deque
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from orch_core.network.links import configure
+from orch_runtime.dataplane.wire.tcp_framing import CAN_READ, Receiver, Sender
+from orch_runtime.local.peer_memory import Neighbour
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """The two connections to another member, one for each direction."""
+
+    sender: socket.socket
+    receiver: socket.socket
+    neighbour: Neighbour | None = None  # set if this process can read the peer's memory
+
+
+class LinkEnds:
+    """The owner of a group's sockets. Its methods are for the thread that drives the group, unless they say otherwise.
+
+    `dial(peer)` must start connecting to `peer` without blocking. It is None if `links` has every link.
+    """
+
+    def __init__(self, links: Mapping[int, Link], dial: Callable[[int], None] | None) -> None:
+        self.senders = {
+            peer: Sender(peer, link.sender, CAN_READ if link.neighbour else 0) for peer, link in sorted(links.items())
+        }
+        self.receivers = {peer: Receiver(peer, link.receiver, link.neighbour) for peer, link in sorted(links.items())}
+        self.all: list[Sender | Receiver] = [*self.senders.values(), *self.receivers.values()]  # senders first
+        self.unconnected: set[Sender | Receiver] = set()  # their `sock` becomes readable when a socket is handed over
+        self._dial = dial
+        self._readers: set[int] = set()  # the peers that have answered a dial with "I can read your memory"
+        self._handed_over: deque[Callable[[], None]] = deque()
+        self._lock = threading.Lock()  # shut_down must not touch a descriptor that close has freed
+        self._is_shut_down = False
+        self._sockets = [sock for link in links.values() for sock in (link.sender, link.receiver)]
+        self._bell = None if dial is None else socket.socketpair()
+        self._sockets += self._bell or ()
+        for sock in self._sockets:
+            configure(sock)
+
+    def sender(self, peer: int) -> Sender:
+        """Return the end that sends to `peer`, and start dialling if it is new."""
+        if peer not in self.senders:
+            assert self._dial is not None, f"there is no link to member {peer}"
+            self.senders[peer] = end = Sender(peer, self._placeholder)
+            self.all.insert(0, end)
+            self.unconnected.add(end)
+            self._dial(peer)
+        return self.senders[peer]
+
+    def receiver(self, peer: int) -> Receiver:
+        """Return the end that receives from `peer`, which may not have dialled yet."""
+        if peer not in self.receivers:
+            self.receivers[peer] = end = Receiver(peer, self._placeholder)
+            self.all.append(end)
+            self.unconnected.add(end)
+        return self.receivers[peer]
+
+    def is_read_by(self, peer: int) -> bool:
+        """Return whether `peer` is known to be able to read this process's memory."""
+        return peer in self._readers or (peer in self.receivers and self.receivers[peer].is_neighbour)
+
+    def add_outgoing(self, peer: int, sock: socket.socket, *, is_reader: bool) -> None:
+        """Take over the connection that was dialled to `peer`. Any thread may call this."""
+        self._hand_over(sock, partial(self._connect_sender, peer, sock, is_reader))
+
+    def add_incoming(self, peer: int, sock: socket.socket, neighbour: Neighbour | None) -> None:
+        """Take over the connection that `peer` has dialled. Any thread may call this."""
+        self._hand_over(sock, partial(self._connect_receiver, peer, sock, neighbour))
+
+    def connect(self) -> None:
+        """Give each socket that has been handed over to its end."""
+        with contextlib.suppress(BlockingIOError):
+            self._placeholder.recv(4096)
+        while self._handed_over:
+            self._handed_over.popleft()()
+
+    def shut_down(self) -> None:
+        """Shut down all sockets, which wakes whoever waits for one. Any thread may call this."""
+        with self._lock:
+            self._is_shut_down = True
+            for sock in self._sockets:
+                with contextlib.suppress(OSError):  # broken already
+                    sock.shutdown(socket.SHUT_RDWR)
+
+    def close(self) -> None:
+        """Close all sockets after :meth:`shut_down`, and release the memory of unfinished frames."""
+        with self._lock:
+            while self._sockets:
+                self._sockets.pop().close()
+        self._handed_over.clear()
+        for end in self.all:
+            end.drop()
+
+    @property
+    def _placeholder(self) -> socket.socket:
+        assert self._bell is not None, "this group has all of its links from the start"
+        return self._bell[0]
+
+    def _hand_over(self, sock: socket.socket, connect: Callable[[], None]) -> None:
+        with self._lock:
+            if self._is_shut_down or self._bell is None:
+                sock.close()
+                return
+            self._sockets.append(sock)
+            self._handed_over.append(connect)
+            with contextlib.suppress(BlockingIOError):  # a wake-up is pending
+                self._bell[1].send(b".", socket.MSG_NOSIGNAL)
+
+    def _connect_sender(self, peer: int, sock: socket.socket, is_reader: bool) -> None:
+        self._connect(self.senders[peer], sock)
+        if is_reader:
+            self._readers.add(peer)
+
+    def _connect_receiver(self, peer: int, sock: socket.socket, neighbour: Neighbour | None) -> None:
+        self._connect(self.receiver(peer), sock)
+        self.receivers[peer].neighbour = neighbour
+
+    def _connect(self, end: Sender | Receiver, sock: socket.socket) -> None:
+        end.sock, end.blocked = sock, False
+        self.unconnected.discard(end)

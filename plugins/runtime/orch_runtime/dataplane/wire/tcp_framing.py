@@ -1,0 +1,377 @@
+"""Non-blocking, zero-copy framing on one-directional TCP connections.
+
+A frame is a fixed-size header followed by either the payload or an *offer*: the payload's location in the sender's
+memory, for a peer on the same host that can read it there. A :class:`Sender` owns the queue of one outgoing socket, and
+a :class:`Receiver` the frames expected on one incoming socket. Both move bytes only when their `pump` is called, and
+never wait. The group does the waiting, and decides what a broken link means.
+"""
+
+import enum
+import errno
+import socket
+import struct
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.local.peer_memory import Neighbour, size_of_offer
+
+VERSION = 5
+MAGIC = 0x6F44
+SILENT = (errno.ETIMEDOUT, errno.EHOSTUNREACH, errno.ENETUNREACH)
+SILENCE_MS = 2_000  # data in flight and no acknowledgement for this long: the peer's host cannot be reached
+PROBES = 4  # this many unanswered zero-window probes mean the same
+VIEWS_PER_CALL = 64  # buffers passed to the kernel at once
+BYTES_PER_TURN = 4 * 1024 * 1024  # bytes of one link before the others get their turn
+
+_HEADER = struct.Struct("<HBBIqIIIIIQ")
+HEADER_BYTES = _HEADER.size
+_TCP_INFO = struct.Struct("=8B13I")  # the head of the kernel's struct tcp_info, up to tcpi_last_ack_recv
+
+
+class Kind(enum.IntEnum):
+    """The type of a frame's payload."""
+
+    PARTIALS = 1  # slices of a member's partial sums, to the member that adds them
+    SUM = 2  # a piece of a round's result, from the member that added it up
+    BARRIER = 3
+    RESULTS = 4
+    STATE = 5
+    SHARD_STATE = 6
+    FOLLOWED_STATE = 7  # to a joiner
+    FOLLOWED_RESULTS = 8
+    OUTPACED = 9  # to a joiner that cannot catch up, so it should join as it is
+    EVALUATION = 10  # a barrier without any rounds before it
+    UPDATE = 11  # new values of parameters, from one of their owners
+    OWNED = 12  # optimizer state, to a new owner
+    ROLL_CALL = 13  # the sender is about to call its collective
+    GATHERED = 14  # a member's values in a gather round, if they are too large to be relayed
+    WEIGHTS = 20  # the weights of shards, before rounds over 16-bit gradients
+
+
+OFFER = 0x80  # the frame has the payload's location instead of the payload
+CAN_READ = 0x40  # the sender can read the receiver's memory
+_FLAGS = OFFER | CAN_READ
+
+
+class Header(NamedTuple):
+    """The fixed-size header of a frame.
+
+    `signature` is a checksum of the operation, by which both ends verify that they perform the same one.
+    """
+
+    kind: Kind
+    step: int
+    bucket: int = 0
+    round: int = 0
+    part: int = 0
+    signature: int = 0
+    length: int = 0  # payload bytes; for a blob, only those of its JSON
+    behind: int = 0  # in results for a joiner: the steps queued after these; in an offer: its buffer count
+    flags: int = 0
+    mark: int = 0  # a checksum of the sender's position in the script
+
+    @property
+    def key(self) -> "Key":
+        return Key(self.kind, self.step, self.bucket, self.round, self.part)
+
+    def pack(self, flags: int = 0) -> bytes:
+        """Serialize the header, with `flags` set in addition to its own."""
+        fields = (self.step, self.bucket, self.round, self.part, self.signature, self.mark, self.length)
+        return _HEADER.pack(MAGIC, VERSION, self.kind | self.flags | flags, self.behind, *fields)
+
+    @staticmethod
+    def unpack(data: bytes | bytearray) -> "Header":
+        magic, version, kind, behind, step, bucket, round_, part, signature, mark, length = _HEADER.unpack(data)
+        if magic != MAGIC or version != VERSION:
+            raise MalformedMessage(f"a data frame starts with {bytes(data[:4]).hex()}, which is not version {VERSION}")
+        try:
+            flags = kind & _FLAGS
+            return Header(Kind(kind & ~_FLAGS), step, bucket, round_, part, signature, length, behind, flags, mark)
+        except ValueError as error:
+            raise MalformedMessage(f"a data frame is of unknown kind {kind}") from error
+
+
+class Key(NamedTuple):
+    """The fields of a header that identify an expected frame."""
+
+    kind: Kind
+    step: int
+    bucket: int = 0
+    round: int = 0
+    part: int = 0
+
+    def __str__(self) -> str:
+        match self.kind:
+            case Kind.PARTIALS | Kind.SUM | Kind.GATHERED:
+                return f"round {self.round} of bucket {self.bucket} in step {self.step}"
+            case _:
+                return f"the {self.kind.name.lower().replace('_', ' ')} of step {self.step}"
+
+
+class UnexpectedFrame(MalformedMessage):
+    """The error for a well-formed but unexpected frame, which means that the two ends do different things."""
+
+    def __init__(self, got: Key, expected: Sequence[Key], peer: int) -> None:
+        wanted = " or ".join(str(key) for key in list(expected)[:3]) or "nothing"
+        super().__init__(f"it sent {got}, but {wanted} was expected")
+        self.got = got
+        self.expected = tuple(expected)
+        self.peer = peer
+
+
+# Yields the buffers that are to be filled next; ends when the frame is complete.
+Fill = Generator[Sequence[memoryview], None, None]
+
+
+def bytes_of(tensor: Tensor) -> memoryview:
+    """Return a byte view of a contiguous CPU tensor's memory. Writing to the view changes the tensor."""
+    if tensor.numel() == 0:
+        return memoryview(b"")
+    if tensor.dtype is torch.float32 and not tensor.requires_grad and tensor.is_contiguous():  # as in every round
+        return tensor.numpy().data.cast("B")
+    flat = tensor.detach().reshape(-1)
+    return memoryview(flat.view(torch.uint8).numpy())  # type: ignore[arg-type]  # numpy's stubs want Python 3.12
+
+
+def is_silent(error: OSError | EOFError) -> bool:
+    """Return whether a link failed because neither the peer nor its kernel responded, rather than being closed."""
+    return isinstance(error, OSError) and error.errno in SILENT
+
+
+def unreachable(sock: socket.socket) -> str:
+    """Return why the peer's *kernel* appears unreachable on a blocked sending socket, or "" if it responds."""
+    if sock.family not in (socket.AF_INET, socket.AF_INET6):
+        return ""
+    info = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+    retransmits, probes, unacknowledged, silent_ms = info[2], info[3], info[12], info[20]
+    if unacknowledged and retransmits and silent_ms >= SILENCE_MS:
+        return f"no acknowledgement for {silent_ms} ms"
+    return f"{probes} probes unanswered" if probes >= PROBES else ""
+
+
+def is_quiet(sock: socket.socket) -> bool:
+    """Return whether neither data nor an acknowledgement has arrived for SILENCE_MS, despite a keepalive each second.
+
+    Returns False for a socket that another thread has closed.
+    """
+    if sock.family not in (socket.AF_INET, socket.AF_INET6):
+        return False
+    try:
+        info = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+    except OSError:
+        return False
+    retransmits, probes, backoff = info[2:5]
+    if backoff and not retransmits and not probes:
+        return False  # the peer reads nothing, so our kernel probes less and less often; the last probe was answered
+    data_ms, acknowledgement_ms = int(info[19]), int(info[20])
+    return min(data_ms, acknowledgement_ms) >= SILENCE_MS
+
+
+class Sender:
+    """The outgoing end of a link."""
+
+    def __init__(self, peer: int, sock: socket.socket, flags: int = 0) -> None:
+        """Wrap the outgoing socket to `peer`. `flags` are set in every frame's header."""
+        self.peer = peer
+        self.sock = sock
+        self.blocked = False  # the last pump ended because the kernel's buffer was full
+        self.sent = 0  # bytes, including those that were offered
+        self._flags = flags
+        self._queue: deque[memoryview] = deque()
+
+    @property
+    def pending(self) -> bool:
+        return bool(self._queue)
+
+    def drop(self) -> None:
+        """Release the memory of the queued frames after the link has been closed."""
+        self._queue.clear()
+
+    def put(self, header: Header, buffers: Sequence[memoryview]) -> None:
+        self._queue.append(memoryview(header.pack(self._flags)))
+        self.add(buffers)
+
+    def offer(self, header: Header, buffers: int, offer: bytes) -> None:
+        """Queue a frame whose payload the peer reads from this process's memory. `offer` lists `buffers` buffers."""
+        self._queue.append(memoryview(header._replace(behind=buffers).pack(self._flags | OFFER) + offer))
+        self.sent += header.length
+
+    def add(self, buffers: Sequence[memoryview]) -> None:
+        """Append more payload to the most recently queued frame."""
+        self._queue.extend(filter(len, buffers))
+
+    def pump(self) -> None:
+        """Send queued data until the socket is full or BYTES_PER_TURN is reached. Raises OSError for a broken link."""
+        queue, budget, self.blocked = self._queue, BYTES_PER_TURN, False
+        while queue and budget > 0:
+            views = [*islice(queue, VIEWS_PER_CALL)]
+            try:
+                done = self.sock.sendmsg(views, (), socket.MSG_NOSIGNAL)
+            except BlockingIOError:
+                self.blocked = True
+                return
+            self.sent += done
+            budget -= done
+            _advance(queue, done)
+
+
+class Receiver:
+    """The incoming end of a link."""
+
+    def __init__(self, peer: int, sock: socket.socket, neighbour: Neighbour | None = None) -> None:
+        self.peer = peer
+        self.sock = sock
+        self.neighbour = neighbour
+        self.is_neighbour = False  # the peer has reported that it can read this process's memory
+        self.blocked = False  # the last pump ended because no data was available
+        self.last_heard = time.monotonic()
+        self.early: Key | None = None  # the next frame if it is not expected yet; its payload stays unread
+        self.set_aside: dict[Key, tuple[Header, bytearray]] = {}  # early frames that were read to get past them
+        self._expected: dict[Key, Callable[[Header], Fill]] = {}
+        self._head = bytearray(_HEADER.size)
+        self._queue: deque[memoryview] = deque()  # the buffers being filled
+        self._fill: Fill | None = None
+        self._offer: bytearray | None = None
+
+    @property
+    def pending(self) -> bool:
+        """Whether a frame is expected or partly read. If not, incoming bytes stay unread: a peer may be one exchange
+        ahead.
+        """
+        return bool(self._expected) or self._fill is not None
+
+    @property
+    def expected(self) -> tuple[Key, ...]:
+        return tuple(self._expected)
+
+    def drop(self) -> None:
+        """Release the rounds that wait for this link, and their memory, after the link has been closed."""
+        self._expected, self.set_aside, self._fill = {}, {}, None
+
+    def expect(self, key: Key, fill: Callable[[Header], Fill]) -> None:
+        self._expected[key] = fill
+        if key == self.early or key in self.set_aside:
+            self.blocked = False
+
+    @property
+    def is_overtaken(self) -> bool:
+        """Whether the early frame shows that an expected one will never come, because its round is over on the peer."""
+        early = self.early
+        return early is not None and any(
+            key.bucket == early.bucket and key.round < early.round for key in self.expected
+        )
+
+    def read_early_frame(self) -> None:
+        """Read the early frame of a round into a buffer, so that the frames behind it can be read.
+
+        Otherwise two links could each hold an early frame in front of one that the other link's bucket needs.
+        """
+
+        def fill(header: Header) -> Fill:
+            payload = bytearray(header.length)
+            yield [memoryview(payload)]
+            self.set_aside[header.key] = header, payload
+
+        assert self.early is not None
+        self.expect(self.early, fill)
+
+    def pump(self) -> None:
+        """Read the available data of expected frames, until BYTES_PER_TURN is reached.
+
+        Raises OSError or EOFError for a broken link, MalformedMessage for an invalid frame.
+        """
+        budget, self.blocked = BYTES_PER_TURN, False
+        if self.early is not None:
+            self._begin()
+        while self.pending and budget > 0:
+            if self.set_aside and self._deliver_set_aside():
+                continue
+            if self.early is not None:
+                self.blocked = True
+                return
+            if not self._queue:
+                self._queue.append(memoryview(self._head))
+            views = [*islice(self._queue, VIEWS_PER_CALL)]
+            try:
+                done = self.sock.recvmsg_into(views)[0]
+            except BlockingIOError:
+                self.blocked = True
+                return
+            if done == 0:
+                raise EOFError("the peer closed the link")
+            self.last_heard = time.monotonic()
+            budget -= done
+            _advance(self._queue, done)
+            if not self._queue:
+                budget -= self._filled()
+
+    def _deliver_set_aside(self) -> bool:
+        """Deliver a frame that was set aside and is expected by now. Return False if there is none."""
+        key = next((key for key in self.set_aside if key in self._expected), None)
+        if key is None:
+            return False
+        header, payload = self.set_aside.pop(key)
+        rest = memoryview(payload)
+        for buffers in self._expected.pop(key)(header):
+            for buffer in filter(len, buffers):
+                buffer[:], rest = rest[: len(buffer)], rest[len(buffer) :]
+        return True
+
+    def _filled(self) -> int:
+        """Continue with the frame once the current buffers are full. Return the bytes read from the peer's memory."""
+        if self._fill is None:
+            self._begin()
+        elif self._offer is not None:
+            return self._fetch(self._fill, self._offer)
+        else:
+            self._queue_next_buffers()
+        return 0
+
+    def _fetch(self, fill: Fill, offer: bytearray) -> int:
+        if self.neighbour is None:
+            raise MalformedMessage("it offers memory that cannot be read from here")
+        size = self.neighbour.take(offer, next(fill))
+        self._offer = None
+        self._queue_next_buffers()
+        return size
+
+    def _begin(self) -> None:
+        """Start receiving the frame whose header has been read, or record it as early if it is not expected yet."""
+        header = Header.unpack(self._head)
+        self.is_neighbour = self.is_neighbour or bool(header.flags & CAN_READ)
+        start = self._expected.pop(header.key, None)
+        self.early = header.key if start is None else None
+        if start is not None:
+            self._fill = start(header)
+            if header.flags & OFFER:
+                self._offer = bytearray(size_of_offer(header.behind))
+                self._queue.append(memoryview(self._offer))
+            else:
+                self._queue_next_buffers()
+
+    def _queue_next_buffers(self) -> None:
+        assert self._fill is not None
+        while not self._queue:
+            wanted = next(self._fill, None)
+            if wanted is None:
+                self._fill = None
+                return
+            self._queue.extend(filter(len, wanted))
+
+
+def _advance(queue: deque[memoryview], count: int) -> None:
+    """Remove `count` bytes from the front of a queue of buffers."""
+    while count:
+        first = queue[0]
+        if count < len(first):
+            queue[0] = first[count:]
+            return
+        count -= len(first)
+        queue.popleft()

@@ -1,0 +1,112 @@
+"""Exchanges among all members of a group that use only the links between neighbours in the member tree."""
+
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.dataplane.wire.peer_group import JSON_LIMIT, PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Kind
+from orch_runtime.protocol.worker.tree_gather import TreeGather, above
+
+CHECK_IN = 0xFFFF_FFFF  # the `part` of the frames of :func:`check_in`
+_LENGTH = struct.Struct("<I")
+
+Check = Callable[[int, Header], None]  # raises an error if a member's frame belongs to another operation
+
+
+class AllGather:
+    """An all-gather of one short message per member, which proceeds while the group runs.
+
+    All frames have the fields of `header`. `ended(messages)` is called with the messages of all members, in no
+    particular order. A relay forwards frames as they are, so only that last step takes time for each member. Keep this
+    object as long as :meth:`PeerGroup.send` requires for the frames' kind, because it owns their memory.
+    """
+
+    def __init__(
+        self, group: PeerGroup, header: Header, ended: Callable[[list[bytearray]], None], check: Check | None = None
+    ) -> None:
+        self._group, self._header, self._ended, self._check = group, header, ended, check
+        self._gather = TreeGather[bytearray](group.tree, group.me)
+
+    @property
+    def has_sent_up(self) -> bool:
+        """Whether this member's message has been queued for sending."""
+        return self._gather.has_sent_up
+
+    def start(self, message: bytes) -> None:
+        key = self._header.key
+        for neighbour in self._gather.neighbours:
+            self._group.expect(neighbour, key, partial(self._fill, neighbour))
+        self._gather.give(bytearray(_LENGTH.pack(len(message)) + message))
+        self._relay()
+
+    def _fill(self, neighbour: int, header: Header) -> Fill:
+        if self._check is not None:
+            self._check(neighbour, header)
+        if header.length > JSON_LIMIT * self._group.members:
+            raise MalformedMessage(f"{header.key} has {header.length} bytes, more than {JSON_LIMIT} for each member")
+        frame = bytearray(header.length)
+        yield [memoryview(frame)]
+        self._gather.receive(neighbour, (frame,))
+        self._relay()
+
+    def _relay(self) -> None:
+        for recipients, frames in self._gather.due():
+            header, views = self._header._replace(length=sum(map(len, frames))), [memoryview(one) for one in frames]
+            for recipient in recipients:
+                self._group.send(recipient, header, views)
+        if self._gather.is_complete:
+            messages = [*_messages(self._gather.values)]
+            if len(messages) != self._group.members:
+                raise MalformedMessage(f"{self._header.key} has {len(messages)} parts, not {self._group.members}")
+            self._ended(messages)
+
+
+def tell_all(
+    group: PeerGroup, kind: Kind, step: int, message: bytes, sent: Callable[[], None] | None = None
+) -> list[bytearray]:
+    """Send a short message to every member, and return those of all members, including this one, in any order.
+
+    `sent` is called once, when this member's message has been sent.
+    """
+    received: list[bytearray] = []
+    gather = AllGather(group, Header(kind, step), received.extend)
+    gather.start(message)
+    if not gather.has_sent_up:
+        group.run(is_enough=lambda: gather.has_sent_up)
+    group.run(sent)
+    group.until_barrier.clear()
+    return received
+
+
+def check_in(group: PeerGroup, header: Header, check: Check) -> None:
+    """Show the members above this one which exchange it begins, and `check` that those below begin the same.
+
+    Call this in any exchange in which a member may send nothing up the tree. Members whose scripts have diverged could
+    otherwise wait for each other forever, each on links on which the other sends nothing. With it, the two ends of some
+    link in the tree notice. A fully connected group needs no such frames, because its barrier reaches everybody.
+    """
+    tree, me = group.tree, group.me
+    if len(tree.roots) == group.members:
+        return
+
+    def fill(member: int, theirs: Header) -> Fill:
+        check(member, theirs)
+        yield ()
+
+    header = header._replace(part=CHECK_IN, length=0)
+    for member in above(tree, me):
+        group.send(member, header)
+    for member in (*tree.children[me], *tree.other_roots(me)):
+        group.expect(member, header.key, partial(fill, member))
+
+
+def _messages(frames: Iterable[bytearray]) -> Iterator[bytearray]:
+    for frame in frames:
+        end = 0
+        while (start := end + _LENGTH.size) <= len(frame):
+            end = start + _LENGTH.unpack_from(frame, end)[0]
+            yield frame[start:end]
+        if end != len(frame):
+            raise MalformedMessage("a relayed message is cut off")

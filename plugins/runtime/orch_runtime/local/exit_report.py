@@ -1,0 +1,27 @@
+"""An in-memory file in which a worker leaves a report for its agent. It works when the disk is full."""
+
+import os
+
+from orch_runtime.local.shared_memory import memory_file
+
+VARIABLE = "ORCH_EXIT_REPORT"  # the path at which a worker opens its file
+
+
+class ExitReport:
+    """The agent's side of one worker's file."""
+
+    def __init__(self) -> None:
+        """Create the empty file. Raises OSError."""
+        self._file = memory_file("orch-exit-report")
+        self.path = f"/proc/{os.getpid()}/fd/{self._file}"
+
+    def read(self) -> bytes:
+        """Return what the worker has written to its exit report so far."""
+        return os.pread(self._file, os.fstat(self._file).st_size, 0)
+
+    def write(self, data: bytes) -> None:
+        """Leave a report in the other direction, for the processes of a worker."""
+        os.pwrite(self._file, data, 0)
+
+    def close(self) -> None:
+        os.close(self._file)

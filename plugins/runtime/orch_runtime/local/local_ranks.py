@@ -1,0 +1,225 @@
+"""The channels between the processes of one worker, with ``--procs-per-worker``.
+
+The process with local rank 0 is the member: only it talks to the leader and takes part in barriers. The others run the
+same script and follow its decisions. Their script threads meet at the same places in the same order, in three ways::
+
+    ranks.decided(place, act)               rank 0 calls `act`, and all get its result; rank 0 does not wait
+    ranks.gather(place, value)              all get everybody's value
+    ranks.combined(place, value, combine)   rank 0 calls `combine` with everybody's value, and all get its result
+
+Every meeting is named, and ranks that arrive at different places fail with a LoopError instead of hanging. Never meet
+while holding a lock that a control thread needs. In a worker with one process, meetings cost nothing.
+
+The control threads have a second set of channels, on which nobody waits for an answer.
+"""
+
+import os
+import pickle
+import select
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Sequence
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, TypeVar
+
+import tenacity
+
+from orch_core.contracts.errors import LoopError
+from orch_runtime.local import proc
+
+RANK_VARIABLE = "ORCH_LOCAL_RANK"
+ADDRESS_VARIABLE = "ORCH_LOCAL_RANKS_ADDRESS"  # the name of rank 0's abstract Unix socket
+EXITS_VARIABLE = "ORCH_LOCAL_RANKS_EXITS"  # the file in which the agent names a rank that has exited with code 0
+REDIAL_S = 0.01
+POLL_S = 0.05
+REMIND_AFTER_MS = 1000
+KILLED_WITHIN_S = 30.0  # when one process dies, the agent kills the others much sooner than this
+SCRIPT, CONTROL = 0, 1
+
+_CREDENTIALS = struct.Struct("iII")  # the kernel's struct ucred: process, user and group
+_GREETING = struct.Struct("<II")  # the caller's rank, and which of its channels this is
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class LocalRanks:
+    """One process's connections to the other processes of its worker.
+
+    Rank 0 has a channel of each kind to every other rank, in order. The others have one of each kind, to rank 0.
+    `exits` is the value of `EXITS_VARIABLE`.
+    """
+
+    def __init__(
+        self,
+        rank: int = 0,
+        size: int = 1,
+        scripts: Sequence[Connection] = (),
+        controls: Sequence[Connection] = (),
+        exits: str = "",
+    ) -> None:
+        self.rank, self.size = rank, size
+        self.controls = tuple(controls)  # only one thread may read each of them; send with `post`
+        self.pids: Sequence[int] = ()  # by rank
+        self._scripts, self._exits = tuple(scripts), exits
+        self._polls = [select.poll() for _ in self._scripts]
+        for poll, channel in zip(self._polls, self._scripts, strict=True):
+            poll.register(channel, select.POLLIN)
+        self._posting = threading.Lock()
+
+    def decided(self, place: str, act: Callable[[], T]) -> T:
+        """Call `act` on rank 0 only, and return its result on all ranks."""
+        if self.rank:
+            return self._receive(0, place)  # type: ignore[no-any-return]
+        value = act()
+        if self.size > 1:
+            self._send(place, value)
+        return value
+
+    def gather(self, place: str, value: T) -> list[T]:
+        """Return the `value` of every rank, in order, on all ranks."""
+        return self.combined(place, value, list)
+
+    def combined(self, place: str, value: T, combine: Callable[[list[T]], R]) -> R:
+        """Call `combine` on rank 0 with the `value` of every rank, in order, and return its result on all ranks."""
+        if self.size == 1:
+            return combine([value])
+        if self.rank:
+            self._send(place, value)
+        others = range(self.size - 1)
+        return self.decided(place, lambda: combine([value, *(self._receive(at, place) for at in others)]))
+
+    def have_arrived(self, place: str, within_s: float) -> bool:
+        """Return whether all other ranks reach their next `gather` or `combined` within `within_s` seconds.
+
+        Only rank 0 waits; the others get True. A rank that waits for rank 0 anywhere but at `place` fails at once.
+        """
+        if self.rank:
+            return True
+        self._send(place)
+        until = time.monotonic() + within_s
+        return all(channel.poll(max(0.0, until - time.monotonic())) for channel in self._scripts)
+
+    def post(self, message: object) -> None:
+        """Send `message` from any thread to the control threads of the other ranks, or from those to that of rank 0."""
+        data = pickle.dumps(message)
+        with self._posting:
+            for channel in self.controls:
+                try:
+                    channel.send_bytes(data)
+                except OSError:
+                    pass  # that process has died, so the agent is about to kill this one
+
+    def has_lost_one(self) -> bool:
+        """Return whether another process of this worker has exited or is exiting."""
+        return any(proc.is_ending(pid) for rank, pid in enumerate(self.pids) if rank != self.rank)
+
+    def await_kill(self, place: str) -> LoopError:
+        """Wait to be killed with a process that has died. If it has exited with code 0, return the error to raise."""
+        until = time.monotonic() + KILLED_WITHIN_S
+        while not (rank := self._exited()) and time.monotonic() < until:
+            time.sleep(POLL_S)
+        what = f"local rank {rank} has exited with code 0" if rank else "another local rank has exited"
+        return LoopError(f"{what}, while local rank {self.rank} is at {place}: all must run the script to its end")
+
+    def await_exits(self) -> None:
+        """Wait, on rank 0, until the other ranks have exited. Call this after the last meeting."""
+        for channel in () if self.rank else self._scripts:
+            channel.poll(None)
+
+    def _send(self, place: str, *value: object) -> None:
+        data = pickle.dumps((place, *value))
+        for channel in self._scripts:
+            try:
+                channel.send_bytes(data)
+            except OSError:
+                raise self.await_kill(place) from None
+
+    def _receive(self, at: int, place: str) -> Any:
+        """Return the value that the other end of channel `at` sends at `place`. Raises LoopError if it is elsewhere.
+
+        If rank 0 has to wait long, it names its place, because the other rank may be waiting for it somewhere else.
+        """
+        channel, values = self._scripts[at], list[Any]()
+        while not values:
+            try:
+                if not self.rank and not self._polls[at].poll(REMIND_AFTER_MS):
+                    channel.send_bytes(pickle.dumps((place,)))
+                theirs, *values = pickle.loads(channel.recv_bytes())
+            except (EOFError, OSError):
+                raise self.await_kill(place) from None
+            if theirs != place:
+                raise LoopError(
+                    f"the processes of one worker have taken different paths: local rank {self.rank} is at {place}, "
+                    f"and local rank {self._rank_at(at)} at {theirs}; all of them must run the same loops and calls"
+                )
+        return values[0]
+
+    def _rank_at(self, at: int) -> int:
+        return 0 if self.rank else at + 1
+
+    def _exited(self) -> str:
+        try:
+            return Path(self._exits).read_text()
+        except OSError:
+            return ""
+
+
+_current = LocalRanks()
+
+
+def current() -> LocalRanks:
+    """Return this process's connections. Before :func:`connect`, it is the only process of its worker."""
+    return _current
+
+
+def connect(rank: int, size: int, address: str, exits: str = "") -> LocalRanks:
+    """Wait for the other processes of this worker, connect to them, and make the result :func:`current`."""
+    global _current
+    if size > 1:
+        channels = _accept(size, f"\0{address}") if rank == 0 else _dial(rank, f"\0{address}")
+        scripts, controls = ([Connection(sock.detach()) for sock in kind] for kind in channels)
+        _current = LocalRanks(rank, size, scripts, controls, exits)
+        _current.pids = _current.gather("the start", os.getpid())
+        os.register_at_fork(after_in_child=lambda: _close([*scripts, *controls]))
+    return _current
+
+
+def _accept(size: int, address: str) -> list[list[socket.socket]]:
+    found: dict[tuple[int, ...], socket.socket] = {}
+    with socket.create_server(address, family=socket.AF_UNIX, backlog=2 * size) as listener:
+        while len(found) < 2 * (size - 1):
+            sock, _ = listener.accept()
+            if _is_own_user(sock):
+                found[_GREETING.unpack(sock.recv(_GREETING.size, socket.MSG_WAITALL))] = sock
+            else:
+                sock.close()
+    return [[found[rank, kind] for rank in range(1, size)] for kind in (SCRIPT, CONTROL)]
+
+
+def _dial(rank: int, address: str) -> list[list[socket.socket]]:
+    channels = []
+    for kind in (SCRIPT, CONTROL):
+        sock = socket.socket(socket.AF_UNIX)
+        refused = tenacity.retry_if_exception_type(ConnectionRefusedError)  # rank 0 is still starting
+        tenacity.Retrying(retry=refused, wait=tenacity.wait_fixed(REDIAL_S))(sock.connect, address)
+        if not _is_own_user(sock):
+            raise PermissionError(f"another user's process listens on {address[1:]}")
+        sock.sendall(_GREETING.pack(rank, kind))
+        channels.append([sock])
+    return channels
+
+
+def _is_own_user(sock: socket.socket) -> bool:
+    """Return whether the peer runs as this user. Anybody can reach an abstract socket, and the messages are pickles."""
+    _, user, _ = _CREDENTIALS.unpack(sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size))
+    return bool(user == os.geteuid())
+
+
+def _close(channels: Sequence[Connection]) -> None:
+    """Close a forked child's copies of the channels, which would hide the exit of its parent from the other ranks."""
+    for channel in channels:
+        channel.close()

@@ -1,0 +1,15 @@
+"""The entry point of the runtime's subcommands, each of which is the module of its name in `cli/commands`."""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from orch_core.hookspecs import hookimpl
+
+if TYPE_CHECKING:
+    import click
+
+
+@hookimpl
+def orch_make_command(name: str) -> "click.Command":
+    command: click.Command = import_module(f"orch_runtime.cli.commands.{name}").command
+    return command

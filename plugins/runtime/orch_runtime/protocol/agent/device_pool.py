@@ -1,0 +1,166 @@
+"""The rules by which an agent gives its host's devices to workers, and takes failed ones out of service.
+
+Each process of a worker gets a *local index*, and uses the device with that index; if more processes than devices were
+asked for, the indices wrap around. A new worker gets the lowest free indices, so a replacement checks the devices of
+the worker that it replaces. An index is out of service for the rest of the agent's life once
+
+* a worker reports that it cannot use its device, or does not finish its check in time,
+* FAULTS workers have died of errors or hangs of the device within FAULTS_WINDOW_S, or
+* the leader has rejected a joiner that had the index.
+
+A hang or a rejection concerns all indices of a worker: a device that waits for another looks like one that hangs.
+Such deaths do not count against `max_restarts`. They are bounded all the same, because the indices are.
+"""
+
+import itertools
+import signal
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, OutOfService
+from orch_core.contracts.ids import MAIN, AgentId, WorkerId, slot_and_incarnation
+from orch_core.contracts.status import Offer
+from orch_runtime.protocol.agent.worker_restarts import Action, Kill, Process, Signal
+
+CHECK_S = 180.0  # loading CUDA's libraries from a network file system can take a minute
+FAULTS, FAULTS_WINDOW_S = 3, 6 * 3600.0
+LONGEST_TICK_S = 1.0  # a longer time between two readings was a suspension, which does not count towards a deadline
+HAND_OVER_S = 600.0  # for the last member to write a checkpoint when the main worker needs its device
+WHY_LIMIT = 400  # characters
+
+
+@dataclass(slots=True)
+class DevicePool:
+    """The local indices of one agent. Times are seconds on the agent's clock."""
+
+    agent: AgentId
+    host: str
+    check_s: float = CHECK_S
+    wanted: int = 0  # the most workers that this host was asked to run before an index went out of service
+    per_worker: int = 1  # the processes of a worker
+    _devices: tuple[Device, ...] = ()
+    _trains_on_cpu: bool = False
+    _taken: dict[WorkerId, tuple[int, ...]] = field(default_factory=dict)
+    _out: dict[int, OutOfService] = field(default_factory=dict)
+    _faults: dict[int, list[float]] = field(default_factory=dict)
+    _blamed: set[WorkerId] = field(default_factory=set)
+    _checking: dict[WorkerId, tuple[float, float]] = field(default_factory=dict)  # its duration, and the last reading
+
+    @property
+    def out_of_service(self) -> tuple[OutOfService, ...]:
+        return tuple(self._out.values())
+
+    @property
+    def room(self) -> int | None:
+        """The number of workers that the devices in service can hold, or None if none is out of service."""
+        return len(self._usable()) // self.per_worker if self._out else None
+
+    def expect(self, workers: int) -> None:
+        """Record how many workers the host should run. After a fault, more of them do not make devices shared."""
+        if not self._out:
+            self.wanted = max(self.wanted, workers)
+
+    def give(self, worker: WorkerId) -> int | None:
+        """Assign `worker` the lowest free indices and return the first, or return None if too few are free."""
+        count, taken = len(self._devices), self._all_taken()
+        free: dict[int, int] = {}  # by device, because the processes of one worker cannot share one
+        for index in self._usable() if self._out else itertools.count():
+            if index not in taken:
+                free.setdefault(index % count if count >= self.per_worker else index, index)
+            if len(free) == self.per_worker:
+                self._taken[worker] = tuple(free.values())
+                return self._taken[worker][0]
+        return None
+
+    def indices(self, worker: WorkerId, local_rank: int | None = None) -> tuple[int, ...]:
+        """Return the indices of a worker's processes by local rank, or only that of `local_rank`."""
+        return self._taken[worker] if local_rank is None else (self._taken[worker][local_rank],)
+
+    def release(self, worker: WorkerId) -> None:
+        """Free the indices of a worker that has exited."""
+        self._taken.pop(worker, None)
+        self._checking.pop(worker, None)
+        self._blamed.discard(worker)
+
+    def brief(self, report: str, *, joins: bool, siblings: tuple[int, ...] = ()) -> DeviceBrief:
+        """Return what a new worker needs to know. `report` is the path of the file for its reports."""
+        troubled = bool(self._out or self._faults)
+        return DeviceBrief(report, self._devices, troubled, self._trains_on_cpu, joins, siblings)
+
+    def is_blamed(self, worker: WorkerId) -> bool:
+        """Return whether `worker` has to end, or has ended, because of its device."""
+        return worker in self._blamed
+
+    def hear(self, worker: WorkerId, report: DeviceReport, now: float, local_rank: int = 0) -> None:
+        """Apply a worker's newest report. Call this regularly while the worker runs, and when it has exited."""
+        self._devices = self._devices or report.devices
+        self._trains_on_cpu = self._trains_on_cpu or report.trains_on_cpu
+        lasted, read_at = self._checking.pop(worker, (0.0, now))
+        match report.state:
+            case DeviceState.CHECKING:
+                lasted += min(now - read_at, LONGEST_TICK_S)
+                self._checking[worker] = lasted, now
+                if lasted >= self.check_s:
+                    self.retire(worker, f"its check did not finish within {self.check_s:g} s", local_rank)
+            case DeviceState.FAILED:
+                self.count_fault(worker, report.why, now, local_rank)
+            case DeviceState.UNFIT:
+                self.retire(worker, report.why, local_rank)
+
+    def count_fault(self, worker: WorkerId, why: str, now: float, local_rank: int | None = None) -> None:
+        """Record that `worker` ends because its device has failed or hung while in use."""
+        if worker in self._blamed:
+            return
+        self._blamed.add(worker)
+        for index in self.indices(worker, local_rank):
+            self._faults[index] = [*(at for at in self._faults.get(index, ()) if now - at < FAULTS_WINDOW_S), now]
+            if len(self._faults[index]) >= FAULTS:
+                self._take_out(index, worker, f"{FAULTS} workers have failed on it, the last with: {why}")
+
+    def retire(self, worker: WorkerId, why: str, local_rank: int | None = None) -> None:
+        """Take the index of one process of `worker` out of service, or by default those of all."""
+        self._blamed.add(worker)
+        for index in self.indices(worker, local_rank):
+            self._take_out(index, worker, why)
+
+    def _take_out(self, index: int, worker: WorkerId, why: str) -> None:
+        name = ""
+        if count := len(self._devices):
+            is_shared = any(other != index and other % count == index % count for other in self._all_taken())
+            name = "" if is_shared else self._devices[index % count].name
+        self._out.setdefault(index, OutOfService(self.agent, self.host, name, worker, why[:WHY_LIMIT]))
+
+    def _usable(self) -> list[int]:
+        count = max(len(self._devices), self.wanted * self.per_worker)
+        return [index for index in range(count) if index not in self._out]
+
+    def _all_taken(self) -> set[int]:
+        return {index for indices in self._taken.values() for index in indices}
+
+
+def reduced(offer: Offer, room: int | None, living: Collection[WorkerId]) -> Offer:
+    """Return the part of an offer that fits into `room`. Of specific slots, those with a live worker are kept."""
+    if room is None or room >= offer.room:
+        return offer
+    filled = {slot_and_incarnation(worker)[0] for worker in living}
+    return Offer(room, tuple(sorted(offer.places, key=lambda slot: slot not in filled)[:room]))
+
+
+def free_device_for_main(
+    blocked: WorkerId, cluster_state: ClusterState, processes: Sequence[Process], now: float
+) -> tuple[Action, ...]:
+    """Return the actions that end the last members if the main worker, `blocked`, can only start on their devices.
+
+    Members that must leave normally wait until a successor has the state. After SIGTERM they write a checkpoint
+    instead, from which the main worker continues. Without checkpoints, training starts again.
+    """
+    members = cluster_state.living_members
+    if slot_and_incarnation(blocked)[0] != MAIN or not all(cluster_state.sends_away(one) for one in members):
+        return ()
+    patience_s = HAND_OVER_S if cluster_state.job.checkpoint else 0.0
+    return tuple(
+        Signal(one.pid, signal.SIGTERM) if one.asked_at is None else Kill(one.pid)
+        for one in processes
+        if one.alive and one.worker in members and (one.asked_at is None or now >= one.asked_at + patience_s)
+    )

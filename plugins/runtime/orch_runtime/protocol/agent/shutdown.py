@@ -1,0 +1,233 @@
+"""The rules for when and how an agent shuts down the job on its host.
+
+Normally the leader ends a job through the cluster state. These rules add what only the agent knows: signals, failures
+that no worker can report, and how long there has been no leader. Times are seconds on the agent's clock.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import Progress
+from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderless_end
+from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
+
+LEADERLESS_S = 2.0  # a job that was asked to stop waits this long for a leader
+FINAL_S = 5.0  # for the leader to commit the end
+COORDINATORLESS_S = 600.0  # training continues for this long while no majority of coordinators can run
+SAME_SIGNAL_S = 0.5  # one Ctrl-C may arrive twice: from the terminal and from a wrapper
+
+
+@dataclass(slots=True)
+class Shutdown:
+    """An agent's shutdown state machine, which tracks signals and failures and decides when to end the workers.
+
+    `coordinators` holds the coordinators' ids. `leaves` is true if this host is one of several: on a signal its workers
+    then leave, and the job continues.
+    """
+
+    grace_s: float
+    coordinators: Collection[str] = ()
+    leaves: bool = False
+    led_at: float = 0.0  # when a leader was last seen, or when the agent started
+
+    failures: list[Failure] = field(default_factory=list)  # all that this agent has seen
+    own: Failure | None = None  # the first failure that no worker can report
+    interrupted_at: float | None = None  # Unix time
+    _ends_alone: bool = False  # no member is left on this host, and no leader ends the job
+    _signals: list[float] = field(default_factory=list)
+    _failed_at: float | None = None
+    _without_coordinators_since: float | None = None
+    _idle_since: float | None = None
+    _leaderless_since: float | None = None
+    _end: LeaderlessEnd = field(default_factory=LeaderlessEnd)  # as this host's workers report it
+    _last_failure: Failure | None = None  # the failure with which it ends alone; no leader learns of it
+
+    # ---------------------------------------------------------------- inputs
+
+    def interrupt(self, now: float, unix_s: float) -> bool:
+        """Record a SIGTERM or Ctrl-C, and return whether it is the first."""
+        if self._signals and now - self._signals[-1] < SAME_SIGNAL_S:
+            return False
+        self._signals.append(now)
+        self.interrupted_at = self.interrupted_at or unix_s
+        return len(self._signals) == 1
+
+    def fail(self, failure: Failure, now: float, *, own: bool) -> None:
+        """Record a failure. `own` marks one that only the agent, and no worker, can report."""
+        self.failures.append(failure)
+        self._failed_at = self._failed_at or now
+        if own and self.own is None:
+            self.own = failure
+
+    def judge_coordinators(
+        self, failure: Failure | None, cluster_state: ClusterState | None, now: float
+    ) -> tuple[bool, bool]:
+        """Track an outage of the coordinators, and return (whether to warn the user now, whether to fail the job).
+
+        `failure` explains why no majority of coordinators can run, and is None if one can. Training continues without
+        coordinators for COORDINATORLESS_S, which leaves time to clear a full disk. A job that has not started training
+        fails at once.
+        """
+        if failure is None:
+            self._without_coordinators_since = None
+            return False, False
+        trains, is_news = (
+            cluster_state is not None and cluster_state.view is not None,
+            self._without_coordinators_since is None,
+        )
+        since = self._without_coordinators_since = now if is_news else self._without_coordinators_since
+        assert since is not None
+        is_through = self._end.result is not None or (cluster_state is not None and cluster_state.finished is not None)
+        fails = self.own is None and not is_through and (not trains or now - since >= COORDINATORLESS_S)
+        return is_news and trains, fails
+
+    def watch_workers(
+        self, processes: Sequence[Process], cluster_state: ClusterState | None, spec: JobSpec, now: float
+    ) -> None:
+        """Decide whether this agent must end by itself, because no leader ends the job. Update `led_at` first.
+
+        An agent that was started by hand waits for its coordinators for as long as that takes, unless its workers have
+        finished training.
+        """
+        if self.led_at >= now:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = now  # not `led_at`: this process may have been suspended since
+        leaderless_s = 0.0 if self._leaderless_since is None else now - self._leaderless_since
+        self._end = leaderless_end(processes)
+        self._ends_alone, self._last_failure = False, None
+        if cluster_state is None or cluster_state.status.final:
+            return
+        if cluster_state.finished is not None:
+            if leaderless_s >= FINAL_S - 1:  # before `is_over` ends an idle agent without looking at the exit codes
+                self._end_after([p for p in processes if p.worker in cluster_state.living_members])
+        elif self._end.result is not None:
+            members = [p for p in processes if p.worker in self._end.members]
+            if leaderless_s > 0 or all(now >= (p.exited_at or now) + FINAL_S for p in members):
+                self._end_after(members)
+        elif leaderless_s >= GIVE_UP_S and not any(p.alive for p in processes):
+            gave_up = self._end.gave_up
+            if gave_up or not self.leaves or spec.cluster is not None:
+                self._ends_alone, self._last_failure = True, _no_leader(gave_up or "it has no live worker", spec.mode)
+
+    def _end_after(self, members: Sequence[Process]) -> None:
+        """End a job that has finished training, once this host's `members` have exited.
+
+        As with a leader, one member that completes the script is enough. But only the main worker runs all of it.
+        """
+        self._ends_alone = not any(p.alive for p in members)
+        needed = [p for p in members if slot_and_incarnation(p.worker)[0] == MAIN] or members
+        if self._ends_alone and needed and all(p.exit_code != 0 for p in needed):
+            last = needed[0]
+            how = f"{last.worker} {how_it_ended(last.exit_code, guess=True)} after training, before its script's end"
+            self._last_failure = _no_leader(last.leaderless.gave_up or how)
+
+    # ---------------------------------------------------------------- decisions
+
+    @property
+    def is_asked(self) -> bool:
+        """Whether the agent has received a signal to shut down."""
+        return bool(self._signals)
+
+    @property
+    def is_killed(self) -> bool:
+        """Whether the agent has received a second signal, which means to kill the workers immediately."""
+        return len(self._signals) > 1
+
+    @property
+    def until(self) -> float:
+        """The end of the grace period that began with the first signal, or 0.0 if there was no signal."""
+        return self._signals[0] + self.grace_s if self._signals else 0.0
+
+    @property
+    def reported(self) -> Failure | None:
+        """The agent's own failure to report to the leader, or None."""
+        return self.own if self.own is not None and self._is_reportable(self.own) else None
+
+    def intent(self, cluster_state: ClusterState | None, now: float) -> Intent:
+        if self.is_killed:
+            return Intent.KILL
+        failed_at = self._failed_at
+        if failed_at is not None and (now - failed_at >= FINAL_S or self._is_leaderless(failed_at, now)):
+            return Intent.END  # no leader has committed the failure
+        if self.own is not None and not self._is_reportable(self.own):
+            return Intent.END
+        if not self._signals:
+            return Intent.LEAVE if self._ends_alone else Intent.RUN  # not END: other hosts may still be at work
+        if now >= self.until:
+            return Intent.END
+        if self.leaves:
+            return Intent.LEAVE  # without a leader, too: then its workers save the state
+        asked_at = self._signals[0]
+        if self._is_leaderless(asked_at, now):
+            return Intent.END
+        # The current step may outlast the grace period. Workers then save the state from before that step.
+        trains = cluster_state is None or (cluster_state.finished is None and not cluster_state.job.mode)
+        return Intent.END if trains and now - asked_at >= self.grace_s / 2 else Intent.DRAIN
+
+    def is_over(self, cluster_state: ClusterState | None, now: float, *, busy: bool) -> bool:
+        """Return whether the agent can exit. `busy` is true while a worker on this host is alive or starting."""
+        if busy:
+            self._idle_since = None
+            return False
+        self._idle_since = now if self._idle_since is None else self._idle_since
+        if self._ends_alone:
+            self.failures += [] if self._last_failure is None else [self._last_failure]
+            return True
+        if (cluster_state is not None and cluster_state.status.final) or self.intent(cluster_state, now) in (
+            Intent.END,
+            Intent.KILL,
+        ):
+            return True
+        asked = self.is_asked or (cluster_state is not None and bool(cluster_state.stop))
+        trained = cluster_state is not None and cluster_state.view is not None
+        if asked and not trained:
+            return True
+        ends = (
+            asked or self._failed_at is not None or (cluster_state is not None and cluster_state.finished is not None)
+        )
+        return ends and now - self._idle_since >= FINAL_S
+
+    def status(self, cluster_state: ClusterState | None, failure: Failure | None) -> JobStatus:
+        """Return the job's final status as seen from this host. `failure` is the job's failure, if any."""
+        if self.interrupted_at is not None and failure is not None and failure.at >= self.interrupted_at:
+            return JobStatus.INTERRUPTED  # it failed because it was interrupted
+        if cluster_state is not None and cluster_state.status.final:
+            return cluster_state.status
+        if self._signals:
+            return JobStatus.INTERRUPTED
+        if failure is not None or cluster_state is None:
+            return JobStatus.FAILED
+        if cluster_state.stop:
+            return JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+        return JobStatus.FINISHED if cluster_state.finished is not None else JobStatus.FAILED
+
+    def completed(
+        self, cluster_state: ClusterState | None, progress: Progress | None
+    ) -> tuple[ClusterState | None, Progress | None]:
+        """Return the leader's last news, completed by what this host's workers have achieved without a leader."""
+        end = self._end
+        if cluster_state is None or end == LeaderlessEnd():
+            return cluster_state, progress
+        if progress is None or end.progress.step >= progress.step:
+            progress = end.progress
+        return replace(cluster_state, finished=cluster_state.finished or end.result), progress
+
+    def _is_leaderless(self, since: float, now: float) -> bool:
+        """Return whether there has been no leader for LEADERLESS_S, counting from `since` at the earliest."""
+        return now - max(since, self.led_at) >= LEADERLESS_S
+
+    def _is_reportable(self, failure: Failure) -> bool:
+        return failure.worker not in self.coordinators  # not the failure of the coordinators themselves
+
+
+def _no_leader(detail: str, mode: str = "") -> Failure:
+    message = (
+        f"no leading coordinator can be reached, so this host gives up: {detail}; unless the job has continued on "
+        f"other hosts, start it again{'' if mode else ' with --resume'}"
+    )
+    return Failure(WorkerId("agent"), "exit", message)

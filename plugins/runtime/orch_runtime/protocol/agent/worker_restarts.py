@@ -1,0 +1,457 @@
+"""The rules by which an agent starts, restarts and kills the worker processes on its host.
+
+The agent calls :func:`reconcile` whenever something may have changed, and on every heartbeat; extra calls are harmless.
+Each slot has one process at a time, and each restart is a new incarnation. The way a process ends determines what
+follows:
+
+======================  ================================================================================
+exit code 75            evicted: restarted, not counted
+a signal, another code  restarted and counted: more than `max_restarts` within 10 minutes fail the job
+a failed device         restarted, not counted: see `devices`
+a failure record        the script or its configuration is wrong: no restart, the leader fails the job
+0 after "finished"      the slot is done
+0 after leaving         not a failure: restarted if the slot is still wanted
+0 otherwise             an error that names the worker, unless a leader explains it within a few seconds
+======================  ================================================================================
+
+An exit is not counted if the agent had sent the process SIGTERM, or if the cluster state already showed it as gone.
+The count resets once an incarnation has been a member for 100 steps. A process that the cluster state shows as gone
+should exit by itself, and is killed after a second. A frozen process cannot read the cluster state, so it gets 10 s,
+within which most resume. A member learns from the cluster state that it must leave; a worker that is not a member yet
+gets SIGTERM, and is killed if it does not exit.
+
+After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
+If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
+
+Without a leader, workers may agree on the end of training or give up (``protocol.worker.leaderless_timeouts``). After
+such an end no member is replaced. A worker that has given up is replaced only when there is a leader again.
+
+With several agents, each starts only the incarnations that the cluster state assigns to it. An agent's id belongs to
+its job folder, which it locks, so only one agent has an id at a time. Workers of an earlier agent with that id died
+with it, and are reported as dead (`inherited`).
+"""
+
+import signal
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import TypeAlias
+
+from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState
+from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_runtime.protocol.exit_codes import how_it_ended, in_local_rank
+from orch_runtime.protocol.leader.slot_assignment import is_superseded
+from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
+from orch_runtime.protocol.worker.member import is_failure
+
+WINDOW_S = 600.0  # restarts are counted within this time
+FORGIVING_STEPS = 100  # steps as a member after which the slot's earlier failures are forgotten
+FAST_S = 5.0  # repeated exits within this time of starting delay the next start
+FIRST_DELAY_S, LONGEST_DELAY_S = 0.5, 10.0
+DOOMED_S = 1.0  # from "gone" in the cluster state to SIGKILL; the process should exit by itself
+FROZEN_S = 10.0  # like DOOMED_S, for a stopped process
+TERM_S = 3.0  # from SIGTERM to SIGKILL, when the job is over or a worker that is not a member must leave
+EXPLAIN_S = 5.0  # an exit with code 0 may be seen before the cluster state that explains it
+
+
+class Intent(Enum):
+    """The agent's local mode of operation (run, drain, leave, end or kill), set by signals and local failures."""
+
+    RUN = auto()
+    DRAIN = auto()  # the job was asked to end, so no more workers are started
+    LEAVE = auto()  # this agent and its workers leave a multi-host job, which continues
+    END = auto()  # SIGTERM, and SIGKILL after TERM_S
+    KILL = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """An agent's record of one worker process. Times are seconds on the agent's clock."""
+
+    worker: WorkerId
+    pid: int
+    started_at: float
+    exited_at: float | None = None
+    exit_code: int | None = None  # as in subprocess: negative means a signal
+    dying_of: int | None = None  # the signal that is ending it; it is not reaped yet
+    dying_at: float | None = None  # when that was seen
+    failed: bool = False  # it left a failure record
+    stuck: bool = False  # it was killed because it hung
+    stopped: bool = False  # SIGSTOP, a debugger, a frozen cgroup
+    joined: GlobalStep | None = None  # the global step at which it became a member
+    steps: int = 0  # the number of steps for which it has been a member
+    left: bool = False  # it left the job deliberately
+    doomed_at: float | None = None  # since when the cluster state has shown the live process as gone
+    asked_at: float | None = None  # when it was sent SIGTERM
+    leaderless: LeaderlessEnd = field(default_factory=LeaderlessEnd)  # how it ends, if it has no leader
+    device_failed: bool = False  # it ends because of its device, or because it does not fit the job
+    other_pids: tuple[int, ...] = ()  # this and `local_rank`: see `ProcessReport`
+    local_rank: int | None = None
+
+    @property
+    def alive(self) -> bool:
+        return self.exited_at is None
+
+    @property
+    def ended(self) -> bool:
+        """Whether the process has exited or is dying. It may hold memory and devices until it is reaped."""
+        return not self.alive or self.dying_of is not None
+
+    @property
+    def counts(self) -> bool:
+        """Whether the process has exited in a way that counts against `max_restarts`."""
+        if self.alive or self.doomed_at is not None or self.asked_at is not None or self.device_failed:
+            return False
+        return is_failure(self.exit_code)
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    worker: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class Signal:
+    """An action that sends a signal to a worker process to make it exit."""
+
+    pid: int
+    signal: int
+
+
+@dataclass(frozen=True, slots=True)
+class Kill:
+    pid: int
+
+
+Action: TypeAlias = Start | Signal | Kill
+
+
+@dataclass(frozen=True, slots=True)
+class Reconciliation:
+    """The result of `reconcile`: actions to take, a failure that ends the job, and when to reconcile again."""
+
+    actions: tuple[Action, ...] = ()
+    failure: Failure | None = None
+    next_look: float | None = None
+
+
+def observe(
+    processes: Iterable[Process], cluster_state: ClusterState | None, step: GlobalStep, now: float
+) -> tuple[Process, ...]:
+    """Return the process records, updated from the cluster state. `step` is the current global step."""
+    if cluster_state is None:
+        return tuple(processes)
+    return tuple(_observe(process, cluster_state, step, now) for process in processes)
+
+
+def inherited(cluster_state: ClusterState, agent: AgentId, now: float) -> tuple[Process, ...]:
+    """Return records, marked as killed, for the workers that an earlier agent with this id may have started.
+
+    Workers die with their agent. `cluster_state` must predate the new agent's first offer.
+    """
+    mine = [worker_id(a.place, a.life) for a in cluster_state.assignments if a.agent == agent]
+    return tuple(Process(worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL) for worker in mine)
+
+
+def reconcile(
+    cluster_state: ClusterState | None,
+    spec: JobSpec,
+    processes: Sequence[Process],
+    now: float,
+    intent: Intent = Intent.RUN,
+    heard_at: float | None = None,
+    agent: AgentId | None = None,
+    until: float = 0.0,
+) -> Reconciliation:
+    """Decide which worker processes to start, signal or kill now.
+
+    Args:
+        cluster_state: The newest cluster state, or None if none has arrived.
+        spec: The job's settings.
+        processes: The processes that this agent has started, including dead ones.
+        now: The time on the agent's clock.
+        intent: Whether the agent is running normally or shutting down.
+        heard_at: When the agent last received a message from a leader.
+        agent: This agent's id, or None if it is the job's only agent and fills all slots.
+        until: With Intent.END, the time until which workers may save their state.
+    """
+    living = [p for p in processes if p.alive]
+    if intent is Intent.KILL:
+        return Reconciliation(tuple(Kill(p.pid) for p in living))
+    if cluster_state is not None and cluster_state.status.final:
+        return _terminate_all(living, now)
+    if _stopped_early(cluster_state, intent):
+        holds_state = cluster_state is not None and cluster_state.living_members
+        return _terminate_all(living, now, patience_s=max(TERM_S, spec.grace_s) if holds_state else TERM_S)
+    if intent is Intent.END:
+        return _terminate_all(living, now, until)
+    allowed = None if agent is None else _allowed(cluster_state, agent)
+    by_slot: defaultdict[SlotId, list[Process]] = defaultdict(list)
+    for process in sorted(processes, key=lambda p: p.started_at):
+        by_slot[slot_and_incarnation(process.worker)[0]].append(process)
+    verdicts = [
+        _reconcile_slot(
+            slot, cluster_state, spec, by_slot[slot], now, intent, heard_at, None if allowed is None else allowed[slot]
+        )
+        for slot in _wanted_slots(cluster_state, spec)
+        if allowed is None or slot in allowed
+    ]
+    verdicts += [_superseded(p, cluster_state) for p in living]
+    verdicts += [_stop_if_unwanted(p, cluster_state, spec, now) for p in living]
+    verdicts += [_kill_if_gone(p, now) for p in living]
+    if intent is Intent.LEAVE:
+        verdicts.append(Reconciliation(tuple(Signal(p.pid, signal.SIGTERM) for p in living if p.asked_at is None)))
+    check_times = [v.next_look for v in verdicts if v.next_look is not None]
+    return Reconciliation(
+        tuple(action for v in verdicts for action in v.actions),
+        next((v.failure for v in verdicts if v.failure is not None), None),
+        min(check_times, default=None),
+    )
+
+
+def leaderless_end(processes: Iterable[Process]) -> LeaderlessEnd:
+    """Return the most advanced of the workers' reports on an end without a leader, or an empty report."""
+
+    def rank(end: LeaderlessEnd) -> tuple[bool, int, bool, int]:
+        return end.result is not None, end.progress.step, bool(end.gave_up), len(end.progress.evaluated)
+
+    return max((p.leaderless for p in processes), key=rank, default=LeaderlessEnd())
+
+
+def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
+    """Drop the records of old dead processes that no rule needs any more, because a job may run for months."""
+    newest = dict(sorted(slot_and_incarnation(p.worker) for p in processes))
+
+    def is_needed(process: Process) -> bool:
+        slot, incarnation = slot_and_incarnation(process.worker)
+        return process.exited_at is None or incarnation == newest[slot] or now - process.exited_at < WINDOW_S
+
+    return tuple(p for p in processes if is_needed(p))
+
+
+def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, now: float) -> Process:
+    if not process.alive:
+        explained = not process.left and process.exit_code == 0 and _has_left(process.worker, cluster_state)
+        return replace(process, left=True) if explained else process
+    mine = cluster_state.slot_of.get(process.worker)
+    if mine is not None and mine.state in (IncarnationState.MEMBER, IncarnationState.LEAVING):
+        joined = step if process.joined is None else process.joined
+        process = replace(process, joined=joined, steps=max(process.steps, step - joined))
+    if not process.left and _has_left(process.worker, cluster_state):
+        process = replace(process, left=True)
+    if process.doomed_at is None and not process.ended and _is_gone(process.worker, cluster_state):
+        process = replace(process, doomed_at=now)
+    return process
+
+
+def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    mine = cluster_state.slot_of.get(worker)
+    if mine is None:
+        return False
+    return mine.state is IncarnationState.LEAVING or (mine.state is IncarnationState.GONE and mine.ended is Ending.LEFT)
+
+
+def _is_gone(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    slot, incarnation = slot_and_incarnation(worker)
+    mine = cluster_state.slots_by_id.get(slot)
+    if mine is not None and slot_and_incarnation(mine.worker)[1] > incarnation:
+        return True
+    return worker in cluster_state.dead_set or (
+        mine is not None and mine.worker == worker and mine.state is IncarnationState.GONE
+    )
+
+
+def _stopped_early(cluster_state: ClusterState | None, intent: Intent) -> bool:
+    """Return whether the job was asked to end while it is not training, so that there is no step to finish.
+
+    Members that are paused because they are too few still hold training state.
+    """
+    asked = intent in (Intent.DRAIN, Intent.LEAVE) or (cluster_state is not None and bool(cluster_state.stop))
+    idle = cluster_state is None or cluster_state.view is None or cluster_state.status is JobStatus.WAITING
+    return asked and idle and (cluster_state is None or cluster_state.finished is None)
+
+
+def _terminate_all(
+    living: Sequence[Process], now: float, until: float = 0.0, patience_s: float = TERM_S
+) -> Reconciliation:
+    """Return the actions that terminate all live workers: SIGTERM, then SIGKILL after `patience_s` and `until`."""
+    actions: list[Action] = []
+    check_times: list[float] = []
+    for process in living:
+        if process.asked_at is None:
+            actions.append(Signal(process.pid, signal.SIGTERM))
+            check_times.append(now + patience_s)
+        elif now >= (due := max(until, process.asked_at + patience_s)):
+            actions.append(Kill(process.pid))
+            check_times.append(now + TERM_S)
+        else:
+            check_times.append(due)
+    return Reconciliation(tuple(actions), next_look=min(check_times, default=None))
+
+
+def _wanted_slots(cluster_state: ClusterState | None, spec: JobSpec) -> list[SlotId]:
+    if cluster_state is not None:
+        return list(cluster_state.seats)
+    return [SlotId(f"{kind}{i}") for kind, count in (("w", spec.workers), ("s", spec.servers)) for i in range(count)]
+
+
+def _reconcile_slot(
+    slot: SlotId,
+    cluster_state: ClusterState | None,
+    spec: JobSpec,
+    incarnations: Sequence[Process],
+    now: float,
+    intent: Intent,
+    heard_at: float | None,
+    allowed: int | None,
+) -> Reconciliation:
+    if any(p.alive for p in incarnations):
+        return Reconciliation()
+    last = incarnations[-1] if incarnations else None
+    if last is not None and last.failed and is_failure(last.exit_code):
+        return Reconciliation()  # the leader ends the job
+    if (cluster_state is not None and cluster_state.finished is not None) or leaderless_end(incarnations).result:
+        return Reconciliation()
+    if last is not None and last.leaderless.gave_up and (heard_at is None or heard_at < (last.exited_at or now)):
+        return Reconciliation()
+    if last is not None and last.exit_code == 0 and not last.left:
+        return _exit_zero(last, cluster_state, intent, now, heard_at)
+    unheard = last is not None and last.exited_at is not None and heard_at is not None and heard_at < last.exited_at
+    if last is not None and last.exit_code == 0 and unheard:
+        return Reconciliation()  # training may have finished, and the cluster state that shows it may not be here yet
+    used = _used_restarts(incarnations, now)
+    if last is not None and used > spec.max_restarts:
+        return Reconciliation(failure=_restart_limit_failure(last, spec))
+    if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
+        return Reconciliation()
+    due = _next_start_at(incarnations)
+    if now < due:
+        return Reconciliation(next_look=due)
+    incarnation = _next_incarnation(slot, incarnations, cluster_state)
+    if allowed is not None and allowed < incarnation:
+        return Reconciliation()  # the leader has not yet recorded the end of the previous incarnation
+    return Reconciliation((Start(worker_id(slot, allowed or incarnation)),))
+
+
+def _allowed(cluster_state: ClusterState | None, agent: AgentId) -> Mapping[SlotId, int]:
+    """Return the slots assigned to this agent, each with the incarnation number that the agent may start."""
+    return {} if cluster_state is None else {a.place: a.life for a in cluster_state.assignments if a.agent == agent}
+
+
+def _superseded(process: Process, cluster_state: ClusterState | None) -> Reconciliation:
+    """Return a kill action for a process that no leader knew of when its slot was assigned to another agent."""
+    if cluster_state is None or not is_superseded(process.worker, cluster_state):
+        return Reconciliation()
+    return Reconciliation((Kill(process.pid),))
+
+
+def _exit_zero(
+    last: Process, cluster_state: ClusterState | None, intent: Intent, now: float, heard_at: float | None
+) -> Reconciliation:
+    if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
+        return Reconciliation()
+    assert last.exited_at is not None
+    due = last.exited_at + EXPLAIN_S
+    if heard_at is None or heard_at < due:  # only a leader can explain the exit, so check again after its next message
+        return Reconciliation(next_look=due if now < due else None)
+    message = (
+        f"{last.worker} ended with exit code 0 before training was finished: every worker must go through all of its "
+        "batches; to end training early, call run.stop() or leave the loop after the same step on all workers"
+    )
+    return Reconciliation(failure=Failure(last.worker, "exit", message, exit_code=1))
+
+
+def _used_restarts(incarnations: Sequence[Process], now: float) -> int:
+    used = 0
+    for process in incarnations:
+        if process.steps >= FORGIVING_STEPS:
+            used = 0
+        if process.counts and process.exited_at is not None and now - process.exited_at < WINDOW_S:
+            used += 1
+    return used
+
+
+def _restart_limit_failure(last: Process, spec: JobSpec) -> Failure:
+    many = {0: "no restart is allowed", 1: "its one restart is used up"}
+    rest = many.get(spec.max_restarts, f"its {spec.max_restarts} restarts within 10 minutes are used up")
+    how = "was stuck, and killed after --step-timeout" if last.stuck else how_it_ended(last.exit_code, guess=True)
+    message = f"worker {last.worker} {how}{in_local_rank(last.local_rank)}, and {rest}"
+    return Failure(last.worker, "exit", message, exit_code=1, local_rank=last.local_rank)
+
+
+def _next_start_at(incarnations: Sequence[Process]) -> float:
+    """Return the earliest time at which a slot's next incarnation may start.
+
+    There is no delay after one short-lived process, and exponential backoff after several in a row. Processes that were
+    asked to leave do not count.
+    """
+    in_a_row = 0
+    incarnations = [p for p in incarnations if not p.left and p.asked_at is None]
+    for process in reversed(incarnations):
+        if process.exited_at is None or process.exited_at - process.started_at >= FAST_S:
+            break
+        in_a_row += 1
+    if in_a_row < 2 or incarnations[-1].exited_at is None:
+        return float("-inf")
+    return incarnations[-1].exited_at + min(FIRST_DELAY_S * 2.0 ** min(in_a_row - 2, 16), LONGEST_DELAY_S)
+
+
+def _next_incarnation(slot: SlotId, incarnations: Sequence[Process], cluster_state: ClusterState | None) -> int:
+    known = [slot_and_incarnation(p.worker)[1] for p in incarnations]
+    if cluster_state is not None and slot in cluster_state.slots_by_id:
+        known.append(slot_and_incarnation(cluster_state.slots_by_id[slot].worker)[1])
+    return max(known, default=0) + 1
+
+
+def _stop_if_unwanted(
+    process: Process, cluster_state: ClusterState | None, spec: JobSpec, now: float
+) -> Reconciliation:
+    """Return the actions that terminate a worker that must leave and is not a member yet: SIGTERM, then SIGKILL."""
+    if cluster_state is None:
+        must_leave, member = slot_and_incarnation(process.worker)[0] not in _wanted_slots(None, spec), False
+    else:
+        mine = cluster_state.slot_of.get(process.worker)
+        must_leave = cluster_state.sends_away(process.worker)
+        member = mine is not None and mine.state not in (IncarnationState.STARTING, IncarnationState.READY)
+    if not must_leave or member:
+        return Reconciliation()
+    if process.asked_at is None:
+        return Reconciliation((Signal(process.pid, signal.SIGTERM),), next_look=now + TERM_S)
+    due = process.asked_at + TERM_S
+    return Reconciliation(next_look=due) if now < due else Reconciliation((Kill(process.pid),), next_look=now + TERM_S)
+
+
+def _kill_if_gone(process: Process, now: float) -> Reconciliation:
+    if process.doomed_at is None:
+        return Reconciliation()
+    due = process.doomed_at + (FROZEN_S if process.stopped else DOOMED_S)
+    if now < due:
+        return Reconciliation(next_look=due)
+    return Reconciliation((Kill(process.pid),), next_look=now + DOOMED_S)
+
+
+def processes_to_report(processes: tuple[Process, ...], cluster_state: ClusterState | None) -> tuple[Process, ...]:
+    """Return the processes to report to the leader: live ones, each slot's newest, and deaths not yet recorded.
+
+    A death is reported until the cluster state shows it, even across leader changes. Each slot's newest process stays
+    so that one report shows whether the whole job has ended.
+    """
+    newest: dict[SlotId, int] = {}
+    for process in processes:
+        slot, incarnation = slot_and_incarnation(process.worker)
+        newest[slot] = max(newest.get(slot, 0), incarnation)
+
+    def gone(worker: WorkerId) -> bool:
+        slot, incarnation = slot_and_incarnation(worker)
+        if cluster_state is None or (known := cluster_state.slots_by_id.get(slot)) is None:
+            return False
+        is_replaced = slot_and_incarnation(known.worker)[1] > incarnation
+        return is_replaced or (known.worker == worker and known.state is IncarnationState.GONE)
+
+    def is_needed(process: Process) -> bool:
+        slot, incarnation = slot_and_incarnation(process.worker)
+        return process.alive or incarnation == newest[slot] or not gone(process.worker)
+
+    return tuple(p for p in processes if is_needed(p))

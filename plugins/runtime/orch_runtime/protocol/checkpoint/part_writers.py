@@ -1,0 +1,173 @@
+"""The rules by which members agree on when to write a checkpoint, and on who writes which part.
+
+The leader's side is in `leader.checkpoint_schedule`. In each step's barrier, every member names the newest checkpoint
+request (*order*) that it can fulfil. The oldest of those applies to all members of the barrier. Each then writes its
+part of the state at the start of the next batch.
+
+The outcome does not depend on views after the barrier, so two members that have applied the same steps write parts of
+the same checkpoint. A worker that joins later writes no part. If a member is lost before it has written its part, the
+checkpoint is abandoned and the next one follows soon.
+
+The final checkpoint has no successor. So all members keep its state until it is complete, and the first live member
+writes the parts of dead ones (:func:`left_to`). If none is alive, a worker that joined later writes a whole checkpoint
+by itself (:meth:`SaveAgreement.heir`).
+
+A state that every member holds completely has at most `PARTS_LIMIT` parts. That many writers saturate most stores,
+and each further part would cost requests to every reader.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field, replace
+
+from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_runtime.protocol.worker.view_plan import Plan
+
+PARTS_LIMIT = 64
+
+
+@dataclass(frozen=True, slots=True)
+class Writers:
+    """The members that write one checkpoint together, and this member's index among them.
+
+    Members that share a store split the work; each distinct store gets a complete copy.
+    """
+
+    index: int
+    workers: tuple[WorkerId, ...]
+    view: ViewNumber
+    standby: int = 0  # this many of the last `workers` have no part, and only write for dead members at the end
+
+    @property
+    def count(self) -> int:
+        """The number of parts."""
+        return len(self.workers) - self.standby
+
+    @property
+    def has_part(self) -> bool:
+        """Whether this member has a part of its own."""
+        return self.index < self.count
+
+    def limited(self) -> "Writers":
+        """Return the writers of a state that every member holds completely.
+
+        Those with a part are evenly spaced among the members, and so spread over the hosts. The first stays the first.
+        """
+        members = len(self.workers)
+        if self.count <= PARTS_LIMIT:
+            return self
+        chosen = {part * members // PARTS_LIMIT for part in range(PARTS_LIMIT)}
+        order = sorted(range(members), key=lambda index: index not in chosen)
+        workers = tuple(self.workers[index] for index in order)
+        return replace(self, index=order.index(self.index), workers=workers, standby=members - PARTS_LIMIT)
+
+
+def alone(me: WorkerId, view: ViewNumber) -> Writers:
+    """Return the `Writers` of a member that writes a whole checkpoint by itself."""
+    return Writers(0, (me,), view)
+
+
+@dataclass(frozen=True, slots=True)
+class News:
+    """The latest checkpoint request and membership from the leader, updated independently of the script."""
+
+    order: int = 0  # the number of the newest checkpoint request
+    living: Collection[WorkerId] | None = None  # the live members; None: unknown
+    awaits: bool = False  # the job wants more members: a worker may be about to join
+
+
+@dataclass(slots=True)
+class SaveAgreement:
+    """One worker's record of which checkpoint requests the members have agreed to, and which part it must write."""
+
+    followed: int = 0  # the newest request that all members accepted; sent to joiners with the state
+    _due: Writers | None = None
+    #: The writers in each view, from the view that ended the last applied step onwards.
+    _writers: dict[ViewNumber, Writers] = field(default_factory=dict)
+
+    def enter(self, plan: Plan) -> None:
+        """Record which members share this worker's checkpoint store in a view that it has entered."""
+        if (writers := writers_in(plan)) is not None:
+            self._writers[plan.view.number] = writers
+
+    def willing(self, heard: int, *, free: bool, wants: bool = False) -> int:
+        """Return the number of the newest checkpoint request that this member can accept in the next barrier.
+
+        `heard` is the newest request received. `free` is true if the member could write now. `wants` is true if it
+        would write a checkpoint without a request; if all members want that, they write one, and the leader continues
+        numbering from there.
+        """
+        return max(heard, self.followed + wants) if free else self.followed
+
+    def decide(self, order: int, ended_in: ViewNumber) -> None:
+        """Record the checkpoint request that the barrier of an applied step agreed on.
+
+        `order` is the oldest request number in the barrier, and `ended_in` is the barrier's view. A member that is a
+        step behind may learn the result several views later.
+        """
+        self._writers = {view: writers for view, writers in self._writers.items() if view >= ended_in}
+        if order > self.followed:
+            self.followed, self._due = order, self._writers.get(ended_in)
+
+    def take(self) -> Writers | None:
+        """Return and clear this member's pending checkpoint part, or return None if none is due.
+
+        Call this at the start of a batch from which another worker could resume.
+        """
+        writers, self._due = self._due, None
+        return writers
+
+    def last(self, ended_in: ViewNumber) -> Writers | None:
+        """Return the writers of the final checkpoint, given the view of the last barrier; None if not among them."""
+        self._due = None
+        return self._writers.get(ended_in)
+
+    def heir(self, ended_in: ViewNumber) -> tuple[Writers, tuple[WorkerId, ...]] | None:
+        """Return the fallback role in the final checkpoint of a worker that joined after the last barrier.
+
+        The result is the `Writers` for writing a whole checkpoint alone, and the workers that must all be gone, without
+        having saved the state, before this worker does so. Returns None for other workers.
+        """
+        if not ended_in or ended_in in self._writers or not self._writers:
+            return None
+        newest = self._writers[max(self._writers)]
+        return alone(newest.workers[newest.index], newest.view), newest.workers[: newest.index]
+
+
+def left_to(writers: Writers, missing: Collection[int], news: News) -> tuple[int, ...] | None:
+    """Return the `missing` parts of the final checkpoint that this member must write for dead members.
+
+    Returns None if another member is responsible for completing the checkpoint. Determine `missing` after receiving
+    `news`.
+    """
+    living = {*(writers.workers if news.living is None else news.living)}
+    gone = {index for index, worker in enumerate(writers.workers) if index != writers.index and worker not in living}
+    if any(index not in gone for index in range(writers.index)):
+        return None
+    return tuple(index for index in sorted(missing) if index in gone)
+
+
+def are_gone(workers: Collection[WorkerId], news: News) -> bool:
+    return news.living is not None and {*workers}.isdisjoint(news.living)
+
+
+def why_given_up(order: int, missing: Sequence[WorkerId], news: News, *, last: bool = False) -> str:
+    """Return why the checkpoint for request `order` will never be completed, or "" if it still may be.
+
+    `missing` lists the workers whose parts are not durable; determine it after receiving `news`. `last` marks the final
+    checkpoint, which no newer request replaces.
+    """
+    living = {*(missing if news.living is None or not missing else news.living)}
+    if gone := [worker for worker in missing if worker not in living]:
+        return f"{gone[0]} is gone, and its part is missing"
+    return "the leader has ordered another one" if news.order > order and not last else ""
+
+
+def writers_in(plan: Plan) -> Writers | None:
+    """Return the members of the plan's view that share this member's checkpoint store, or None if it has none."""
+    view = plan.view
+    stores = dict(zip(view.workers, plan.stores, strict=True)) if plan.stores else dict.fromkeys(view.workers, 1)
+    mine = stores[plan.me]
+    if not mine:
+        return None
+    workers = tuple(worker for worker in view.workers if stores[worker] == mine)
+    return Writers(workers.index(plan.me), workers, view.number)

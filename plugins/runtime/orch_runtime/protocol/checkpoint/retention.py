@@ -1,0 +1,107 @@
+"""The retention policy: which checkpoints of a job are kept, and from which one the job resumes.
+
+* Several of the newest are kept, because one may turn out to be damaged.
+* Some older ones are kept, because training can go wrong long before anyone notices. Their spacing grows with age, so
+  rolling back costs a small multiple of the problem's duration, not the whole run. They are optional, so they are kept
+  only while the free space is at least the size of the kept checkpoints.
+* The best one is kept, if the user has chosen a metric.
+* A checkpoint with non-finite weights never displaces another. It is kept only while it is the newest, because it
+  represents the job's current state if all workers die. If no checkpoint is finite, the first two rules apply to all.
+
+If there is no room for the next checkpoint, the oldest are deleted first, but never the one from which the job would
+resume.
+
+Unless stated otherwise, functions take checkpoints in the order in which they were written.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from orch_core.contracts.checkpoint import Checkpoint
+from orch_runtime.protocol.keep_best import Metric
+
+
+@dataclass(frozen=True, slots=True)
+class Rule:
+    """The user's checkpoint retention settings."""
+
+    last: int = 3  # the number of recent checkpoints, at least 1
+    older: int = 0  # the number of older checkpoints, spread over the run
+    best: Metric | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Kept:
+    """The checkpoints that the retention policy keeps. All others are deleted."""
+
+    needed: tuple[Checkpoint, ...]  # never deleted
+    spare: tuple[Checkpoint, ...]  # deleted, in this order, if space runs out
+
+    @property
+    def names(self) -> frozenset[str]:
+        return frozenset(one.name for one in (*self.needed, *self.spare))
+
+
+def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Kept:
+    """Select the checkpoints to keep. `free` is the store's free space in bytes, or None if unlimited."""
+    good = [one for one in found if one.is_finite] or found
+    newest, before = good[-rule.last :], good[: -rule.last]
+    non_finite = [one for one in found[-1:] if one not in newest]
+    older = _spread(before, newest, rule.older)
+    while older and free is not None and free < sum(one.size for one in (*older, *newest)):
+        free += older.pop(0).size
+    needed = [
+        one for one in (next(resume_candidates(reversed(found)), None), best(found, rule.best)) if one is not None
+    ]
+    return Kept(_unique(needed), _unique(one for one in (*non_finite, *older, *newest) if one not in needed))
+
+
+def resume_candidates(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
+    """Lazily yield resumable checkpoints in the order to try them: newest first, with non-finite ones last."""
+    non_finite = []
+    for one in newest_first:
+        if one.is_beginning and one.is_finite:
+            yield one
+        elif one.is_beginning:
+            non_finite.append(one)
+    yield from non_finite
+
+
+def best(found: Iterable[Checkpoint], metric: Metric | None) -> Checkpoint | None:
+    """Return the finite checkpoint with the best value of `metric`, the earliest one in case of a tie.
+
+    Values in `measured` are used if any checkpoint has one, and otherwise those in `logged`. Returns None if `metric`
+    is None or no checkpoint has a value for it.
+    """
+    if metric is None:
+        return None
+    finite = [one for one in found if one.is_finite]
+    for scores in ([metric.score(one.measured) for one in finite], [metric.score(one.logged) for one in finite]):
+        if known := [score for score in scores if score is not None]:
+            return finite[scores.index(max(known))]
+    return None
+
+
+def _spread(older: Sequence[Checkpoint], newest: Sequence[Checkpoint], count: int) -> list[Checkpoint]:
+    """Select up to `count` of the `older` checkpoints so that the ages of neighbours have similar ratios.
+
+    The start of the run counts as the oldest checkpoint, because a job can always return to it.
+    """
+    if not (older and count):
+        return []
+    now = newest[-1].step + 1
+    kept, ahead = list[Checkpoint](), newest[0].step
+    for one in reversed(older):
+        if one.is_beginning and one.step < ahead:  # otherwise the run was rolled back past this checkpoint
+            kept.insert(0, one)
+            ahead = one.step
+    while len(kept) > count:
+        ages = [now, *(now - one.step for one in kept), now - newest[0].step]
+        # the one whose removal leaves the smallest gap
+        least = min(range(len(kept)), key=lambda at: ages[at] / ages[at + 2])
+        del kept[least]
+    return kept
+
+
+def _unique(found: Iterable[Checkpoint]) -> tuple[Checkpoint, ...]:
+    return tuple({one.name: one for one in found}.values())

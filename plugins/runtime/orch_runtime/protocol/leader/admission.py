@@ -1,0 +1,93 @@
+"""The rules for which workers may join the next view.
+
+Unlike a death, a join can wait, because no member is blocked by it. So a worker is admitted only if it is ready, has
+reported recently, and has reached the members of the new view that it probes. Otherwise that view might break at once.
+
+A slot that was removed from views repeatedly because of its links rejoins only after they have been stable for a time
+that doubles with each removal. This keeps a flapping link from making views flap.
+"""
+
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, ViewMember
+from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
+from orch_core.contracts.status import Phase
+from orch_runtime.protocol.leader.device_faults import may_join
+from orch_runtime.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
+from orch_runtime.protocol.worker.probe_targets import ProbeTargets
+
+FLAPS_FORGOTTEN_S = 300.0
+FIRST_HOLD_S = 0.5  # after a slot's second removal; doubles with each further one
+LONGEST_HOLD_S = 30.0
+
+
+def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
+    """Return the live workers that are ready to be admitted to a view, in slot order.
+
+    A joiner is ready once it has caught up with the members, so that no member waits while state is copied. If the
+    members have finished, fall back, or are paused because they are too few, there is nothing to catch up with and it
+    is ready as it is. A worker without state is not ready if it could not start in the middle of an epoch.
+    """
+    if cluster_state.ended or cluster_state.finished is not None:
+        return []
+    view = cluster_state.view
+    present = view.worker_set if view else frozenset()
+    living = [observed.status(w) for w in present if w not in cluster_state.dead_set]
+    train = any(s is None or not (s.paused or s.phase is Phase.DONE or s.fallback) for s in living)
+    waiting = (Phase.READY,) if train else (Phase.READY, Phase.FOLLOWING, Phase.DONE)
+    regular = all(s is None or s.training is None or s.training.regular for s in living)
+    found = []
+    for slot in cluster_state.places:
+        if slot.worker in present:
+            continue
+        status = observed.status(slot.worker)
+        waits = status is not None and status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
+        fine = slot.worker not in cluster_state.dead_set and slot.state is not IncarnationState.GONE
+        can_begin = status is not None and (status.applied is not None or regular or not train)
+        if cluster_state.checkpoints and not living and status is not None:
+            can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first
+        if status is not None and waits and fine and can_begin and may_join(slot.worker, cluster_state, observed):
+            found.append(ViewMember(slot.worker, status.address))
+    return found
+
+
+def joiners(
+    cluster_state: ClusterState, observed: Observed, stay: list[ViewMember], room: int, now: float, wall: float
+) -> list[ViewMember]:
+    """Select up to `room` ready workers to join the members in `stay`, requiring stable links to them."""
+    taken: list[ViewMember] = []
+    if not room or not (candidates := ready(cluster_state, observed)):
+        return taken
+    targets, members = ProbeTargets(cluster_state), {member.worker for member in stay}
+    for candidate in candidates:
+        if len(taken) >= room:
+            break
+        if is_stale(candidate.worker, observed, now):
+            continue
+        if not _in_reach(candidate.worker, members.intersection(targets.of(candidate)), observed):
+            continue
+        until = steady_since(candidate.worker, observed) + hold_s(
+            slot_and_incarnation(candidate.worker)[0], cluster_state, wall
+        )
+        if (
+            observed.workers[candidate.worker].at >= until
+        ):  # compare with the time of its status, because `reached` is soon out of date
+            taken.append(candidate)
+            members.add(candidate.worker)
+    return taken
+
+
+def _in_reach(joiner: WorkerId, others: set[WorkerId], observed: Observed) -> bool:
+    """Return whether all `others` have answered the joiner's probe, which proves the link in both directions."""
+    status = observed.status(joiner)
+    return status is not None and not others.difference(status.reached)
+
+
+def hold_s(slot: SlotId, cluster_state: ClusterState, wall: float) -> float:
+    """Return the seconds for which a slot's links must have been stable before it may rejoin."""
+    times = recent_removals(slot, cluster_state, wall)
+    return 0.0 if times < 2 else min(FIRST_HOLD_S * 2.0 ** (times - 2), LONGEST_HOLD_S)
+
+
+def recent_removals(slot: SlotId, cluster_state: ClusterState, wall: float) -> int:
+    """Count the recent views that removed this slot's worker because it was silent or unreachable."""
+    since = wall - cluster_state.started_at - FLAPS_FORGOTTEN_S
+    return sum(after.at_s >= since and slot in removed for after, removed in cluster_state.removals_for_links)

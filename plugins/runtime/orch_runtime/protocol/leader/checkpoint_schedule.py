@@ -1,0 +1,113 @@
+"""The leader's rules for when to request a checkpoint. `orch_runtime.worker.checkpoint.writer` writes them.
+
+A request (*order*) is a number in the cluster state. The members fulfil it at one step, on which their barrier agrees
+(:mod:`orch_runtime.protocol.checkpoint.part_writers`). A checkpoint counts once the cluster state lists it.
+
+Only one request is open at a time, so a store that is slower than the interval gets fewer checkpoints. If a member
+leaves while a request is open, its part may be missing, so the next request follows at once; that also shows the other
+members that the old checkpoint is abandoned. If a member fails to write its part, the next request comes at its regular
+time. A user's command makes a request even while another is open. With an interval in steps, the members schedule
+checkpoints themselves.
+"""
+
+from dataclasses import replace
+from itertools import pairwise
+
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.job import UNHEARD
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+NAMES_KEPT = 8
+HURRY_S = 0.5  # the interval between requests while all members are about to exit
+QUIET_S = 3600.0  # the same failure is reported once in this time
+
+
+def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Record the checkpoints that workers have completed, and add events for failed writes and warnings."""
+    statuses = [heard.status for heard in observed.workers.values()]
+    for name, number in sorted((s.saved for s in statuses if s.saved is not None), key=lambda saved: saved[1]):
+        if name not in cluster_state.checkpoints and number >= cluster_state.saved:
+            names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
+            cluster_state = replace(cluster_state, checkpoints=names, saved=number)
+            cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete")
+    warned: set[str] = set()
+    for status in statuses:
+        if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
+            cluster_state = replace(cluster_state, unsaved=status.unsaved[0])
+            text = f"{status.worker} could not write its part of a checkpoint: {status.unsaved[1]}"
+            cluster_state = _warn_once(cluster_state, wall, text)
+        for text in status.warnings:
+            if text not in warned:
+                warned.add(text)
+                cluster_state = _warn_once(cluster_state, wall, text, "checkpoint-warning")
+    if (
+        cluster_state.job.checkpoint
+        and cluster_state.formed
+        and not cluster_state.checkpoints
+        and not cluster_state.living_members
+    ):
+        cluster_state = replace(
+            cluster_state, checkpoints=(UNHEARD,)
+        )  # the last member may have saved the state before it exited
+    return cluster_state
+
+
+def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float | None]:
+    """Request a checkpoint if one is due. Return the cluster state and the Unix time at which to check again."""
+    view, job = cluster_state.view, cluster_state.job
+    if job.checkpoint_every_steps:
+        return cluster_state, None  # members schedule these checkpoints themselves
+    if not job.checkpoint or view is None or cluster_state.formed != view.number or cluster_state.first_step_at is None:
+        return cluster_state, None
+    hurries = _all_leave(cluster_state)
+    due = max(cluster_state.save_at, cluster_state.first_step_at) + (HURRY_S if hurries else job.checkpoint_every_s)
+    if cluster_state.save > max(cluster_state.saved, cluster_state.unsaved):
+        if not _has_member_left(cluster_state):
+            if wall < due:
+                return cluster_state, due
+            if hurries:
+                return cluster_state, None
+            late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
+            return _warn_once(
+                cluster_state, wall, f"{late}: the next one waits for it"
+            ), None  # a constant text, so that repeats are suppressed
+        due = wall
+    if wall < due:
+        return cluster_state, due
+    return _with_new_request(cluster_state, wall), wall + job.checkpoint_every_s
+
+
+def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:
+    """Request a checkpoint at the user's command. Raises ConfigurationError if checkpoints are off."""
+    if not cluster_state.job.checkpoint:
+        raise ConfigurationError("this job writes no checkpoints: it runs with --checkpoint off")
+    return replace(_with_new_request(cluster_state, wall), revision=cluster_state.revision + 1)
+
+
+def _with_new_request(cluster_state: ClusterState, wall: float) -> ClusterState:
+    number = ViewNumber(0) if cluster_state.view is None else cluster_state.view.number
+    return replace(cluster_state, save=max(cluster_state.save, cluster_state.saved) + 1, save_at=wall, save_in=number)
+
+
+def _all_leave(cluster_state: ClusterState) -> bool:
+    """Return whether there are several live members and all of them are leaving.
+
+    They remain members because each has optimizer state that the others lack. They may be killed soon, so they write
+    checkpoints back to back.
+    """
+    leaving = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.LEAVING}
+    return len(cluster_state.living_members) > 1 and leaving.issuperset(cluster_state.living_members)
+
+
+def _has_member_left(cluster_state: ClusterState) -> bool:
+    """Return whether a member has left the view since the newest checkpoint request."""
+    changes = pairwise(cluster_state.views_from(cluster_state.save_in))
+    return any(not {*before.workers} <= {*after.workers} for before, after in changes)
+
+
+def _warn_once(cluster_state: ClusterState, wall: float, text: str, kind: str = "checkpoint-failed") -> ClusterState:
+    """Add an event, unless an identical one was added within QUIET_S."""
+    known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}
+    return cluster_state if text in known else cluster_state.told(wall, kind, text)

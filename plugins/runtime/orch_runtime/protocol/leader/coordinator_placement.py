@@ -1,0 +1,209 @@
+"""The placement of coordinators on the hosts of a job that `orch run --on` has submitted.
+
+The cluster state lists the coordinators that should run, each with its agent. The consensus backend knows which of them
+vote. The leader reconciles both with the agents that report, one change at a time:
+
+* A coordinator is *lost* if it has not answered for LOST_S, has lost its log, or belongs to an agent that is leaving or
+  has restarted. It is removed from the group first, and from the cluster state afterwards, so that its agent never ends
+  a voter.
+* A new coordinator is listed first, so that its agent starts it. It then becomes a learner, and a voter once it has
+  caught up. It gets a new id, and a machine that has no other coordinator.
+* The group has the largest odd size that the job's machines allow, up to the wanted size. Two voters would stop with
+  the loss of either one, whereas a single voter survives the loss of the other machine. So learners get their votes in
+  pairs, and a number of voters that cannot be made odd by adding one is reduced.
+* The leader never removes itself. If its agent is leaving, it transfers leadership as soon as another voter can take
+  it, so the last coordinator of a job whose hosts all leave is the leader.
+
+All times are seconds on the judge's clock.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from orch_core.contracts.address import host_of
+from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.consensus import ConsensusStatus
+from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
+from orch_core.contracts.status import AgentStatus
+from orch_runtime.protocol.leader.failure_detector import STALE_S, Observed
+
+LOST_S = 3.0  # a coordinator that crashes is restarted within this time
+CATCH_UP_S = 20.0  # for a new coordinator to start and to receive the log
+PROBATION_S = 1.2  # the backend lists a learner that has never answered as unheard within this time
+EVEN_S = 2 * CATCH_UP_S  # an even number of voters waits this long for a new coordinator that works
+SURPLUS_S = 3.0  # all agents report to a new leader within this time, so the group does not shrink earlier
+AVOID_S = 60.0  # a host on which a coordinator has failed gets none for this long; doubles each time
+
+
+class Verb(Enum):
+    """An operation of :class:`orch_core.contracts.consensus.ReplicaMembership`."""
+
+    ADD_LEARNER = auto()
+    PROMOTE = auto()
+    REMOVE = auto()
+    TRANSFER = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class GroupChange:
+    """A request to the consensus backend, which may refuse it. `event` describes it once it has succeeded."""
+
+    verb: Verb
+    replica: Replica
+    event: str = ""
+
+
+class CoordinatorPlacement:
+    """The state with which the leader of one term decides where coordinators run."""
+
+    def __init__(self, wanted: int) -> None:
+        """Prepare to keep `wanted` coordinators, which is an odd number."""
+        self._wanted = wanted
+        self._unlisted: set[CoordinatorId] = set()  # listed by this leader, and not yet added to the group
+        self._unheard_since: Mapping[CoordinatorId, float] = {}
+        self._learning_since: dict[CoordinatorId, float] = {}
+        self._surplus_since: float | None = None
+        self._avoided: dict[AgentId, tuple[float, float]] = {}  # agent -> (until when, for how long)
+
+    def changes(
+        self, cluster_state: ClusterState, group: ConsensusStatus, observed: Observed, now: float
+    ) -> Iterator[GroupChange | ClusterState]:
+        """Yield the changes that are due, most urgent first: requests to the backend, or a cluster state to commit.
+
+        The caller carries out the first one that the backend accepts, and then asks again.
+        """
+        replicas, members = cluster_state.coordinators, {*group.voters, *group.learners}
+        self._unlisted -= members
+        self._unheard_since = {one: self._unheard_since.get(one, now) for one in group.unheard}
+        self._learning_since = {one: self._learning_since.get(one, now) for one in group.learners}
+        for replica in replicas:
+            if replica.id in self._unlisted:
+                yield GroupChange(Verb.ADD_LEARNER, replica)
+            elif replica.id not in members:  # an earlier leader has removed it, or did not get to add it
+                yield without(cluster_state, replica)
+
+        lost = {one.id: why for one in replicas if (why := self._why_lost(one, group, observed, now))}
+        lost |= _sharing([one for one in replicas if one.id not in lost], group)
+        healthy = [one for one in replicas if one.id not in lost]
+        voters = [one for one in healthy if one.id in group.voters]
+        for replica in replicas:
+            if replica.id in lost and replica.id != group.id:
+                self._avoid(replica, observed, now)
+                yield _removal(replica, lost[replica.id])
+        if group.id in lost:
+            yield from (GroupChange(Verb.TRANSFER, one) for one in voters if one.id not in group.unheard)
+
+        free = self._free_agents(healthy, replicas, observed, now)
+        size = max(1, min(self._wanted, (len(healthy) + len(free) - 1) | 1))
+        if len(healthy) < size and free and not cluster_state.is_ending:
+            yield self._listed(cluster_state, free[: size - len(healthy)])
+        if len(voters) < size:
+            yield from self._promotions(healthy, group, now, in_pairs=len(voters) % 2 == 1)
+
+        is_even = bool(voters) and len(voters) % 2 == 0
+        if not (len(healthy) > size or is_even) or cluster_state.is_ending:
+            self._surplus_since = None
+        elif self._surplus_since is None:
+            self._surplus_since = now
+        elif len(healthy) > size and now - self._surplus_since >= SURPLUS_S:
+            why = f"only {len(healthy) + len(free)} hosts can run one, and the job needs an odd number"
+            yield _removal(_least_needed(healthy, group), why)
+        elif now - self._surplus_since >= EVEN_S:
+            yield _removal(_least_needed(voters, group), "no new coordinator answers, and the job needs an odd number")
+
+    def _promotions(
+        self, healthy: Sequence[Replica], group: ConsensusStatus, now: float, *, in_pairs: bool
+    ) -> Iterator[GroupChange]:
+        """Yield a promotion for each learner, unless they are promoted `in_pairs` and fewer than two answer."""
+        learners = [one for one in healthy if one.id in group.learners and one.id not in group.unheard]
+        if in_pairs and sum(now - self._learning_since[one.id] >= PROBATION_S for one in learners) < 2:
+            for one in learners:  # it is not late while it waits for a partner
+                self._learning_since[one.id] = max(self._learning_since[one.id], now - LOST_S)
+            return
+        yield from (GroupChange(Verb.PROMOTE, one, f"coordinator {one.id} now runs on {one.host}") for one in learners)
+
+    def _why_lost(self, replica: Replica, group: ConsensusStatus, observed: Observed, now: float) -> str:
+        """Return why a coordinator has to be replaced, or "" if it does not."""
+        agent = observed.agents.get(replica.agent)
+        if agent is not None and (why := _why_given_up(replica, agent.status)):
+            return why
+        if replica.id in group.refused:
+            return "it has lost its log"
+        if replica.id in self._learning_since:
+            is_late = now - self._learning_since[replica.id] >= CATCH_UP_S
+            is_silent = agent is None or now - agent.at >= LOST_S
+            is_failed = is_late or (is_silent and now - self._learning_since[replica.id] >= LOST_S)
+            return f"it does not answer at {replica.peer_address}" if is_failed else ""
+        return "it does not answer" if now - self._unheard_since.get(replica.id, now) >= LOST_S else ""
+
+    def _avoid(self, replica: Replica, observed: Observed, now: float) -> None:
+        """Keep coordinators off an agent that reports although its coordinator has failed, as behind a firewall."""
+        until, for_s = self._avoided.get(replica.agent, (0.0, AVOID_S / 2))
+        heard = observed.agents.get(replica.agent)
+        if heard is None or now - heard.at > STALE_S or now < until or _why_given_up(replica, heard.status):
+            return
+        reports_since = heard.phase_since if heard.back_at is None else heard.back_at  # an agent has only one phase
+        if now - reports_since >= CATCH_UP_S:  # otherwise the whole host may have been away
+            self._avoided[replica.agent] = (now + 2 * for_s, 2 * for_s)
+
+    def _free_agents(
+        self, healthy: Sequence[Replica], replicas: Sequence[Replica], observed: Observed, now: float
+    ) -> Sequence[AgentStatus]:
+        """Return one agent for each machine that could run a new coordinator. The submitting host comes last."""
+        taken, busy = {host_of(one.address) for one in healthy}, {one.agent for one in replicas}
+        free = []
+        for agent, heard in sorted(observed.agents.items(), key=lambda item: (item[0] == SUBMITTER, item[0])):
+            status = heard.status
+            if status.ports is None or status.leaving or agent in busy or now - heard.at > LOST_S:
+                continue
+            if host_of(status.ports[0]) not in taken and now >= self._avoided.get(agent, (0.0, 0.0))[0]:
+                taken.add(host_of(status.ports[0]))
+                free.append(status)
+        return free
+
+    def _listed(self, cluster_state: ClusterState, agents: Sequence[AgentStatus]) -> ClusterState:
+        """Return the cluster state with a new coordinator for each of the agents."""
+        new = [
+            Replica(CoordinatorId(f"c{number}"), status.agent, status.host, *status.ports)
+            for number, status in enumerate(agents, cluster_state.coordinators_total)
+            if status.ports is not None
+        ]
+        self._unlisted |= {one.id for one in new}
+        return replace(
+            cluster_state,
+            coordinators=(*cluster_state.coordinators, *new),
+            coordinators_total=cluster_state.coordinators_total + len(new),
+        )
+
+
+def without(cluster_state: ClusterState, replica: Replica) -> ClusterState:
+    """Return the cluster state without a coordinator that is no member of the group, so that its agent ends it."""
+    return replace(cluster_state, coordinators=tuple(one for one in cluster_state.coordinators if one != replica))
+
+
+def _why_given_up(replica: Replica, status: AgentStatus) -> str:
+    """Return why an agent does not keep running its coordinator, or "" if it does."""
+    if status.leaving:
+        return "its host is leaving"
+    return "" if status.ports in (None, (replica.address, replica.peer_address)) else "its agent has restarted"
+
+
+def _sharing(replicas: Sequence[Replica], group: ConsensusStatus) -> dict[CoordinatorId, str]:
+    """Return the coordinators that duplicate another on their machine, each with the reason to remove it.
+
+    A leaving coordinator may be succeeded on its own machine, and then come back with the submitting host's agent.
+    """
+    ranked = sorted(replicas, key=lambda one: (one.id == group.id, one.id in group.voters))
+    kept = {host_of(one.address): one.id for one in ranked}
+    return {one.id: "its machine has another one" for one in replicas if one.id not in kept.values()}
+
+
+def _least_needed(replicas: Sequence[Replica], group: ConsensusStatus) -> Replica:
+    """Return the coordinator to remove from a group that is too large: a learner, or else a silent voter."""
+    others = [one for one in replicas if one.id != group.id]
+    return min(others, key=lambda one: (one.id in group.voters, one.id not in group.unheard))
+
+
+def _removal(replica: Replica, why: str) -> GroupChange:
+    return GroupChange(Verb.REMOVE, replica, f"coordinator {replica.id} on {replica.host} is removed: {why}")

@@ -1,0 +1,49 @@
+"""The choice of the agent that runs the dashboard, and therefore sends the alerts, in a job whose coordinators move.
+
+That is the submitting host whenever it reports a running dashboard and is not leaving. Otherwise it is a *stand-in*:
+any agent that has not declined, preferably one that is not leaving. Only agents of a job with `--dashboard` report a
+`DashboardStatus`, so other jobs get no placement.
+"""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.dashboard_messages import DashboardPlacement
+from orch_core.contracts.ids import SUBMITTER, AgentId
+from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.slot_assignment import LOST_S
+
+
+def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Return the cluster state with the dashboard's placement. `now` is on the judge's clock, `wall` is Unix time."""
+    if not cluster_state.job.coordinators_move or cluster_state.is_ending:
+        return cluster_state
+    current = cluster_state.dashboard or DashboardPlacement(SUBMITTER)
+    if current.agent not in observed.agents and now - observed.leading_since <= LOST_S:
+        return cluster_state  # it may not have found this leader yet
+    offers = {
+        agent: heard.status.dashboard
+        for agent, heard in observed.agents.items()
+        if heard.status.dashboard is not None and now - heard.at <= LOST_S
+    }
+    if not offers:
+        return cluster_state
+
+    def rank(agent: AgentId) -> tuple[bool, bool, bool, AgentId]:
+        return observed.agents[agent].status.leaving, agent != SUBMITTER, agent != current.agent, agent
+
+    best = min((agent for agent, offer in offers.items() if not offer.declined), key=rank, default=None)
+    settings = offers[SUBMITTER].alert_settings if SUBMITTER in offers else None
+    placement = DashboardPlacement(
+        best, "" if best is None else offers[best].receiver, current.alert_settings if settings is None else settings
+    )
+    if placement == cluster_state.dashboard:
+        return cluster_state
+    cluster_state = replace(cluster_state, dashboard=placement)
+    if best == current.agent:
+        return cluster_state
+    if best is not None:
+        text = f"{observed.agents[best].status.host} now runs the dashboard and sends the alerts"
+    else:
+        text = f"no host can run the dashboard ({offers[min(offers)].declined}): to get alerts, run orch attach"
+    return cluster_state.told(wall, "dashboard", text)

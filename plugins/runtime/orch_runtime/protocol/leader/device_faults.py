@@ -1,0 +1,110 @@
+"""The leader's response to failed devices, and to joiners that would compute different results than the members.
+
+Agents take devices out of service (:mod:`orch_runtime.protocol.agent.device_pool`). In a job with several agents
+they then offer less room, and `slot_assignment` moves the slots. A job's only agent fills all slots, so there the
+leader removes slots instead, as `orch drain` does. The shard count does not change, and so neither do the weights.
+"""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, amended
+from orch_core.contracts.device_messages import Rejection
+from orch_core.contracts.ids import MAIN, WorkerId
+from orch_runtime.protocol.leader.commands import with_slots
+from orch_runtime.protocol.leader.failure_detector import STALL_S, Observed
+from orch_runtime.protocol.leader.slot_assignment import can_make_room, main_lacks_device
+
+MAIN_PATIENCE_S = 600.0  # after training, for a host to join and for the members to write the final checkpoint
+
+
+def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Record the devices that are out of service, reject joiners that do not fit, and remove slots without a device."""
+    cluster_state = _reject(_record(cluster_state, observed, now, wall), observed, wall)
+    rooms = [h.status.room for h in observed.agents.values() if h.status.offer is None and h.status.room is not None]
+    if not rooms or cluster_state.is_ending or rooms[0] >= len(cluster_state.seats):
+        return cluster_state
+    return _shrink(cluster_state, cluster_state.wanted + rooms[0] - len(cluster_state.seats), wall)
+
+
+def may_join(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> bool:
+    """Return whether a worker is known to compute the same results as the members, as far as workers report that."""
+    status = observed.status(worker)
+    if status is None or not status.fingerprint or not cluster_state.living_members:
+        return all(one.worker != worker for one in cluster_state.rejected)
+    return _fingerprint(cluster_state, observed) == status.fingerprint
+
+
+def wait_for_main(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Fail the job if the main worker still has no device MAIN_PATIENCE_S after training.
+
+    Call this once all members have left their loops, and after slots have been assigned.
+    """
+    if cluster_state.is_ending or not main_lacks_device(cluster_state, observed, now):
+        return cluster_state
+    if can_make_room(cluster_state, observed, now):
+        return cluster_state
+    problem = f"training is complete, but no host has a device on which the main worker, {MAIN}, can finish the script"
+    if now < max(observed.workers[one].phase_since for one in cluster_state.living_members) + MAIN_PATIENCE_S:
+        text = f"{problem}: the job fails unless one joins within {MAIN_PATIENCE_S / 60:.0f} minutes"
+        is_known = any(event.text == text for event in cluster_state.events)
+        return cluster_state if is_known else cluster_state.told(wall, "waiting", text)
+    how = " with --resume" if cluster_state.named_checkpoints else ""
+    message = f"{problem}: check the devices with orch doctor, and start the job again{how}"
+    return replace(cluster_state, failure=Failure(cluster_state.out_of_service[-1].worker, "device", message, at=wall))
+
+
+def _fingerprint(cluster_state: ClusterState, observed: Observed) -> str:
+    """Return the fingerprint of the oldest member that has reported one, or an empty string."""
+    statuses = (observed.status(member) for member in cluster_state.living_members)
+    return next((status.fingerprint for status in statuses if status is not None and status.fingerprint), "")
+
+
+def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    known = cluster_state.out_of_service
+    reported = [one for heard in observed.agents.values() for one in heard.status.out_of_service]
+    is_early = now - observed.leading_since <= STALL_S  # an agent may not have found this leader yet
+    of_main = {a.agent for a in cluster_state.assignments if a.place == MAIN}  # `main_lacks_device` needs its entries
+    unheard = {one.agent for one in known if is_early or one.agent in of_main} - observed.agents.keys()
+    kept = [one for one in known if one in reported or one.agent in unheard]
+    new = [one for one in reported if one not in known]
+    for one in new:
+        cluster_state = cluster_state.told(wall, "device", one.text, one.worker)
+    return amended(cluster_state, out_of_service=(*kept, *new))
+
+
+def _reject(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    waits = (IncarnationState.STARTING, IncarnationState.READY)
+    waiting = [slot.worker for slot in cluster_state.places if slot.state in waits]
+    rejected = {one.worker: one for one in cluster_state.rejected if one.worker in waiting}
+    ours = _fingerprint(cluster_state, observed) if waiting else ""
+    for worker in waiting:
+        status = observed.status(worker)
+        if ours and status is not None and status.fingerprint not in ("", ours) and worker not in rejected:
+            theirs = status.fingerprint
+            why = f"{worker} has {_lacking(theirs, ours)}, but the job has {_lacking(ours, theirs)}"
+            rejected[worker] = Rejection(worker, why)
+            text = f"{why}: it would compute different results, so it does not join"
+            cluster_state = cluster_state.told(wall, "rejected", text, worker)
+    return amended(cluster_state, rejected=tuple(rejected.values()))
+
+
+def _lacking(fingerprint: str, other: str) -> str:
+    """Return the parts of `fingerprint` that `other` lacks."""
+    return ", ".join(part for part in fingerprint.split(", ") if part not in other.split(", ")) or "no accelerator"
+
+
+def _shrink(cluster_state: ClusterState, workers: int, wall: float) -> ClusterState:
+    """Keep `workers` slots: the main worker's first, then those with a live worker. Fail the job if that is too few."""
+    needed, last = max(1, cluster_state.job.min_workers), cluster_state.out_of_service[-1]
+    if workers < needed:
+        left = f"devices for only {workers} of --min-workers {needed} are left" if workers > 0 else "no device is left"
+        message = (
+            f"{left} ({last.text}): check the devices with orch doctor. If they work, look for the cause in the "
+            "script; to train on the CPU, set CUDA_VISIBLE_DEVICES to an empty string"
+        )
+        return replace(cluster_state, failure=Failure(last.worker, "device", message, at=wall))
+    dead = cluster_state.dead  # the slot of a death in this decision is not marked as gone yet
+    filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE and p.worker not in dead}
+    seats = sorted(cluster_state.worker_seats, key=lambda slot: (slot != MAIN, slot not in filled))[:workers]
+    text = f"training continues with {workers} of {cluster_state.wanted} workers, because no other device is free"
+    return with_slots(cluster_state, seats).told(wall, "drain", text)

@@ -1,0 +1,140 @@
+"""The rules of the hang detector for devices that hang.
+
+Each worker reports how long its device has had work and completed none (`worker.device_stall_clock`). That time is zero
+while the script runs on the CPU, and starts again whenever a busy device makes progress. The worker measures it, so a
+change of the leader does not reset it. A device *hangs* when the time exceeds the longest of
+
+* `JobSpec.device_patience_s`, or three times that until the worker has completed two steps, because the driver may
+  compile kernels,
+* 20 typical steps of the job, and
+* ``--step-timeout``.
+
+Its worker is then replaced, whether or not others wait for it and whether or not the view is formed. If that would lose
+training state, the worker is replaced only if there is a checkpoint or no step has been applied. Otherwise the hang is
+only reported, as it always is with ``--step-timeout off``.
+
+A member that waits in a collective is never blamed, because the cause may be any other member. If no member is to blame
+either, the view is replaced by one with the same members. That aborts the collective, and the step is repeated over the
+links, where a hung device holds up only its own worker.
+
+A script can hang a good device. So the job fails as *poison* if the same shard hangs the devices of three slots, or
+hangs three times although the job has gone back to a checkpoint. Two slots are enough if the second worker cannot be
+replaced without losing training state.
+"""
+
+from collections.abc import Iterator, Set
+from enum import StrEnum
+
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Stuck
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation
+from orch_core.contracts.status import WorkerStatus
+from orch_runtime.protocol.leader.failure_detector import Observed, holds_state, is_stale
+from orch_runtime.protocol.leader.worker_lifecycle import POISON_DEATHS
+from orch_runtime.protocol.sharding.optimizer_holders import lost, nothing
+
+PATIENCE_STEPS = 20
+FIRST_STEPS_FACTOR = 3
+STALLED_S = 2.0  # a device that has made no progress for this long may be hanging
+
+
+class Outcome(StrEnum):
+    """The consequence of a hang, in the words with which its event ends."""
+
+    WAITED_FOR = "the others wait for it"
+    REPLACED = "it is killed and replaced"
+    RESTARTED = "it is killed, and the job goes back to its newest checkpoint, or to the start if it has none"
+    KEPT = (
+        "it is not killed, because no working member has all of its state and there is no checkpoint; if the device "
+        "does not recover, start the job again"
+    )
+    TURNED_OFF = "it is not replaced, because of --step-timeout off"
+
+    @property
+    def kills(self) -> bool:
+        return self in (Outcome.REPLACED, Outcome.RESTARTED)
+
+
+def stalled_s(status: WorkerStatus) -> float:
+    """Return how long a worker's device has made no progress with the worker's own work."""
+    return 0.0 if status.in_collective else status.device_wait_s
+
+
+def watched(cluster_state: ClusterState) -> list[WorkerId]:
+    """Return the workers whose devices are judged: the living members, and the workers that are about to join."""
+    waits = (IncarnationState.STARTING, IncarnationState.READY)
+    joiners = [p.worker for p in cluster_state.places if p.state in waits and p.worker not in cluster_state.dead_set]
+    return list(dict.fromkeys((*cluster_state.living_members, *joiners)))
+
+
+def step_s(cluster_state: ClusterState, observed: Observed) -> float:
+    """Return the duration of a typical step on the slowest member, or 0 if none has measured it."""
+    speeds = [s.steps_per_s for w in cluster_state.living_members if (s := observed.status(w)) and s.steps_per_s]
+    return 1 / min(speeds) if speeds else 0.0
+
+
+def limit_s(status: WorkerStatus, cluster_state: ClusterState, step_s: float) -> float:
+    """Return the time without progress after which a worker's device counts as hanging."""
+    job = cluster_state.job
+    least_s = job.device_patience_s * (1 if status.steps_per_s else FIRST_STEPS_FACTOR)
+    return max(least_s, job.step_timeout_s or 0.0, PATIENCE_STEPS * step_s)
+
+
+def judge(cluster_state: ClusterState, observed: Observed, now: float) -> Iterator[tuple[WorkerId, Outcome]]:
+    """Yield each worker whose device hangs, with the consequence. A worker is left out while that is uncertain."""
+    stalled = [s for w in watched(cluster_state) if (s := observed.status(w)) and stalled_s(s) >= STALLED_S]
+    typical_s = step_s(cluster_state, observed) if stalled else 0.0
+    hung = {
+        status.worker: status
+        for status in stalled
+        if stalled_s(status) >= limit_s(status, cluster_state, typical_s) and not is_stale(status.worker, observed, now)
+    }
+    if not hung:
+        return
+    others = [worker for worker in cluster_state.living_members if worker not in hung]
+    heard = [s for w in others if (s := observed.status(w)) and not is_stale(w, observed, now)]
+    working = [s for s in heard if stalled_s(s) < STALLED_S]
+    view, were_formed = cluster_state.view, {*cluster_state.formed_members}
+    held = {
+        s.owned
+        for s in working
+        if view and holds_state(s.worker, observed) and (s.worker in were_formed or s.opened == view.number)
+    }
+    for worker in hung:
+        if (outcome := _outcome(hung[worker], held, cluster_state, all_work=len(working) == len(others))) is not None:
+            yield worker, outcome
+
+
+def _outcome(status: WorkerStatus, held: Set[str], cluster_state: ClusterState, *, all_work: bool) -> Outcome | None:
+    """Return the consequence of a hang. `held` has the `owned` of each working member that holds the state."""
+    if cluster_state.job.step_timeout_s == 0:
+        return Outcome.TURNED_OFF
+    view = cluster_state.view
+    if view is None or status.worker not in view.worker_set or status.applied is None:
+        return Outcome.REPLACED
+    if held and not (status.owned and lost((nothing(status.owned), *held))):
+        return Outcome.REPLACED
+    if not all_work:
+        return None  # one of the others may turn out to have the state, or to hang too
+    can_restart = cluster_state.named_checkpoints or cluster_state.resumed_at or status.applied < 0
+    return Outcome.RESTARTED if can_restart else Outcome.KEPT
+
+
+def poison(entry: Stuck, cluster_state: ClusterState) -> Failure | None:
+    """Return the job's failure if a new hang shows that one of its shards, and not the device, is the cause.
+
+    A device runs behind its script, so any shard that the worker has in the step may be the cause. An earlier hang
+    counts only if it was found well before this one: devices that hang together also inherit each other's shards.
+    """
+    before = [e for e in cluster_state.device_hangs if e.made == entry.made and e.at <= entry.at - entry.for_s / 2]
+    for shard in entry.shards:
+        hangs = [*(e for e in before if shard in e.shards), entry]
+        slots = {slot_and_incarnation(e.worker)[0] for e in hangs}
+        restarts = sum(e.outcome == Outcome.RESTARTED for e in hangs)
+        is_last = entry.outcome == Outcome.KEPT and len(slots) > 1
+        if is_last or max(len(slots), restarts) >= POISON_DEATHS:
+            message = (
+                f"the devices of {', '.join(e.worker for e in hangs)} hung one after another with shard {shard} of "
+                f"step {entry.made}: check its samples, and the kernels that the script runs there"
+            )
+            return Failure(entry.worker, "poison", message, step=entry.made, shard=shard)
+    return None

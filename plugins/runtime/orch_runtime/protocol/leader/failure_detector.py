@@ -1,0 +1,319 @@
+"""The statuses that the leader has received, and the failures that it infers from them.
+
+A member is removed from the view for one of three reasons:
+
+* *dead*: its agent has reaped it, or a later incarnation of its slot has reported.
+* *silent*: it has sent no status for SILENCE_S. While its agent reports the process as running, a C call may just be
+  holding the GIL, or its host may be overloaded, so the limit is STALL_S. The agent's report counts as long as any
+  process of that agent is heard, because the agent of an overloaded host is late too. A new leader first waits a full
+  period.
+* *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
+  counts at once, without another hello, so a network partition costs one view change instead of two. For the same
+  reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `host_partitions` may
+  wait for more reports.
+
+All times are seconds on the judge's clock, which advances by at most 100 ms per wake-up. So a leader that was itself
+stalled does not mistake others for silent.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
+from dataclasses import dataclass, field
+from functools import cached_property
+from operator import attrgetter
+from typing import Generic, NamedTuple, TypeAlias, TypeVar
+
+from orch_core.contracts.cluster_state import ClusterState, View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, ViewNumber, WorkerId
+from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.protocol.exit_codes import how_it_ended, in_local_rank
+from orch_runtime.protocol.sharding.optimizer_holders import lost, nothing
+from orch_runtime.protocol.worker.member import EVICTED
+
+HEARTBEAT_S = 0.5  # how often every worker and agent sends a status; the limits below follow from it
+MISSED_S = 1.2 * HEARTBEAT_S
+STALE_S = 2 * HEARTBEAT_S
+GREET_S = HEARTBEAT_S  # a worker that is back exchanges hellos within this time, because peers keep redialing
+SILENCE_S = 2.0
+LARGE_JOB_SILENCE_S = 15.0  # for a large job's leader, which may be overloaded; keepalives find one that is gone in 4 s
+STALL_S = 30.0
+TICK_S = 0.001  # a deadline is checked this long after it expires
+
+_POSITION = attrgetter("applied", "entered", "computing", "in_collective", "doing")
+
+BrokenLinks: TypeAlias = Mapping[WorkerId, Set[WorkerId]]  # each link is listed at both of its ends
+S = TypeVar("S", bound=WorkerStatus | AgentStatus)
+
+
+@dataclass(frozen=True, slots=True)
+class Heard(Generic[S]):
+    """The newest status of one process, with its arrival time and the times at which parts of it last changed."""
+
+    status: S
+    at: float
+    phase_since: float  # when the worker entered its current phase
+    broken_since: float | None = None  # when it first reported its `broken` view
+    leaving_since: float | None = None  # when it first asked to leave
+    back_at: float | None = None  # when it last resumed reporting after a missed heartbeat
+    shrunk_at: float | None = None  # when a waiting worker last lost contact with one that it had reached
+    moved_at: float = 0.0  # when a worker's script was last seen to make progress
+    longest_s: float = 0.0  # the longest time without progress since the newest step was applied
+    accuses_since: float | None = None  # when it first reported a member of its present view as unreachable
+
+
+def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
+    """Return the record of a process updated with a new status, or None if the status is not newer."""
+    broken = status.broken if isinstance(status, WorkerStatus) else None
+    phase = status.phase if isinstance(status, WorkerStatus) else None
+    leaving = isinstance(status, WorkerStatus) and status.leaving
+    accuses = now if isinstance(status, WorkerStatus) and status.unreachable else None
+    if previous is None:
+        since = now if leaving else None
+        return Heard(
+            status, now, now, None if broken is None else now, leaving_since=since, moved_at=now, accuses_since=accuses
+        )
+    old: WorkerStatus | AgentStatus = previous.status
+    if status.sequence <= old.sequence:
+        return None
+    same_phase = isinstance(old, AgentStatus) or old.phase == phase
+    same_broken = isinstance(old, WorkerStatus) and old.broken == broken
+    broken_since = None if broken is None else previous.broken_since if same_broken else now
+    back_at = now if now - previous.at > MISSED_S else previous.back_at
+    shrunk = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and {*old.reached} - {*status.reached}
+    moved_at, longest_s = _progress(previous, status, now)
+    if isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.view == status.view:
+        accuses = previous.accuses_since if old.unreachable and status.unreachable else accuses
+    return Heard(
+        status,
+        now,
+        phase_since=previous.phase_since if same_phase else now,
+        broken_since=broken_since,
+        leaving_since=None if not leaving else now if previous.leaving_since is None else previous.leaving_since,
+        back_at=back_at,
+        shrunk_at=now if shrunk else previous.shrunk_at,
+        moved_at=moved_at,
+        longest_s=longest_s,
+        accuses_since=accuses,
+    )
+
+
+def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
+    old: WorkerStatus | AgentStatus = previous.status
+    if not isinstance(status, WorkerStatus) or not isinstance(old, WorkerStatus):
+        return previous.moved_at, 0.0
+    if _POSITION(old) == _POSITION(status):
+        return previous.moved_at, previous.longest_s
+    stayed = now - previous.moved_at
+    return now, max(stayed, previous.longest_s) if old.applied == status.applied else 0.0
+
+
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
+class Observed:
+    """The newest status of each process that the leader has received during its term.
+
+    Statuses are not replicated; every process sends its status to the next leader. They are indexed on first
+    use, so create a new instance whenever `workers` or `agents` change.
+    """
+
+    workers: Mapping[WorkerId, Heard[WorkerStatus]] = field(default_factory=dict)
+    agents: Mapping[AgentId, Heard[AgentStatus]] = field(default_factory=dict)
+    leading_since: float = 0.0
+    unheard: frozenset[CoordinatorId] = frozenset()  # replicas that do not answer the leader
+    refused: frozenset[CoordinatorId] = frozenset()  # replicas that have lost their log, and wait for an operator
+
+    def status(self, worker: WorkerId) -> WorkerStatus | None:
+        heard = self.workers.get(worker)
+        return heard.status if heard else None
+
+    def reports(self) -> Iterator[tuple[ProcessReport, Heard[AgentStatus]]]:
+        for heard in self.agents.values():
+            for report in heard.status.processes:
+                yield report, heard
+
+    def report(self, worker: WorkerId) -> tuple[ProcessReport, Heard[AgentStatus]] | None:
+        return self._reports.get(worker)
+
+    def host_heard_at(self, agent: Heard[AgentStatus]) -> float:
+        """Return when an agent, or a worker that it reports as running, has last sent a status."""
+        return self._hosts_heard_at[agent.status.agent]
+
+    @cached_property
+    def _hosts_heard_at(self) -> Mapping[AgentId, float]:
+        def running(agent: AgentStatus) -> Iterator[float]:
+            workers = (report.worker for report in agent.processes if report.state is ProcessState.RUNNING)
+            return (self.workers[worker].at for worker in workers if worker in self.workers)
+
+        return {one.status.agent: max([one.at, *running(one.status)]) for one in self.agents.values()}
+
+    def broken_links(self, view: ViewNumber) -> BrokenLinks:
+        """Return the links of which one end reports, in `view`, that it cannot reach the other."""
+        return self._broken_links.get(view, {})
+
+    @cached_property
+    def _broken_links(self) -> Mapping[ViewNumber | None, BrokenLinks]:
+        by_view: dict[ViewNumber | None, dict[WorkerId, set[WorkerId]]] = defaultdict(lambda: defaultdict(set))
+        for worker, heard in self.workers.items():
+            if heard.status.unreachable and (peers := {*heard.status.unreachable} - {worker}):
+                links = by_view[heard.status.view]
+                links[worker] |= peers
+                for peer in peers:
+                    links[peer].add(worker)
+        return {view: dict(links) for view, links in by_view.items()}
+
+    @cached_property
+    def _reports(self) -> Mapping[WorkerId, tuple[ProcessReport, Heard[AgentStatus]]]:
+        """The first report on each worker."""
+        return {r.worker: (r, h) for h in reversed([*self.agents.values()]) for r in reversed(h.status.processes)}
+
+
+def silent_at(worker: WorkerId, observed: Observed) -> float:
+    """Return the time at which `worker` counts as silent if no further status arrives."""
+    last = _last_status_at(worker, observed)
+    found = observed.report(worker)
+    if found is not None:
+        report, agent = found
+        # The agent's report ages, too: it counts as long as its host is not silent.
+        if report.state is ProcessState.RUNNING:
+            return min(last + STALL_S, max(last, observed.host_heard_at(agent)) + SILENCE_S)
+    return last + SILENCE_S
+
+
+def is_stale(worker: WorkerId, observed: Observed, now: float) -> bool:
+    """Return whether the worker is reported as stopped or its status is older than two heartbeats."""
+    return is_stopped(worker, observed) or now - _heard_at(worker, observed) > STALE_S
+
+
+def doubtful_until(worker: WorkerId, observed: Observed, now: float) -> float | None:
+    """Return the time until which reports about the worker's links cannot be judged, or None if they can be now.
+
+    A worker that has missed a heartbeat, or has not reported to a new leader, is in doubt until it becomes stale. One
+    that has just resumed reporting is in doubt until its peers have had time to exchange hellos with it.
+    """
+    if is_stale(worker, observed, now):
+        return None
+    heard = observed.workers.get(worker)
+    last = _heard_at(worker, observed)
+    if heard is None or now - last > MISSED_S:
+        return last + STALE_S + TICK_S
+    if heard.back_at is not None and now < heard.back_at + GREET_S:
+        return heard.back_at + GREET_S
+    return None
+
+
+def steady_since(worker: WorkerId, observed: Observed) -> float:
+    """Return the last time the worker changed phase, came back from a missed heartbeat or lost a peer."""
+    heard = observed.workers[worker]
+    return max(t for t in (heard.phase_since, heard.back_at, heard.shrunk_at) if t is not None)
+
+
+def _heard_at(worker: WorkerId, observed: Observed) -> float:
+    """Return the time of the worker's last status. A new leader's grace applies only if there has been none."""
+    heard = observed.workers.get(worker)
+    return heard.at if heard else observed.leading_since
+
+
+def _last_status_at(worker: WorkerId, observed: Observed) -> float:
+    heard = observed.workers.get(worker)
+    return max(heard.at, observed.leading_since) if heard else observed.leading_since
+
+
+def is_stopped(worker: WorkerId, observed: Observed) -> bool:
+    """Return whether the worker's agent reports it as stopped, by SIGSTOP, a debugger or a frozen cgroup."""
+    found = observed.report(worker)
+    return found is not None and found[0].state is ProcessState.STOPPED
+
+
+def broken_links(view: View, observed: Observed, gone: Iterable[WorkerId]) -> BrokenLinks:
+    """Return the links between members of which one reports, in this view, that it cannot reach the other.
+
+    Members in `gone` are ignored.
+    """
+    links = observed.broken_links(view.number)
+    return without(links, {*gone, *(links.keys() - view.worker_set)})
+
+
+def without(links: BrokenLinks, workers: Set[WorkerId]) -> BrokenLinks:
+    """Return `links` without the links of `workers`."""
+    if workers.isdisjoint(links):
+        return links
+    return {one: rest for one, peers in links.items() if one not in workers and (rest := peers - workers)}
+
+
+def holds_state(worker: WorkerId, observed: Observed) -> bool:
+    """Return whether the worker reports that it holds training state as a member."""
+    status = observed.status(worker)
+    return status is not None and status.applied is not None and status.phase in (Phase.TRAINING, Phase.DONE)
+
+
+def can_be_spared(worker: WorkerId, members: Collection[WorkerId], view: View, observed: Observed) -> bool:
+    """Return whether `worker` can leave because the other `members` hold all of its optimizer state.
+
+    They must have the full number of copies, so that the job survives another death. That is known once transfers have
+    settled in a view that lists the worker as leaving. While no member is training nothing is transferred, and one copy
+    has to suffice.
+    """
+    mine = observed.status(worker) if worker in members else None
+    if mine is None or not mine.owned:
+        return True
+    others = [status for member in members if member != worker and (status := observed.status(member))]
+    settled = all(status.view == view.number and status.settled for status in (mine, *others))
+    known = settled and (worker in view.leaving or mine.owned == nothing(mine.owned))
+    trains = any(status.phase is Phase.TRAINING and not status.paused for status in (mine, *others))
+    theirs = [status.owned for status in others if status.applied is not None]
+    return (known or not trains) and not lost((nothing(mine.owned), *theirs))  # a new leader may have no statuses yet
+
+
+def count_ownerless(members: Iterable[WorkerId], observed: Observed) -> int:
+    """Count the parameters whose optimizer state none of `members` holds. Returns 0 if that is not certain yet."""
+    statuses = [status for member in members if (status := observed.status(member)) and status.applied is not None]
+    begun = any(status.applied != BEFORE_FIRST_STEP for status in statuses)  # before that there is no such state
+    return lost(status.owned for status in statuses) if begun and all(status.settled for status in statuses) else 0
+
+
+def end_of(report: ProcessReport) -> str:
+    if report.exit_code == EVICTED:
+        return "ended, to be replaced"
+    return how_it_ended(report.exit_code) + in_local_rank(report.local_rank)
+
+
+def death_of(worker: WorkerId, observed: Observed) -> str:
+    found = observed.report(worker)
+    known = found is not None and found[0].state is ProcessState.EXITED
+    return f"{worker} {end_of(found[0]) if found and known else 'is dead'}"
+
+
+def leaves(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> bool:
+    status = observed.status(worker)
+    return cluster_state.sends_away(worker) or (status is not None and status.leaving)
+
+
+class TrainingPoint(NamedTuple):
+    """A point in training: the next protocol step, and how many of the steps before it were evaluations."""
+
+    step: Step
+    evaluations: int
+
+    @property
+    def made(self) -> GlobalStep:
+        """The number of global steps, which excludes evaluations."""
+        return GlobalStep(self.step - self.evaluations)
+
+
+def training_point_of(status: WorkerStatus) -> TrainingPoint:
+    step = Step((BEFORE_FIRST_STEP if status.applied is None else status.applied) + 1)
+    return TrainingPoint(step, 0 if status.cursor is None else min(step, status.cursor.evaluations))
+
+
+def reached(cluster_state: ClusterState, observed: Observed) -> TrainingPoint:
+    """Return the furthest point of training, according to the cluster state and the members' statuses.
+
+    Both are used because a new leader may lack recent statuses. After a possible loss of steps, statuses are ignored
+    until a view is formed, so that the lost steps can be counted from the point reached before.
+    """
+    known = TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
+    if cluster_state.loses_steps:
+        return known
+    members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
+    holders = [s for w in members if (s := observed.status(w)) and s.applied is not None]
+    furthest = max((s.applied for s in holders if s.applied is not None), default=None)
+    return max([known, *(training_point_of(s) for s in holders if s.applied == furthest)])

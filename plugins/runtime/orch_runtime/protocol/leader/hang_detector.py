@@ -1,0 +1,253 @@
+"""Detection of workers that hang: in a deadlock, an endless loop, a call that never returns, or on their device.
+
+Such a worker's process runs and its control thread responds, so it is neither dead nor silent. It is detected because
+*others wait for it*: they have finished their passes of the open step, while it makes no progress in a pass or between
+two steps. User code may be slow on all members, so a member's timer starts only when another member begins to wait. By
+default it starts again with each further one, because an overloaded job still makes progress, and the timeout is the
+longest of
+
+* 10 s,
+* 20 typical steps of the job, and
+* the longest time that any waiting member has itself spent without progress since the previous step.
+
+So if an evaluation between epochs takes minutes on all members, one member may take twice as long. With
+``--step-timeout`` the user sets the timeout, and the member is replaced: its agent collects its stacks and kills it.
+The waiting members hold the state, so its last holder is never killed. A worker killed this way counts like any other
+death in that shard (`incarnations._poison`). If the last remaining member hangs in such a shard too, the job fails,
+because no other worker could continue.
+
+The trials of the framework adapters, and the undivided steps before them, give one member much more work than the
+others before any step's duration is known. A member that reports such work gets at least 10 minutes for each pass.
+
+If *all* members hang, none waits for another and none counts as stuck. `orch run` then shows how long ago the last step
+was, and where each worker is.
+
+A device that hangs needs no member that waits for it, and its worker is replaced by default: see `device_hangs`.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
+from orch_core.contracts.ids import Shard, Step, WorkerId
+from orch_core.contracts.status import TRIAL, Phase, ProcessState, Stacks, WorkerStatus
+from orch_runtime.protocol.leader import device_hangs
+from orch_runtime.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
+from orch_runtime.protocol.leader.failure_detector import Heard, Observed, is_stale
+from orch_runtime.protocol.leader.views import install
+from orch_runtime.protocol.leader.worker_lifecycle import DEATHS_KEPT
+
+PATIENCE_S = 10.0
+TRIAL_PATIENCE_S = 600.0
+STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them
+
+Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
+
+
+def report_stuck(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Add an event for each newly stuck worker, once its stacks have arrived, it has exited or STACKS_S has passed."""
+    entries = []
+    for entry in cluster_state.stuck:
+        stacks, is_over = _stacks(entry, observed)
+        if not entry.told and (is_over or wall - entry.at >= STACKS_S):
+            entry = replace(entry, told=True, frame=stacks.frame)
+            text = _text(entry, stacks)
+            cluster_state = cluster_state.told(wall, "stuck", text, entry.worker, step=entry.made, stacks=stacks.text)
+        entries.append(entry)
+    return amended(cluster_state, stuck=tuple(entries))
+
+
+def find(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> tuple[ClusterState, float | None]:
+    """Update the list of stuck workers. Return the cluster state and the time at which to check again.
+
+    This also replaces the view if a collective hangs, and fails the job if a shard hangs one worker after another.
+    """
+    view, known = cluster_state.view, cluster_state.stuck
+    cluster_state = _record_device_kills(cluster_state)
+    entries = {e.worker: e for e in known if _is_still_stuck(e, cluster_state, observed, now)}
+    check_times = [now + e.at + STACKS_S - wall for e in entries.values() if not e.told]
+    for worker, outcome in device_hangs.judge(cluster_state, observed, now):
+        if worker not in entries or (entries[worker].device, entries[worker].outcome) != (True, outcome):
+            entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=True)
+    if view is not None and cluster_state.formed == view.number:
+        outcome = Outcome.REPLACED if cluster_state.job.step_timeout_s else Outcome.WAITED_FOR
+        for worker, due, device in _waited_for(cluster_state, view, observed, now):
+            if worker in entries:
+                continue
+            if now < due:
+                check_times.append(due)
+                continue
+            entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=device)
+        cluster_state, due_alone = _check_last_member(cluster_state, view, observed, now)
+        check_times += [] if due_alone is None else [due_alone]
+        cluster_state = _check_collective(cluster_state, view, observed, now, wall)
+    for entry in entries.values():
+        if entry.device and entry not in known and (entry.replaced or entry.outcome == Outcome.KEPT):
+            failure = cluster_state.failure or device_hangs.poison(entry, cluster_state)
+            cluster_state = amended(cluster_state, failure=failure)
+    return amended(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
+
+
+def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
+    """Return the step and shard in which a worker is running user code, or None if it waits or is not training.
+
+    A running process that sends no status is assumed to be in a call that holds the GIL, whatever its last status
+    shows. A worker in a collective waits, even in a pass: with overlap, the collective can block its backward pass.
+    """
+    status = heard.status
+    if status.phase is not Phase.TRAINING or status.applied is None or status.left is not None:
+        return None
+    waits = status.in_collective or (status.computing is None and status.entered is not None)
+    if waits and not _is_unresponsive(status.worker, observed, now):
+        return None
+    return Step(status.applied + 1), status.computing
+
+
+def _is_unresponsive(worker: WorkerId, observed: Observed, now: float) -> bool:
+    found = observed.report(worker)
+    return found is not None and found[0].state is ProcessState.RUNNING and is_stale(worker, observed, now)
+
+
+def _waited_for(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float
+) -> Iterator[tuple[WorkerId, float, bool]]:
+    """Yield each member that others wait for, the time at which it counts as stuck, and whether its device is why."""
+    living = [h for w in view.workers if w not in cluster_state.dead_set and (h := observed.workers.get(w)) is not None]
+    in_script = {h.status.worker for h in living if where(h, observed, now) is not None}
+    idle = [h for h in living if h.status.worker not in in_script and stalled_s(h.status) < STALLED_S]
+    by_step: dict[Step, tuple[bool, float, float]] = {}  # whether others wait in it, since when, and the patience
+    for heard in living:
+        status, is_in_script = heard.status, heard.status.worker in in_script
+        if status.applied is None or not (is_in_script or stalled_s(status) >= STALLED_S):
+            continue
+        if (step := Step(status.applied + 1)) not in by_step:
+            others = [other for other in idle if _has_entered(other.status, view, step)]
+            began = [other.moved_at for other in others] or [0.0]
+            since = min(began) if cluster_state.job.step_timeout_s else max(began)
+            by_step[step] = bool(others), since, _patience_s(cluster_state, others)
+        waiting, waiting_since, patience_s = by_step[step]
+        if waiting and (is_in_script or stalled_s(status) >= patience_s):
+            since = max(heard.moved_at, waiting_since)
+            allowed_s = max(patience_s, TRIAL_PATIENCE_S) if status.doing.startswith(TRIAL) else patience_s
+            yield status.worker, since + allowed_s, stalled_s(status) >= max(STALLED_S, patience_s / 2)
+
+
+def _has_entered(status: WorkerStatus, view: View, step: Step) -> bool:
+    """Return whether a member has begun `step` or a later one, and `view` is intact for it."""
+    is_in = status.phase is Phase.TRAINING and status.view == view.number and status.broken != view.number
+    return is_in and status.entered is not None and status.entered >= step
+
+
+def _is_idle(heard: Heard[WorkerStatus], observed: Observed, now: float) -> bool:
+    """Return whether a member is neither running user code nor waiting for its own device."""
+    return where(heard, observed, now) is None and stalled_s(heard.status) < STALLED_S
+
+
+def _patience_s(cluster_state: ClusterState, waiting: Sequence[Heard[WorkerStatus]]) -> float:
+    if cluster_state.job.step_timeout_s:
+        return cluster_state.job.step_timeout_s
+    steps_s = [PATIENCE_STEPS / h.status.steps_per_s for h in waiting if h.status.steps_per_s]
+    return max([PATIENCE_S, *steps_s, *(h.longest_s for h in waiting)])
+
+
+def _entry(heard: Heard[WorkerStatus], outcome: Outcome, now: float, wall: float, *, device: bool) -> Stuck:
+    status = heard.status
+    return Stuck(
+        worker=status.worker,
+        step=Step(0 if status.applied is None else status.applied + 1),
+        shard=status.computing,
+        at=wall,
+        for_s=status.device_wait_s if device else round(now - heard.moved_at, 1),
+        replaced=outcome.kills,
+        made=status.made,
+        device=device,
+        shards=status.shards,
+        outcome=outcome.value,
+    )
+
+
+def _is_still_stuck(entry: Stuck, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    is_member = cluster_state.view is not None and entry.worker in cluster_state.view.worker_set
+    slot = cluster_state.slot_of.get(entry.worker)
+    joins = entry.device and slot is not None and slot.state in (IncarnationState.STARTING, IncarnationState.READY)
+    if entry.worker in cluster_state.dead_set or not (is_member or joins):
+        return False
+    heard = observed.workers.get(entry.worker)
+    if heard is None:  # it has not reported to a new leader yet
+        return True
+    if entry.device:
+        return stalled_s(heard.status) >= STALLED_S
+    return where(heard, observed, now) == (entry.step, entry.shard)
+
+
+def _record_device_kills(cluster_state: ClusterState) -> ClusterState:
+    """Add the workers that were to be killed for a device hang, and are gone now, to `ClusterState.device_hangs`."""
+    doomed = [entry for entry in cluster_state.stuck if entry.device and entry.replaced]
+    watched = {*device_hangs.watched(cluster_state)} if doomed else set()
+    gone = [entry for entry in doomed if entry.worker not in watched]
+    return amended(cluster_state, device_hangs=(*cluster_state.device_hangs, *gone)[-DEATHS_KEPT:])
+
+
+def _check_collective(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float, wall: float
+) -> ClusterState:
+    """Replace the view by one with the same members if a collective hangs although no member is holding it up."""
+    members = [heard for worker in view.workers if (heard := observed.workers.get(worker)) is not None]
+    inside = [heard.status for heard in members if heard.status.in_collective and heard.status.view == view.number]
+    if not inside or len(members) < len(view.workers) or cluster_state.job.step_timeout_s == 0:
+        return cluster_state
+    if not all(_is_idle(h, observed, now) and not is_stale(h.status.worker, observed, now) for h in members):
+        return cluster_state
+    waited_s = min(now - max(heard.moved_at for heard in members), max(status.device_wait_s for status in inside))
+    if waited_s < device_hangs.limit_s(inside[0], cluster_state, device_hangs.step_s(cluster_state, observed)):
+        return cluster_state
+    reason = f"a collective has made no progress for {waited_s:.0f} s, so it is aborted"
+    return install(cluster_state, view.members, Cause.BROKEN, reason, observed, wall, fresh=False, leaving=view.leaving)
+
+
+def _check_last_member(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float
+) -> tuple[ClusterState, float | None]:
+    """Fail the job if its last member exceeds the step timeout in a shard in which another worker hung before.
+
+    Returns the cluster state and the time at which to check again.
+    """
+    living = [w for w in view.workers if w not in cluster_state.dead_set]
+    heard = observed.workers.get(living[0]) if len(living) == 1 else None
+    location = where(heard, observed, now) if heard is not None else None
+    timeout_s = cluster_state.job.step_timeout_s
+    if heard is None or location is None or not timeout_s:
+        return cluster_state, None
+    global_step, shard = heard.status.made, location[1]
+    earlier = [d.worker for d in cluster_state.deaths if d.stuck and (d.step, d.shard) == (global_step, shard)]
+    if not earlier:
+        return cluster_state, None
+    if now < heard.moved_at + timeout_s:
+        return cluster_state, heard.moved_at + timeout_s
+    message = (
+        f"{living[0]}, the last worker that has the state, hangs in shard {shard} of step {global_step}, as "
+        f"{', '.join(earlier)} did: check its samples, and what the script waits for there"
+    )
+    return replace(cluster_state, failure=Failure(living[0], "poison", message, step=global_step, shard=shard)), None
+
+
+def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:
+    """Return the stacks of a stuck worker, empty if its agent has sent none, and whether that result is final."""
+    nothing = Stacks(entry.step, entry.shard)
+    found = observed.report(entry.worker)
+    if found is None:
+        return nothing, False
+    stacks = found[0].stacks
+    if stacks is not None and (stacks.step, stacks.shard) == (entry.step, entry.shard):
+        return stacks, True
+    return nothing, found[0].state is ProcessState.EXITED
+
+
+def _text(entry: Stuck, stacks: Stacks) -> str:
+    step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
+    location = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
+    frame = f", at {entry.frame}" if entry.frame else ""
+    end = entry.outcome or (Outcome.REPLACED if entry.replaced else Outcome.WAITED_FOR)  # older states have no outcome
+    if entry.device:
+        return f"the device of {entry.worker} has hung in step {step} for {entry.for_s:.0f} s{frame}: {end}"
+    return f"{entry.worker} has hung {location} for {entry.for_s:.0f} s{frame}: {end}"

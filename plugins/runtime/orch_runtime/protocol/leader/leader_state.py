@@ -1,0 +1,184 @@
+"""The leader's in-memory state machine, which collects statuses and proposes the next cluster state, without I/O.
+
+Its driver (`coordinator/leader_loop.py` or the simulator) posts statuses as they arrive and calls
+:meth:`LeaderState.hear` on each wake-up. It then asks for the next cluster state: first from
+:meth:`LeaderState.recall`, and then, unless :meth:`LeaderState.listens` is true, from user commands and
+:meth:`LeaderState.decide`. One commit is in flight at a time, and the driver calls :meth:`LeaderState.committed` after
+each.
+
+The judge's clock
+    A leader that was itself stalled (SIGSTOP, a starved host) must not mistake others for silent. So the clock that
+    `decide` uses advances by at most 100 ms per wake-up. After a stall of any length, the statuses waiting in the
+    sockets are read long before any timeout expires.
+
+A new leader
+    A thousand processes need several seconds to connect to a new leader. So its first period of silence does not end
+    while members keep arriving: `Observed.leading_since` moves along with them. If the period has passed without any
+    member, it begins anew with the first. The clients of a large job stay with a leader that hangs for
+    LARGE_JOB_SILENCE_S, so there it begins that long after the first member, or LARGE_JOB_GRACE_S after the majority.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import TypeAlias
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
+from orch_core.contracts.job import WORKERS_LIMIT
+from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_runtime.protocol.leader.failure_detector import (
+    LARGE_JOB_SILENCE_S,
+    MISSED_S,
+    SILENCE_S,
+    Heard,
+    Observed,
+    hear,
+)
+from orch_runtime.protocol.leader.log_recovery import Memory
+from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
+from orch_runtime.protocol.leader.slot_assignment import forgotten
+
+CLOCK_STEP_S = 0.1  # the judge's clock advances by no more than this per wake-up
+PENDING_S = 0.05  # the driver wakes up this often while `decide` waits for something
+IDLE_S = 0.1
+SHORTEST_S = 0.001
+LARGE_JOB_GRACE_S = 5.0  # its clients leave a leader that is gone only when gRPC's keepalives time out
+HEARD_LIMIT = 4 * WORKERS_LIMIT  # processes: each worker may have its own agent, and a predecessor that still reports
+
+Clock: TypeAlias = Callable[[], float]
+Decide: TypeAlias = Callable[[ClusterState, Observed, float, float], NextClusterState]
+
+
+class LeaderClock:
+    """A clock that counts only the seconds in which this process was running and able to receive statuses."""
+
+    def __init__(self, clock: Clock) -> None:
+        self.now = 0.0
+        self._clock = clock
+        self._last = clock()
+
+    def wake(self) -> float:
+        present = self._clock()
+        self.now += min(max(present - self._last, 0.0), CLOCK_STEP_S)
+        self._last = present
+        return self.now
+
+
+class LeaderState:
+    """The state of one leader term: the statuses received, from which it computes the next cluster state.
+
+    In all methods, `wall` is Unix time.
+    """
+
+    def __init__(self, clock: Clock, decide: Decide, *, alone: bool) -> None:
+        """Create the state for a new term. `alone` is true if the job has no other coordinator."""
+        self.alone = alone
+        self.cluster_state: ClusterState | None = None  # the newest committed one
+        self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
+        self.agents: dict[AgentId, Heard[AgentStatus]] = {}
+        self.observed = Observed(self.workers, self.agents)
+        self.heard_at = 0.0  # when any status last arrived, on the judge's clock
+        self._clock = LeaderClock(clock)
+        self._decide = decide
+        self._memory = Memory(alone=alone)
+        self._posted: dict[WorkerId | AgentId, Status] = {}
+        self._again: float | None = None
+        self._leading_since = 0.0
+
+    @property
+    def now(self) -> float:
+        """The current time on the judge's clock, which excludes stalls of this process."""
+        return self._clock.now
+
+    @property
+    def is_due(self) -> bool:
+        """Whether the time has come at which `decide` asked to run again. Before then, only a new status matters."""
+        return self._again is not None and self.now >= self._again
+
+    @property
+    def wait_s(self) -> float:
+        """The number of seconds after which the driver must wake up even if nothing arrives."""
+        return IDLE_S if self._again is None else max(SHORTEST_S, min(PENDING_S, self._again - self.now))
+
+    def post(self, status: Status) -> bool:
+        """Queue a status, replacing any queued one of the same process.
+
+        Return False if too many processes are queued.
+        """
+        sender = status.worker if isinstance(status, WorkerStatus) else status.agent
+        if sender not in self._posted and len(self._posted) >= HEARD_LIMIT:
+            return False
+        self._posted[sender] = status
+        return True
+
+    def remind(self, client: str, cluster_state: ClusterState) -> None:
+        """Record a cluster state that a client holds and this leader does not know, for recovery from a lost log."""
+        assert self.cluster_state is not None
+        self._memory.hear(client, cluster_state, self.cluster_state, self.now)
+
+    def hear(self, unheard: Collection[CoordinatorId] = (), refused: Collection[CoordinatorId] = ()) -> bool:
+        """Advance the clock, process the queued statuses, and return whether any of them was new.
+
+        `unheard` and `refused` become the fields of `Observed` with those names.
+        """
+        now, posted, news = self._clock.wake(), self._posted, False
+        self._posted = {}
+        if posted:
+            self.heard_at = now
+        view = None if self.cluster_state is None else self.cluster_state.view
+        if view is not None and (arriving := view.worker_set.intersection(posted.keys() - self.workers.keys())):
+            self._extend_first_period(len(view.worker_set & self.workers.keys()), len(arriving), len(view.members))
+        for status in posted.values():
+            if isinstance(status, WorkerStatus):
+                if (worker := hear(self.workers.get(status.worker), status, now)) is not None:
+                    self.workers[status.worker], news = worker, True
+            elif (agent := hear(self.agents.get(status.agent), status, now)) is not None:
+                self.agents[status.agent], news = agent, True
+        self.observed = Observed(self.workers, self.agents, self._leading_since, frozenset(unheard), frozenset(refused))
+        return news
+
+    def _extend_first_period(self, heard: int, arriving: int, members: int) -> None:
+        """Move the start of the first period of silence, because members report to this leader for the first time."""
+        assert self.cluster_state is not None
+        now, is_large = self.now, self.cluster_state.is_large
+        if not heard and (is_large or now >= self._leading_since + SILENCE_S):
+            self._leading_since = now + LARGE_JOB_SILENCE_S * is_large  # the others may still be with the old leader
+        if is_large and heard <= members // 2 < heard + arriving:
+            self._leading_since = min(self._leading_since, now + LARGE_JOB_GRACE_S)
+        if now < self._leading_since + SILENCE_S:
+            self._leading_since = max(self._leading_since, now + MISSED_S - SILENCE_S)
+
+    def recall(self, wall: float, name: str) -> ClusterState | None:
+        """Return a cluster state rebuilt from the clients' copies if the only coordinator lost its log, or None."""
+        assert self.cluster_state is not None
+        return self._memory.recall(self.cluster_state, self.observed, self.now, wall, name)
+
+    def listens(self) -> bool:
+        """Return whether decisions and commands must wait, because clients may still send a newer cluster state."""
+        assert self.cluster_state is not None
+        self._again = self.now
+        return self._memory.listens(self.cluster_state, self.observed, self.now)
+
+    def decide(self, wall: float) -> ClusterState | None:
+        """Return the next cluster state to commit, or None if nothing has to change."""
+        assert self.cluster_state is not None
+        decision = self._decide(self.cluster_state, self.observed, self.now, wall)
+        self._again = decision.look_again_at
+        return decision.cluster_state
+
+    def committed(self, cluster_state: ClusterState) -> None:
+        """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""
+        if self.cluster_state is None and cluster_state.is_large:
+            self._leading_since = LARGE_JOB_GRACE_S
+        self.cluster_state = cluster_state
+        view = cluster_state.view
+        present = {p.worker for p in cluster_state.places} | {
+            *cluster_state.formed_members,
+            *(view.workers if view else ()),
+        }
+        known = {p.id for p in cluster_state.places}
+        for worker in [w for w in self.workers if w not in present and slot_and_incarnation(w)[0] in known]:
+            del self.workers[worker]
+        for agent in forgotten(cluster_state, self.observed, self.now):
+            del self.agents[agent]
+        self.observed = replace(self.observed)  # without its index

@@ -1,0 +1,226 @@
+"""Recovery of a job's only coordinator after it has lost its log, from what the workers and agents know.
+
+With several coordinators the others keep the log, and one that lost it may not vote. A single coordinator can only ask
+its clients. Each holds the newest cluster state that it received, and sends it to a leader that does not know it. A
+state that was committed but never published has had no effect. But a published one may have reached only clients that
+are silent now, and may even be in force: a partitioned coordinator may be running elsewhere with some of the workers.
+
+So the newest state that clients send may be outdated, and training must never continue in two groups at once. Each view
+keeps a member of its predecessor as long as one is alive (`views`). So if training continues in a view that the
+recovered state lacks, a member of the recovered view has moved to it. Therefore:
+
+1. The same workers get a new view, numbered above any that may have been used, and none is removed for silence. Once
+   all have adopted it, none can open an earlier view, and the usual rules apply again.
+2. A member that dies meanwhile is removed only if its agent knows the newest view that it saw, and the recovered state
+   includes that view. Otherwise others may still be training in its last view, which only an operator can rule out.
+3. If all members are dead, another coordinator may have restarted training with other workers. Only a job with one
+   agent rules that out, and there the usual rules apply.
+
+**Lineage.** Each time a single coordinator starts, it adds a unique name to the cluster state, and records the last
+revision that it knows of the previous start. One state therefore supersedes another if it lists the other's last start
+with the same or a later revision. A log that was lost or restored from a backup does not supersede what the clients
+hold, so they ignore its states and send their own. They do the same if an old coordinator returns after the job has
+continued without it.
+
+View and incarnation numbers continue far above the last known ones, so that none is used twice.
+
+One case is indistinguishable from a new job: no reachable client has ever seen a cluster state with a view.
+"""
+
+import zlib
+from collections.abc import Collection, Iterable
+from dataclasses import replace
+from typing import Protocol, TypeAlias
+
+from orch_core.contracts.cluster_state import Cause, ClusterState
+from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.job import JobStatus
+from orch_runtime.protocol.leader.failure_detector import Observed, silent_at
+from orch_runtime.protocol.leader.views import install
+
+VIEWS, INCARNATIONS = 1_000, 100  # how many view and incarnation numbers may have been forgotten
+LATE_S = 5.0  # after this time an event names a missing member
+LISTEN_S = 0.7  # clients that know a coordinator's address find it again within this time
+COLLECT_S = 1.0  # how long to collect cluster states after the first one arrives
+
+
+class Memory:
+    """The cluster states that clients have sent to a leader that may have lost its log.
+
+    Times are on the judge's clock.
+    """
+
+    def __init__(self, *, alone: bool) -> None:
+        """Create an empty collection. Recovery happens only if the coordinator is `alone`, the job's only one."""
+        self.alone = alone
+        self._known: dict[str, ClusterState] = {}
+        self._since = 0.0
+        self._sent: set[str] = set()  # the clients that have sent a cluster state
+
+    def hear(self, client: str, cluster_state: ClusterState, own: ClusterState, now: float) -> None:
+        """Keep a client's cluster state for recovery, unless the leader's `own` state supersedes it.
+
+        States from an earlier run of the job are ignored: that run has ended, or shares no coordinator start with this
+        one.
+        """
+        self._sent.add(client)
+        if not self.alone or knows(mark(own), mark(cluster_state)) or cluster_state.had_ended(own.started_at):
+            return
+        mine, theirs = ((job.script, job.args, job.mode_settings) for job in (own.job, cluster_state.job))
+        if own.job.mode and (mine != theirs or (cluster_state.status.final and own.view is None)):
+            return  # the previous command of a job script has used the same endpoint
+        if own.job.cluster is not None and own.job.cluster.follows == cluster_state.started_at != 0:
+            return  # likewise, but this client has missed that job's end
+        # A state without a view may be from a start whose log was lost too, before it had recovered anything.
+        if own.view is None or cluster_state.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
+            self._since = self._since if self._known else now
+            # Most clients send the same state, which is large if they are many.
+            same = (
+                one for one in self._known.values() if one.revision == cluster_state.revision and one == cluster_state
+            )
+            self._known[client] = next(same, cluster_state)
+
+    def listens(self, own: ClusterState, observed: Observed, now: float) -> bool:
+        """Return whether the leader must not decide yet, because a client has sent a cluster state or still may."""
+        if not self.alone:
+            return False
+        if self._known or now < LISTEN_S:
+            return True
+        newest = 0 if own.view is None else own.view.number
+        return any(
+            (heard.status.view or 0) > newest and worker not in self._sent and now < silent_at(worker, observed)
+            for worker, heard in observed.workers.items()
+        )
+
+    def recall(self, own: ClusterState, observed: Observed, now: float, wall: float, name: str) -> ClusterState | None:
+        """Return the recovered cluster state once clients have had time to send theirs, or None if there is none.
+
+        `name` is a unique name for the new entry in the lineage.
+        """
+        if self._known and now >= self._since + COLLECT_S:
+            known, self._known = tuple(self._known.values()), {}
+            return recall(own, known, observed, wall, name)
+        return None
+
+
+Mark: TypeAlias = tuple[tuple[str, int], ...]  # a lineage whose last entry has the state's own revision
+
+
+class Versioned(Protocol):
+    """A cluster state, or an update that carries one: anything with a lineage and a revision."""
+
+    @property
+    def lineage(self) -> Mark: ...
+
+    @property
+    def revision(self) -> int: ...
+
+
+def mark(versioned: Versioned) -> Mark:
+    """Return the version mark of a cluster state: its lineage, with its own revision in the last entry."""
+    *before, (name, _) = versioned.lineage or (("", 0),)
+    return (*before, (name, versioned.revision))
+
+
+def knows(mine: Mark, other: Mark) -> bool:
+    """Return whether the cluster state with the mark `mine` includes or supersedes the one with the mark `other`."""
+    name, revision = other[-1]
+    return dict(mine).get(name, -1) >= revision
+
+
+def _merge_marks(marks: Iterable[Mark]) -> dict[str, int]:
+    """Merge version marks into a map from each coordinator start to its highest known revision."""
+    starts: dict[str, int] = {}
+    for name, revision in (start for known in marks for start in known):
+        starts[name] = max(revision, starts.get(name, 0))
+    return starts
+
+
+def recall(
+    own: ClusterState, known: Collection[ClusterState], observed: Observed, wall: float, name: str
+) -> ClusterState:
+    """Build the cluster state that succeeds the leader's `own` from the newest of the clients' `known` states."""
+    newest = _with_history(_newest([*known, own] if own.view is not None else known), known)
+    text = "the only coordinator had lost its log, and goes on from what the workers and agents know"
+    cluster_state = replace(
+        newest,
+        lineage=(*_merge_marks(map(mark, (*known, own))).items(), (name, 0)),
+        revision=max(newest.revision, own.revision) + 1,
+        term=own.term,
+        leader_changes=newest.leader_changes + 1,
+        assignments=tuple(replace(a, life=a.life + INCARNATIONS) for a in newest.assignments),
+    ).told(wall, "recalled", text)
+    if own.job.cluster is not None and not own.job.cluster.backend:  # the command on the first host was started again
+        cluster_state = replace(cluster_state, coordinators=own.coordinators, dashboard=own.dashboard)
+    view = newest.view
+    if view is None or own.job.mode:  # a mode's workers hold no state that could be newer
+        return cluster_state
+    last = max(d.view.number for d in (*known, own) if d.view is not None)
+    # differs between coordinators that recover concurrently
+    unused = ViewNumber(last + VIEWS + zlib.crc32(name.encode()) % VIEWS)
+    cluster_state = replace(cluster_state, forgotten=(view.number, unused))
+    if cluster_state.finished is not None or cluster_state.status.final:
+        return cluster_state
+    begins = view.fresh and cluster_state.formed != view.number
+    members = tuple(member for member in view.members if member.worker not in cluster_state.dead_set)
+    reason = "the coordinator had lost its log, and makes sure that all are here"
+    return install(cluster_state, members or view.members, Cause.BROKEN, reason, observed, wall, fresh=begins)
+
+
+def _newest(known: Collection[ClusterState]) -> ClusterState:
+    """Return the most recent of several cluster states.
+
+    If their histories have diverged, prefer one that is not waiting for members after a recovery, because all workers
+    were together in it.
+    """
+    marks = {mark(cluster_state) for cluster_state in known}
+    last = [d for d in known if not any(knows(other, mark(d)) and not knows(mark(d), other) for other in marks)]
+    return max(last, key=lambda d: (d.view is not None, d.forgotten is None, d.revision, len(d.events)))
+
+
+def _with_history(newest: ClusterState, known: Collection[ClusterState]) -> ClusterState:
+    """Add the history to a worker's short form, from an agent's copy that has the same events but an older revision."""
+    same = (one for one in known if (one.lineage, one.events_total) == (newest.lineage, newest.events_total))
+    full = next((one for one in same if one.events and one.view == newest.view), None)
+    if newest.events or full is None:
+        return newest
+    omitted = ("views", "past_views", "events", "recoveries", "deaths", "dashboard")
+    return replace(newest, **{name: getattr(full, name) for name in omitted})
+
+
+def gather(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
+    """End a log recovery if all live members have adopted the view that it installed.
+
+    A job without live members ends here if it was asked to stop. Returns the cluster state and the Unix time at which
+    to check again.
+    """
+    view = cluster_state.view
+    assert view is not None
+    living = cluster_state.living_members
+    if not living:
+        if not cluster_state.assignments:
+            return replace(cluster_state, forgotten=None), None
+        if cluster_state.stop:
+            how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+            return replace(cluster_state, status=how), None
+        text = "all workers have died since the only coordinator lost its log: start the job again with --resume"
+        return _add_event_once(cluster_state, wall, text), None
+    away = [w for w in living if (status := observed.status(w)) is None or status.view != view.number]
+    if not away:
+        return replace(cluster_state, forgotten=None), None
+    due = cluster_state.started_at + view.at_s + LATE_S
+    if wall < due:
+        return cluster_state, due
+    text = (
+        f"the only coordinator had lost its log, and {away[0]} does not answer: it may train elsewhere, so nobody goes "
+        f"on without it. If you know that it is dead, type orch evict {away[0]} --dead"
+    )
+    return _add_event_once(cluster_state, wall, text), None
+
+
+def _add_event_once(cluster_state: ClusterState, wall: float, text: str) -> ClusterState:
+    return (
+        cluster_state
+        if any(event.text == text for event in cluster_state.events)
+        else cluster_state.told(wall, "waiting", text)
+    )

@@ -1,0 +1,467 @@
+"""The leader's decision function, which computes the next cluster state from the statuses it has received.
+
+:func:`decide` runs on every status and every deadline, and applies these rules in order:
+
+1. record what processes report about themselves (``incarnations.take_in``) and their devices (``device_faults``);
+2. end the job if there is a failure;
+3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
+4. end the job if all members have finished training (``_finish``);
+5. otherwise adapt the shard count (``recutting``), and keep the current view or replace it (``views.next_view``);
+6. mark the view as formed once all its members hold the state (``views.form``);
+7. add events for network partitions that begin or heal (``partitions.watch``);
+8. handle scripts that have diverged (``_disagreement``) or have called ``run.stop()`` (``_stop``);
+9. find workers that hang in user code or on their device (``hang_detector.find``);
+10. request a checkpoint if one is due (``checkpoint_schedule.order``);
+11. with several agents, assign each slot to one of them (``slot_assignment.assign``);
+12. choose the agent that starts and replaces hosts (``fleet_manager.choose``);
+13. choose the agent that runs the dashboard (``dashboard_placement.choose``).
+
+Rules 5 to 10 are skipped if one of rules 2 to 4 applies.
+
+Safety rests on one invariant: *each view keeps a member of the formed view, or is a counted restart after all of them
+are certainly dead.* Worker ids are never reused, so that member has been in every view since. A step is applied only
+with a barrier message from every member, so no worker outside the view can be further ahead.
+"""
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+
+from orch_core.contracts.cluster_state import (
+    ClusterState,
+    Ending,
+    Failure,
+    IncarnationState,
+    Recutting,
+    Slot,
+    View,
+    amended,
+)
+from orch_core.contracts.cursor import Resharding
+from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_incarnation, workers_in
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
+from orch_runtime.protocol.leader import (
+    checkpoint_schedule,
+    commands,
+    dashboard_placement,
+    device_faults,
+    fleet_placement,
+    hang_detector,
+    log_recovery,
+    lost_log_events,
+    recutting,
+)
+from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
+from orch_runtime.protocol.leader.partitions import evict_hint, unheard_members, watch
+from orch_runtime.protocol.leader.slot_assignment import (
+    LOST_S,
+    assign,
+    can_make_room,
+    has_agent,
+    heard_agents,
+    main_lacks_device,
+    unhosted,
+)
+from orch_runtime.protocol.leader.views import form, next_view
+from orch_runtime.protocol.leader.worker_lifecycle import stop, take_in, updated_slots
+
+__all__ = [
+    "Heard",
+    "NextClusterState",
+    "Observed",
+    "command",
+    "decide",
+    "hear",
+    "initial_cluster_state",
+    "next_run",
+    "progress",
+    "took_over",
+]
+
+
+SAVING_S = 12.0  # slightly longer than workers may take to save the state
+EXCHANGE_S = 60.0  # a state transfer before a step takes less, unless its sender has left
+STARTS_KEPT = 100  # coordinator starts kept in `lineage`; clients know the last one
+
+
+@dataclass(frozen=True, slots=True)
+class NextClusterState:
+    """The result of `decide`: a cluster state to commit, if any, and when to decide again without new statuses."""
+
+    cluster_state: ClusterState | None
+    look_again_at: float | None = None
+
+
+def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
+    """Return the cluster state of a job that has just started."""
+    record = None if spec.recut_after_s is None else Recutting(spec.workers, spec.shards)
+    # the checkpoint may have another shard count
+    resharding = Resharding(1, spec.shards) if spec.resume and (spec.fixed_shards or record) else None
+    return ClusterState(
+        job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding, recutting=record
+    )
+
+
+def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
+    """Return the first cluster state of a run that resumes an ended one, or None if no new run should start.
+
+    `started_at` is the leader's start time; a coordinator that was running when the job ended is about to exit too. A
+    finished job resumes only on explicit request, because a platform would otherwise restart it forever. Incarnation
+    numbers are not reused, because processes of the ended run may still be alive but unreachable.
+    """
+    if not (cluster_state.had_ended(started_at) and spec.resume):
+        return None
+    if cluster_state.status is JobStatus.FINISHED and spec.auto_resume:
+        return None
+    gone = tuple(
+        replace(p, state=IncarnationState.GONE, why="its run has ended", ended=Ending.LEFT)
+        for p in cluster_state.places
+    )
+    first = initial_cluster_state(spec, started_at)
+    return replace(
+        first,
+        places=gone,
+        assignments=cluster_state.assignments,
+        lineage=cluster_state.lineage,
+        revision=cluster_state.revision,
+    )
+
+
+def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = "") -> ClusterState:
+    """Return the first cluster state that a new leader commits, which records its term.
+
+    If the leader is the only coordinator, `name` is a unique name for this start; see `log_recovery`.
+    """
+    if name:
+        before = log_recovery.mark(cluster_state) if cluster_state.revision else ()
+        cluster_state = replace(cluster_state, lineage=(*before, (name, 0))[-STARTS_KEPT:])
+    if cluster_state.term == 0:
+        return replace(cluster_state, term=term, revision=cluster_state.revision + 1)
+    changed = replace(cluster_state, term=term, leader_changes=cluster_state.leader_changes + 1)
+    return _next_revision(cluster_state, changed.told(wall, "leader", f"a new leader has taken over in term {term}"))
+
+
+def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
+    """Apply a user's command and return the new cluster state. Raises ConfigurationError for an invalid command.
+
+    Repeating a command changes nothing, except for "checkpoint", and for "evict" of a coordinator, which adds an event
+    each time.
+    """
+    match name:
+        case "stop":
+            how = args.get("how", "stopped")
+            return (
+                cluster_state if cluster_state.stop else _next_revision(cluster_state, stop(cluster_state, how, wall))
+            )
+        case "checkpoint":
+            return checkpoint_schedule.order_now(cluster_state, wall)
+    changed = commands.carry_out(cluster_state, name, args)
+    if changed is None:
+        return cluster_state
+    new, text = changed
+    return _next_revision(cluster_state, new.told(wall, name, text))
+
+
+def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
+    """Compute the next cluster state, if anything has to change, from the current one and the received statuses.
+
+    `now` is the time on the judge's clock and `wall` is Unix time, both in seconds.
+    """
+    if cluster_state.status.final:
+        return NextClusterState(None)
+    new = checkpoint_schedule.take_in(
+        take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
+    )
+    new = device_faults.respond(new, observed, now, wall)
+    again: float | None = None
+    if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
+        again = now + until - wall
+    elif new.failure is not None:
+        new = replace(new, status=JobStatus.FAILED).told(wall, "failed", new.failure.message, new.failure.worker)
+    elif new.forgotten is not None and (new.finished is None or _end_is_lost(new)):
+        new, due = log_recovery.gather(new, observed, wall)
+        again = None if due is None else now + due - wall
+    elif new.finished is not None or (_all_done(new, observed) and not _is_main_expected(new, observed, now)):
+        new = _finish(new, observed, now, wall)
+    else:
+        new, again = next_view(recutting.fall_back(new, observed, wall), observed, now, wall)
+        new = recutting.end_if_stranded(form(new, observed, wall), observed, wall)
+        new, recut_due = recutting.recut(new, observed, wall)
+        new = lost_log_events.watch(watch(cluster_state, new, observed, now, wall), observed, now, wall)
+        new = _stop(_disagreement(new, observed, now, wall), observed)
+        new, next_stuck = hang_detector.find(new, observed, now, wall)
+        new, due = checkpoint_schedule.order(new, wall)
+        next_save, next_recut = (None if at is None else now + at - wall for at in (due, recut_due))
+        again = min((t for t in (again, next_stuck, next_save, next_recut) if t is not None), default=None)
+    new = amended(new, status=_status(new), places=updated_slots(new, observed))
+    gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
+    new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
+    trained = _all_done(new, observed)
+    new, loss_at = assign(new, observed, now, wall, trained=trained)
+    if trained:
+        new = device_faults.wait_for_main(new, observed, now, wall)
+    new = fleet_placement.choose(new, observed, now, wall)
+    new = dashboard_placement.choose(new, observed, now, wall)
+    check_times = [at for at in (again, loss_at) if at is not None]
+    return NextClusterState(
+        _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
+    )
+
+
+def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
+    """Return the Unix time until which a failed job waits for a worker to save the state, or 0 if none is saving."""
+    statuses = [heard.status for worker, heard in observed.workers.items() if worker not in cluster_state.dead_set]
+    saving = any(status.is_saving and status.failure is not None for status in statuses)
+    return failure.at + SAVING_S if saving else 0.0
+
+
+def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Progress:
+    """Summarize the statuses as the uncommitted progress shown to users. `now` is on the judge's clock."""
+    statuses = [h.status for w, h in observed.workers.items() if w not in cluster_state.dead_set]
+    members = cluster_state.view.worker_set if cluster_state.view else frozenset()
+    ahead = max(
+        (s for s in statuses if s.applied is not None), key=lambda s: (s.applied, s.worker in members), default=None
+    )
+    step = GlobalStep(0)
+    if ahead is not None and ahead.applied is not None:
+        step = ahead.made
+    if cluster_state.finished is not None:
+        step = cluster_state.finished.steps
+    by_worker, unheard = {s.worker: s for s in statuses}, {*unheard_members(cluster_state, observed, now)}
+    # A script may evaluate after its loops, and end at once.
+    reporting = statuses if cluster_state.finished is None else [h.status for h in observed.workers.values()]
+    evaluated = max(reporting, key=lambda s: (s.evaluated_at or -1, len(s.evaluated)), default=None)
+    return Progress(
+        step=step,
+        epoch=ahead.epoch if ahead else 0,
+        means=ahead.means if ahead else {},
+        samples_per_s=ahead.samples_per_s if ahead else 0.0,
+        steps_per_s=ahead.steps_per_s if ahead else 0.0,
+        first_step_at=cluster_state.first_step_at,
+        workers=tuple(
+            _worker_progress(p, by_worker.get(p.worker), cluster_state.view, unheard, observed)
+            for p in cluster_state.filled
+        ),
+        training=next((s.training for s in statuses if s.training is not None), None),
+        cursor=ahead.cursor if ahead else None,
+        evaluated=evaluated.evaluated if evaluated else {},
+        evaluated_at=evaluated.evaluated_at if evaluated else None,
+        agents=heard_agents(cluster_state, observed, now),
+        unhosted=unhosted(cluster_state, observed, now),
+    )
+
+
+def _all_done(cluster_state: ClusterState, observed: Observed) -> bool:
+    """Return whether every member of the current view has finished its loops after the same number of steps."""
+    view = cluster_state.view
+    if view is None or any(w in cluster_state.dead_set for w in view.workers):
+        return False
+    done = [s.done if (s := observed.status(w)) and s.phase is Phase.DONE else None for w in view.workers]
+    steps = {d.steps if d else None for d in done}
+    return None not in steps and len(steps) == 1
+
+
+def _is_main_expected(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether the main worker is not a member yet but is expected to join.
+
+    The end of training waits for it, because the code after the loops may run only on the main worker.
+    """
+    view = cluster_state.view
+    if cluster_state.stop or view is None or MAIN not in cluster_state.seat_set:
+        return False
+    if any(slot_and_incarnation(w)[0] == MAIN for w in view.workers):
+        return False
+    if main_lacks_device(cluster_state, observed, now):
+        return True  # `device_faults.wait_for_main` limits this wait
+    return has_agent(MAIN, cluster_state, observed, now) or can_make_room(cluster_state, observed, now)
+
+
+def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    view = cluster_state.view
+    assert view is not None
+    if cluster_state.finished is None:
+        statuses = [s for w in view.workers if (s := observed.status(w)) is not None]
+        results = {s.worker: s.done for s in statuses if s.done is not None}
+        first, result = next(iter(results.items()))
+        for worker, other in results.items():
+            if other.digest != result.digest:
+                return _drifted(cluster_state, first, worker, result.steps, wall)
+        cluster_state = replace(cluster_state, finished=result).told(
+            wall,
+            "finished",
+            f"training ended after {result.steps} steps",
+        )
+    if cluster_state.finished is not None and _end_is_lost(cluster_state):
+        steps, cursor = cluster_state.finished.steps, cluster_state.finished.cursor
+        again = replace(cluster_state, finished=None, end_at=steps if cursor is None else cursor.step(steps))
+        text = (
+            f"all workers died before the script had ended, and the final state with them: {steps} steps are run again"
+        )
+        return again.told(wall, "restart", text)
+    reports = [(r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED]
+    alive = {slot.worker for slot in cluster_state.places if slot.state is not IncarnationState.GONE}
+    running = any(  # the last report of a lost host may still list a worker that has been replaced
+        now <= (max(silent_at(r.worker, observed), agent.at + STALL_S) if r.worker in alive else agent.at + LOST_S)
+        for r, agent in reports
+    )
+    if running or not cluster_state.ended or not any(True for _ in observed.reports()):
+        return cluster_state
+    how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(
+        cluster_state.stop, JobStatus.FINISHED
+    )
+    has_main = any(slot_and_incarnation(worker)[0] == MAIN for worker in cluster_state.ended)
+    if how is JobStatus.FINISHED and MAIN in cluster_state.seat_set and not has_main:
+        text = (
+            f"the main worker, {MAIN}, has not completed the script, so files that only it writes may be missing: run "
+            "the job again with --resume"
+        )
+        cluster_state = cluster_state.told(wall, "incomplete", text)
+    return replace(cluster_state, status=how).told(wall, "ended", f"the job is {how}")
+
+
+def _end_is_lost(cluster_state: ClusterState) -> bool:
+    """Return whether all members died, and the final state with them, before any completed the script.
+
+    Workers that are still running started too late to hold that state.
+    """
+    return (
+        cluster_state.view is not None
+        and not cluster_state.ended
+        and all(w in cluster_state.dead_set for w in cluster_state.view.workers)
+    )
+
+
+def _drifted(
+    cluster_state: ClusterState, one: WorkerId, other: WorkerId, step: GlobalStep, wall: float
+) -> ClusterState:
+    failure = Failure(
+        worker=other,
+        kind="drift",
+        message=(
+            f"{one} and {other} ended with different states after step {step - 1}: probably the script depends on a "
+            "local loss, a clock or a counter; run with --check-every 1 to find the first step and tensor that differ"
+        ),
+        step=step,
+        at=wall,
+    )
+    return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
+
+
+def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Handle members whose scripts have diverged, by evicting a recent joiner or failing the job.
+
+    Scripts have diverged if they are at different cursors, or if one has left its loops while another is in the next
+    step. That is expected of a member that joined in the middle of an epoch, because its script's own counters missed
+    the earlier steps. So that member is removed, or the later one if both joined that way. Otherwise the script is at
+    fault: leaving the loops early fails the job here, and the members fail it themselves after several cursor
+    mismatches.
+
+    A member that exchanges state before the next step may still leave its loop, so it gets EXCHANGE_S. It may also be
+    waiting forever for state that only the member that left could send.
+    """
+    view = cluster_state.view
+    if view is None or cluster_state.failure is not None:
+        return cluster_state
+    statuses = [s for w in view.workers if (s := observed.status(w)) and w not in cluster_state.dead_set]
+    by_worker = {status.worker: status for status in statuses}
+    for one in statuses:
+        other = None if one.astray is None else by_worker.get(one.astray)
+        if other is not None and (newcomer := latest_newcomer(view.workers, one, other)) is not None:
+            return _evict_newcomer(cluster_state, newcomer, wall)
+    continuing: dict[int | None, list[WorkerStatus]] = {}  # the members that are in their loops, by step
+    for one in statuses:
+        waits = one.exchanges and now < observed.workers[one.worker].moved_at + EXCHANGE_S
+        if one.left is None and not waits:
+            continuing.setdefault(one.entered, []).append(one)
+    for gone in statuses:
+        if gone.left is None or gone.left + 1 not in continuing:
+            continue
+        other = continuing[gone.left + 1][0]
+        if (newcomer := latest_newcomer(view.workers, gone, other)) is not None:
+            return _evict_newcomer(cluster_state, newcomer, wall)
+        last = GlobalStep(gone.made - 1)
+        message = (
+            f"{gone.worker} left its loops after step {last}, but {other.worker} continued: base that "
+            "decision on run.step, batch.means or objects given to run.keep, which are equal on all workers, "
+            "or call run.stop(); and call run.evaluate() on all workers, not only where run.is_main is true"
+        )
+        failure = Failure(gone.worker, "configuration", message, step=last, exit_code=2)
+        return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
+    return cluster_state
+
+
+def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
+    """Set the step at which training ends after a member has called ``run.stop()``.
+
+    If all members called it after the same step, training ends with that step. Otherwise a member is already in the
+    next step, and training ends with that one.
+
+    Only calls reported in the current view count. A joiner that is catching up calls it at a step that the members have
+    already passed, and its script will continue too.
+    """
+    view = cluster_state.view
+    if view is None or cluster_state.end_at is not None:
+        return cluster_state
+    known = (observed.status(w) for w in view.workers if w not in cluster_state.dead_set)
+    statuses = [s if s is not None and s.opened == view.number else None for s in known]
+    last = max((s.stops for s in statuses if s is not None and s.stops is not None), default=None)
+    if last is None:
+        return cluster_state
+    if all(s is not None and (s.stops == last or (s.phase is Phase.DONE and s.applied == last)) for s in statuses):
+        return replace(cluster_state, end_at=last + 1)
+    continues = any(s is not None and s.entered is not None and s.entered > last for s in statuses)
+    return replace(cluster_state, end_at=last + 2) if continues else cluster_state
+
+
+def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> WorkerId | None:
+    """Return the most junior of the given members that joined in the middle of an epoch, or None."""
+    return max((s.worker for s in statuses if s.newcomer), key=members.index, default=None)
+
+
+def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
+    text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
+    return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(wall, "evict", text, worker)
+
+
+def _status(cluster_state: ClusterState) -> JobStatus:
+    if cluster_state.status.final:
+        return cluster_state.status
+    view = cluster_state.view
+    if view is None:
+        return JobStatus.STARTING
+    living = workers_in(cluster_state.living_members)
+    return JobStatus.RUNNING if living >= max(1, cluster_state.job.min_workers) else JobStatus.WAITING
+
+
+def _worker_progress(
+    slot: Slot, status: WorkerStatus | None, view: View | None, unheard: Set[WorkerId], observed: Observed
+) -> WorkerProgress:
+    step = None
+    if status is not None and status.applied is not None:
+        step = status.made
+    doing = status.doing if status else "starting"
+    if status is not None and status.computing is not None:
+        doing = f"computing shard {status.computing} of step {status.made}"
+    if slot.state is IncarnationState.LEAVING:
+        doing = "leaves as soon as another worker has the state"
+    if slot.worker in unheard:
+        doing = f"is not heard: {evict_hint(slot.worker)}"
+    gone = slot.state is IncarnationState.GONE
+    return WorkerProgress(
+        id=slot.worker,
+        pid=None if gone else slot.pid,  # by now it may belong to another process
+        host=slot.host,
+        state=slot.state.value,
+        shards=status.shards if status and not gone else (),
+        step=step,
+        doing=slot.why if gone else doing,
+        pass_ms=0.0 if status is None or gone else status.pass_ms,
+        unreachable=status.unreachable if status and view and status.view == view.number and not gone else (),
+        reached=status.reached if status and not gone else (),
+        owned_bytes=status.owned_bytes if status and not gone else 0,
+        other_pids=found[0].other_pids if not gone and (found := observed.report(slot.worker)) else (),
+    )
+
+
+def _next_revision(old: ClusterState, new: ClusterState) -> ClusterState:
+    return replace(new, revision=old.revision + 1)

@@ -1,0 +1,19 @@
+"""The functions through which a leader runs a job. They are orch's own, unless `JobSpec.mode` names a plugin."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.status import Progress
+from orch_runtime.protocol.leader import next_cluster_state
+from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.leader_state import Decide
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """Three pure functions, with the contracts of those in :mod:`orch_runtime.protocol.leader.next_cluster_state`."""
+
+    decide: Decide = next_cluster_state.decide
+    command: Callable[[ClusterState, str, Mapping[str, str], float], ClusterState] = next_cluster_state.command
+    progress: Callable[[ClusterState, Observed, float], Progress] = next_cluster_state.progress

@@ -1,0 +1,153 @@
+"""The leader's rules for ``--recut-after``: fewer shards while workers are missing, and the fallback from them.
+
+A step takes as long as the worker with the most shards needs. So once workers have been missing for a while, the leader
+requests a shard count that the others divide evenly, and the *full* count again when they are back. Such a request is
+an ordinary resharding, which the members adopt in a barrier.
+
+Fewer shards are larger, and a pass over one may run out of memory. The exception unwinds the worker's script, which
+cannot continue. Usually that happens on all members at once, so they must *fall back* without any help from a script:
+
+1. The worker keeps the state with which the step began, computes nothing more, and reports a `Fallback`. It has sent no
+   barrier part for a shard that it has not computed, so the step is not applied.
+2. The leader requests the full count, never requests the failed count again, and has the worker replaced. It first
+   installs another view with that worker, whose hello then reaches all members.
+3. That view's plan has the full count for the open step (`view_plan.make_plan`). Each member changes the count in its
+   state. Its script has begun the step with other shards, so it falls back too (`stepper.FallBack`).
+4. These members leave one by one, so that two always hold the state if the job has three slots in use. Replacements
+   take it over, and compute the step when the last one has left.
+
+Safety depends only on the plan, not on the leader. The members of a view compute a step with the plan's shard count or
+not at all, and a state always records the counts that have produced it. If all members that know of a fallback die, the
+others continue with the larger shards, and either finish the step or fall back themselves.
+"""
+
+from collections.abc import Set
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recutting, amended
+from orch_core.contracts.cursor import Resharding
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
+from orch_core.contracts.job import JobStatus
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+HOLDERS = 2  # members that hold the state at any time during a fallback, so that one may die
+HOLDING_S = 120.0  # the longest that more than one waits for a replacement, which may need the slot of one of them
+STRANDED = (
+    "a pass has run out of memory with the larger shards of --recut-after, and the only worker cannot be replaced "
+    "without a checkpoint: leave out that option or --checkpoint off"
+)
+IRREGULAR = (
+    "batches keep their {shards} shards despite --recut-after: the script's epochs are irregular, so no new worker "
+    "could repeat a step that runs out of memory"
+)
+
+
+def even_shards(full: int, workers: int) -> int:
+    """Return the highest shard count up to `full` that `workers` divide evenly; `full` if each has at most one."""
+    return full if workers >= full else full - full % workers
+
+
+def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple[ClusterState, float | None]:
+    """Request the shard count that suits the present members. Return the state, and the Unix time to check again."""
+    job, record = cluster_state.job, cluster_state.recutting
+    if record is None or job.recut_after_s is None:
+        return cluster_state, None
+    if not (workers := workers_in(w for w in cluster_state.living_members if not cluster_state.sends_away(w))):
+        return cluster_state, None
+    wanted = even_shards(record.shards, workers) if workers < record.workers else record.shards
+    if record.too_few < wanted < record.shards and _is_irregular(cluster_state, observed):
+        record = replace(record, too_few=record.shards)
+        cluster_state = cluster_state.told(wall, "recut", IRREGULAR.format(shards=record.shards))
+    wanted = wanted if wanted > record.too_few else record.shards
+    if wanted < _requested(cluster_state):
+        since = wall if record.missing_since is None else record.missing_since
+        if wall < (due := since + job.recut_after_s):
+            return amended(cluster_state, recutting=replace(record, missing_since=since)), due
+    cluster_state = amended(cluster_state, recutting=replace(record, missing_since=None))
+    if wanted == _requested(cluster_state):
+        return cluster_state, None
+    text = f"each batch is now cut into {wanted} shards, for {workers} of {record.workers} workers"
+    return _request(cluster_state, wanted).told(wall, "recut", text), None
+
+
+def scaled(cluster_state: ClusterState, workers: int) -> ClusterState:
+    """Record that the user has asked for `workers` workers, so that only fewer than that count as missing."""
+    if (record := cluster_state.recutting) is None:
+        return cluster_state
+    shards = record.shards if cluster_state.job.fixed_shards else workers
+    return amended(cluster_state, recutting=replace(record, workers=workers, shards=shards))
+
+
+def fall_back(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Have the workers that report a fallback replaced, and return to the full count if one has run out of memory."""
+    for worker, heard in observed.workers.items():
+        if (fallback := heard.status.fallback) is None:
+            continue
+        slot, record = cluster_state.slot_of.get(worker), cluster_state.recutting
+        if slot is not None and slot.state is not IncarnationState.GONE and not cluster_state.sends_away(worker):
+            cluster_state = replace(cluster_state, draining=(*cluster_state.draining, worker))
+        if record is not None and fallback.too_few > record.too_few:
+            cluster_state = _rule_out(cluster_state, record, fallback.too_few)
+            text = (
+                f"{worker} ran out of memory with {fallback.too_few} shards: the job returns to {record.shards}, and "
+                f"new workers repeat step {heard.status.made}"
+            )
+            cluster_state = cluster_state.told(wall, "recut", text, worker, step=heard.status.made)
+    return cluster_state
+
+
+def end_if_stranded(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """End a job whose only member has fallen back, if neither a checkpoint nor a new worker can take over its state."""
+    members = cluster_state.living_members
+    status = observed.status(members[0]) if len(members) == 1 else None
+    if status is None or status.fallback is None or cluster_state.job.checkpoint:
+        return cluster_state
+    if cluster_state.stop:  # agents start no more workers
+        return replace(cluster_state, status=JobStatus(cluster_state.stop))
+    if cluster_state.seats != (slot_and_incarnation(status.worker)[0],):
+        return cluster_state
+    return replace(cluster_state, failure=Failure(status.worker, "script", STRANDED, step=status.made, at=wall))
+
+
+def stays_until(
+    worker: WorkerId, survivors: Set[WorkerId], cluster_state: ClusterState, observed: Observed, now: float
+) -> float | None:
+    """Return the time until which a member that falls back is kept although others hold the state, or None.
+
+    `survivors` are the members that are known to hold the state and that stay.
+    """
+    heard, view = observed.workers.get(worker), cluster_state.view
+    if heard is None or heard.status.fallback is None or view is None:
+        return None
+    until = (now if heard.leaving_since is None else heard.leaving_since) + HOLDING_S
+    if now >= until:
+        return None
+    working = [status for other in survivors if (status := observed.status(other)) and status.fallback is None]
+    if not heard.status.fallback.is_adopted or any(status.opened != view.number for status in working):
+        return until  # a member in a long pass adopts the plan only afterwards
+    record = None if cluster_state.stop else cluster_state.recutting
+    holders = 1 if record is None else min(record.holders, len(cluster_state.seats) - 1)
+    is_spare = len(survivors) - (worker in survivors) >= holders
+    return None if is_spare or any(status.entered is not None for status in working) else until  # they wait for it
+
+
+def _rule_out(cluster_state: ClusterState, record: Recutting, too_few: int) -> ClusterState:
+    """Request the full shard count, and record that `too_few` shards do not fit."""
+    in_use = sum(slot_and_incarnation(worker)[0] in cluster_state.seat_set for worker in cluster_state.living_members)
+    holders = max(1, min(HOLDERS, in_use - 1))  # one slot must be free for a replacement
+    record = replace(record, too_few=too_few, holders=holders, missing_since=None)
+    return _request(replace(cluster_state, recutting=record), record.shards)
+
+
+def _is_irregular(cluster_state: ClusterState, observed: Observed) -> bool:
+    statuses = (status for worker in cluster_state.living_members if (status := observed.status(worker)))
+    return any(status.training is not None and not status.training.regular for status in statuses)
+
+
+def _requested(cluster_state: ClusterState) -> int:
+    return cluster_state.job.shards if cluster_state.cut is None else cluster_state.cut.shards
+
+
+def _request(cluster_state: ClusterState, shards: int) -> ClusterState:
+    number = 0 if cluster_state.cut is None else cluster_state.cut.number
+    return replace(cluster_state, cut=Resharding(number + 1, shards))

@@ -1,0 +1,319 @@
+"""The assignment of worker slots to agents in a job with several hosts.
+
+Each agent offers to run a number of workers, in specific slots or in any. The leader assigns each wanted slot to one
+agent, together with the one incarnation number that it may start there. So no incarnation is started twice, even by a
+partitioned agent. This costs one commit between a death and the restart:
+
+* The next incarnation is allowed once the cluster state shows the assigned one as gone.
+* A *lost* agent, one that has been silent for LOST_S, keeps a slot as long as a member may be alive in it. After that
+  the slot moves to another agent, skipping the incarnation number that the lost agent may have started. A worker with a
+  skipped number is not part of the job, and its agent kills it.
+
+Slots are assigned host by host, so that consecutive members of a view share a host and fewer partial sums cross the
+network. Results are unaffected, because they depend only on the shards.
+
+The main worker's script may do more than the others', so its slot should not stay empty. But a worker that makes room
+for it has to restart. So the slot waits for another host, as long as one is expected and for at least MAIN_S. After
+that, or as soon as training is over, the worker in the highest slot makes room. MAIN_S does not apply if only the main
+worker's device has failed.
+
+`incarnations` and `views` decide whether a member is gone. The last holder of the state is never gone merely because it
+is silent: it may be training behind a partition, and a new incarnation elsewhere would wrongly prove it dead. So its
+slot stays with its agent until that agent or an operator declares it dead.
+"""
+
+import heapq
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
+from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation
+from orch_core.contracts.status import AgentProgress, Offer
+from orch_runtime.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
+
+LOST_S = 3.0
+MAIN_S = 60.0  # from the loss of the main worker's host: many platforms have replaced one by then
+NOBODY = AgentId("")
+CLAIM_S = 2 * LOST_S  # a slot that another agent has held for this long stays with that agent
+
+
+def assign(
+    cluster_state: ClusterState, observed: Observed, now: float, wall: float, *, trained: bool = False
+) -> tuple[ClusterState, float | None]:
+    """Assign slots to agents. Return the cluster state and the time at which to check again.
+
+    `now` is on the judge's clock and `wall` is Unix time. `trained` is true once all members have left their loops.
+    """
+    offers = _offers(observed, now)
+    if (
+        not (offers or cluster_state.assignments)
+        or cluster_state.finished is not None
+        or cluster_state.failure is not None
+    ):
+        return cluster_state, None
+    held, slots_by_id = dict(cluster_state.assignment_of), cluster_state.slots_by_id
+    waiting, load = _waiting(cluster_state, offers, observed, now)
+    for slot in cluster_state.seat_set.difference(waiting):
+        if (life := _allowed_incarnation(slots_by_id.get(slot))) > held[slot].life:
+            held[slot] = Assignment(slot, held[slot].agent, life)
+    chosen = _distribute(waiting, cluster_state.seats, held, offers, load)
+    again = _next_loss(observed, now)
+    if MAIN in waiting and MAIN not in chosen:
+        until = now if trained else _main_waits_until(held, observed, now)
+        if now < until:
+            again = min(until, math.inf if again is None else again)
+        else:
+            cluster_state, agent = _make_room(cluster_state, held, offers, wall)
+            chosen |= {} if agent is None else {MAIN: agent}
+    for slot, agent in chosen.items():
+        newest = slots_by_id.get(slot)
+        skipped = held[slot].life if slot in held else 0
+        held[slot] = Assignment(slot, agent, max(_incarnation(newest), skipped) + 1)
+    if held != cluster_state.assignment_of:
+        events = [Event(wall, "assigned", f"{s} is assigned to host {_host(a, observed)}") for s, a in chosen.items()]
+        cluster_state = replace(
+            cluster_state.with_events(events),
+            places=tuple(_mark_lost(p) if p.id in chosen else p for p in cluster_state.places),
+            assignments=tuple(sorted(held.values(), key=lambda a: int(a.place[1:]))),
+        )
+    return cluster_state, None if again == math.inf else again
+
+
+def has_agent(slot: SlotId, cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether a worker can start in this slot, because its agent is not lost or the job has only one agent."""
+    return not cluster_state.assignments or any(
+        a.place == slot and now <= _lost_at(a.agent, observed) for a in cluster_state.assignments
+    )
+
+
+def can_make_room(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether some agent could give up a slot to run the main worker, whose own host is lost."""
+    return _slot_to_yield(cluster_state, cluster_state.assignment_of, _offers(observed, now)) is not None
+
+
+def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int:
+    """Count the slots that are waiting for an agent. This is always 0 in a job with a single agent."""
+    if any(heard.status.offer is None for heard in observed.agents.values()):
+        return 0
+    return len(_waiting(cluster_state, _offers(observed, now), observed, now)[0])
+
+
+def without_device(cluster_state: ClusterState, observed: Observed, now: float) -> int:
+    """Count the slots that are waiting only because devices have failed on hosts that can still run a worker."""
+    offers = _offers(observed, now)
+    lost = sum(observed.agents[agent].status.lost_room for agent, offer in offers.items() if offer.room)
+    return min(lost, unhosted(cluster_state, observed, now)) if lost else 0
+
+
+def main_lacks_device(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether the main worker's slot is waiting for an agent after a device has failed on its last one."""
+    failed = {one.agent for one in cluster_state.out_of_service}
+    if not any(a.place == MAIN and a.agent in failed for a in cluster_state.assignments):
+        return False
+    return MAIN in _waiting(cluster_state, _offers(observed, now), observed, now)[0]
+
+
+def _waiting(
+    cluster_state: ClusterState, offers: Mapping[AgentId, Offer], observed: Observed, now: float
+) -> tuple[Sequence[SlotId], Counter[AgentId]]:
+    """Return the slots that need an agent, and the number of other slots that each agent holds."""
+    held, slots_by_id = cluster_state.assignment_of, cluster_state.slots_by_id
+    load: Counter[AgentId] = Counter()
+    waiting = set()
+    filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE}
+    for slot in sorted(cluster_state.seats, key=lambda slot: slot not in filled):  # live workers keep their room
+        current = held.get(slot)
+        if current is None or _is_free(current, slots_by_id.get(slot), offers, load, observed, now):
+            waiting.add(slot)
+        else:
+            load[current.agent] += 1
+    return [slot for slot in cluster_state.seats if slot in waiting], load
+
+
+def _distribute(
+    waiting: Sequence[SlotId],
+    seats: Sequence[SlotId],
+    held: Mapping[SlotId, Assignment],
+    offers: Mapping[AgentId, Offer],
+    load: Counter[AgentId],
+) -> dict[SlotId, AgentId]:
+    """Choose an agent for each waiting slot that an agent asked for, and for as many others as there is room for.
+
+    Agents are filled in proportion to their capacity. Each gets consecutive slots, next to one that it already holds if
+    possible.
+    """
+    asked = {slot: agent for agent in sorted(offers, reverse=True) for slot in offers[agent].places}
+    chosen = {slot: asked[slot] for slot in waiting if slot in asked}
+    others, unplaced = {*waiting} - chosen.keys(), {*waiting}
+    free = sorted((load[a] / o.workers, a) for a, o in offers.items() if not o.places and load[a] < o.workers)  # a heap
+    shares: Counter[AgentId] = Counter()
+    for _ in others:
+        if free:
+            agent = heapq.heappop(free)[1]
+            shares[agent] += 1
+            if (taken := load[agent] + shares[agent]) < offers[agent].workers:
+                heapq.heappush(free, (taken / offers[agent].workers, agent))
+    before, left = NOBODY, shares.total()
+    for slot in seats if left else ():
+        if slot in others and left:
+            chosen[slot] = before if shares[before] else min(shares, key=lambda agent: (-shares[agent], agent))
+            shares[chosen[slot]] -= 1
+            left -= 1
+            if not shares[chosen[slot]]:
+                del shares[chosen[slot]]
+        before = chosen.get(slot, NOBODY) if slot in unplaced else held[slot].agent
+    return chosen
+
+
+def _main_waits_until(held: Mapping[SlotId, Assignment], observed: Observed, now: float) -> float:
+    """Return the time until which the main worker's slot waits for a new host."""
+    if any(heard.status.coming and now <= _lost_at(agent, observed) for agent, heard in observed.agents.items()):
+        return math.inf
+    if MAIN in held and (heard := observed.agents.get(held[MAIN].agent)) is not None and heard.status.lost_room:
+        return now  # its device has failed, and no platform replaces a host for that
+    return _lost_at(held[MAIN].agent, observed) + MAIN_S if MAIN in held else now
+
+
+def _make_room(
+    cluster_state: ClusterState, held: dict[SlotId, Assignment], offers: Mapping[AgentId, Offer], wall: float
+) -> tuple[ClusterState, AgentId | None]:
+    """Free the highest suitable slot so that its agent can run the main worker.
+
+    Returns the cluster state and that agent. While the slot is occupied, its worker is drained and the agent is None.
+    """
+    yielding = _slot_to_yield(cluster_state, held, offers)
+    if yielding is None:
+        return cluster_state, None
+    newest = cluster_state.slots_by_id.get(yielding.place)
+    if newest is None or newest.state is IncarnationState.GONE:
+        held[yielding.place] = replace(yielding, agent=NOBODY)
+        return cluster_state, yielding.agent
+    if newest.worker not in cluster_state.draining:
+        text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host or device is lost"
+        cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).told(
+            wall, "drain", text
+        )
+    return cluster_state, None
+
+
+def _slot_to_yield(
+    cluster_state: ClusterState, held: Mapping[SlotId, Assignment], offers: Mapping[AgentId, Offer]
+) -> Assignment | None:
+    """Return the assignment of the highest slot whose agent could run the main worker instead, or None.
+
+    The last live member is not eligible, because it cannot leave before the main worker has started.
+    """
+    for slot in reversed(cluster_state.worker_seats):
+        mine, newest = held.get(slot), cluster_state.slots_by_id.get(slot)
+        if slot == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
+            continue
+        worker = None if newest is None or newest.state is IncarnationState.GONE else newest.worker
+        if offers[mine.agent].workers and (worker is None or {*cluster_state.living_members} - {worker}):
+            return mine
+    return None
+
+
+def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
+    """Return the capacity and load of each agent that offers workers and is neither lost nor leaving."""
+    seats = cluster_state.seat_set
+    held = Counter(a.agent for a in cluster_state.assignments if a.place in seats)
+    offers = _offers(observed, now)
+    return tuple(
+        AgentProgress(_host(agent, observed), offer.room, min(held[agent], offer.room) if lost else held[agent], lost)
+        for agent, offer in offers.items()
+        if offer.room + (lost := observed.agents[agent].status.lost_room)
+    )
+
+
+def conflict(cluster_state: ClusterState, agent: AgentId, slots: Collection[SlotId]) -> Assignment | None:
+    """Return an assignment that gives one of the slots that `agent` asks for to another agent, or None."""
+    return next((a for a in cluster_state.assignments if a.place in slots and a.agent != agent), None)
+
+
+def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Collection[AgentId]:
+    """Return the agents whose statuses can be dropped, because they hold no slot and have been lost for long.
+
+    A job may run for months, and each start of `orch worker` may be a new agent.
+    """
+    held = {a.agent for a in cluster_state.assignments}
+    offering = [agent for agent, heard in observed.agents.items() if heard.status.offer is not None]
+    return [agent for agent in offering if agent not in held and now > _lost_at(agent, observed) + STALL_S]
+
+
+def is_superseded(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    """Return whether the worker's incarnation was skipped, because its slot was reassigned before it reported."""
+    slot, life = slot_and_incarnation(worker)
+    assigned = cluster_state.assignment_of.get(slot)
+    return assigned is not None and life < assigned.life and worker not in cluster_state.slot_of
+
+
+def _is_free(
+    current: Assignment,
+    newest: Slot | None,
+    offers: Mapping[AgentId, Offer],
+    load: Mapping[AgentId, int],
+    observed: Observed,
+    now: float,
+) -> bool:
+    """Return whether an assigned slot may move to another agent."""
+    if newest is not None and newest.state is IncarnationState.MEMBER and current.agent in offers:
+        return False  # the usual case
+    lost = now > _lost_at(current.agent, observed)
+    if newest is None or newest.state is IncarnationState.GONE:
+        offer = offers.get(current.agent)
+        return lost or (offer is not None and load[current.agent] >= offer.room)
+    waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
+    return lost and waits and now > _last_sign_at(newest.worker, current.agent, observed) + LOST_S
+
+
+def _lost_at(agent: AgentId, observed: Observed) -> float:
+    """Return the time at which an agent counts as lost if it sends no further status.
+
+    The period starts no earlier than the leader's term.
+    """
+    heard = observed.agents.get(agent)
+    return max(heard.at if heard is not None else observed.leading_since, observed.leading_since) + LOST_S
+
+
+def _mark_lost(slot: Slot) -> Slot:
+    """Mark a worker that was not a member yet as lost with its agent, so that it is rejected if it reports again."""
+    if slot.state is IncarnationState.GONE:
+        return slot
+    return replace(slot, state=IncarnationState.GONE, why="lost with its host", ended=Ending.DIED)
+
+
+def _host(agent: AgentId, observed: Observed) -> str:
+    return observed.agents[agent].status.host
+
+
+def _incarnation(newest: Slot | None) -> int:
+    return 0 if newest is None else slot_and_incarnation(newest.worker)[1]
+
+
+def _allowed_incarnation(newest: Slot | None) -> int:
+    """Return the incarnation number that an agent may run in a slot that it already holds."""
+    return _incarnation(newest) + (newest is None or newest.state is IncarnationState.GONE)
+
+
+def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
+    """Return the offers of the agents that are not lost."""
+    found = {agent: heard for agent, heard in observed.agents.items() if now <= _lost_at(agent, observed)}
+    return {agent: heard.status.offer for agent, heard in found.items() if heard.status.offer is not None}
+
+
+def _last_sign_at(worker: WorkerId, agent: AgentId, observed: Observed) -> float:
+    """Return when a starting worker was last known to be alive.
+
+    It may not report yet. If other workers of its host do, its agent is given STALL_S, because it may only be slow.
+    """
+    heard, its_agent = observed.workers.get(worker), observed.agents.get(agent)
+    signs = [observed.leading_since, *([heard.at] if heard else [])]
+    return max([*signs, *([min(observed.host_heard_at(its_agent), its_agent.at + STALL_S)] if its_agent else [])])
+
+
+def _next_loss(observed: Observed, now: float) -> float | None:
+    offering = [agent for agent, heard in observed.agents.items() if heard.status.offer is not None]
+    losses = [_lost_at(agent, observed) + TICK_S for agent in offering]
+    return min((at for at in losses if at > now), default=None)

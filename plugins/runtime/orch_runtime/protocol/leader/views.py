@@ -1,0 +1,549 @@
+"""The leader's membership rules: who stays in, leaves or joins the next view, and when a view is formed.
+
+The keep rule ensures that no step is lost:
+
+* While a member of the current view that was in the formed view is alive, the next view keeps one such member.
+* If all of those are certainly dead, it keeps a member that reports holding the state, if there is one.
+* Otherwise it keeps every member that is not certainly dead (of a pair that cannot reach each other, one that has
+  reported in this view may be removed). Such a view is *fresh*: unless a hello shows a state, it starts from State(0),
+  as a counted restart. If checkpoints exist, its members instead exit so that their replacements read one
+  (`View.rereads`), unless the previous view already found that none is readable.
+
+Silent and unreachable members are removed only as far as this rule allows. ``admission`` decides which workers join.
+
+A view is *formed* when each member was in the last formed view or has reported in this view that it holds the state,
+and at least one has reported so. Membership in the last formed view alone is not enough: the only remaining member may
+have just died, and a leaving worker would then exit with the last copy of the state.
+
+A member *leaves* because the cluster state requires it (`ClusterState.sends_away`, after `orch scale` or `orch drain`)
+or because it received SIGTERM. After SIGTERM its slot is still wanted, and a new incarnation follows. The worker
+confirms in its status that it is leaving.
+
+1. The next view omits it if another member of the formed view is alive, and the others continue at once. If it holds
+   strategy or optimizer state that the others lack, it first hands that over in an intermediate view (`View.leaving`),
+   in which it gets no shards; strategy state moves with the shards.
+2. It keeps its state until the view without it is formed. Then it is *gone* and exits with code 0, which is neither a
+   failure nor a restart.
+3. If all members of that view die first, it is taken back into a view that starts from its state. It exits if another
+   worker turns out to be further ahead, or if the dead members saved a newer state (`stepper.LookBack`).
+4. If all holders of the state leave, one stays until a new incarnation has the state. `orch drain` waits as long as
+   that takes; after SIGTERM, `save_before_exit` decides.
+
+Only view 1 names holders of State(0) (`View.origin`), and it is formed at once. Any later fresh view is formed when its
+members report. So is the first view of a resumed job, in which some members may not have read a checkpoint.
+"""
+
+import heapq
+from collections.abc import Iterable, Mapping, Sequence, Set
+from dataclasses import dataclass, replace
+
+from orch_core.contracts.cluster_state import (
+    Cause,
+    ClusterState,
+    Failure,
+    IncarnationState,
+    View,
+    ViewMember,
+)
+from orch_core.contracts.ids import (
+    Step,
+    ViewNumber,
+    WorkerId,
+    slot_and_incarnation,
+    worker_order,
+    workers_in,
+)
+from orch_core.contracts.job import UNHEARD, JobStatus
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.protocol.leader.admission import joiners, ready
+from orch_runtime.protocol.leader.failure_detector import (
+    SILENCE_S,
+    STALE_S,
+    BrokenLinks,
+    Observed,
+    TrainingPoint,
+    broken_links,
+    can_be_spared,
+    count_ownerless,
+    death_of,
+    doubtful_until,
+    holds_state,
+    is_stale,
+    leaves,
+    reached,
+    silent_at,
+    training_point_of,
+    without,
+)
+from orch_runtime.protocol.leader.host_partitions import conclusive, larger_sides, silence_judged_at
+from orch_runtime.protocol.leader.recutting import stays_until
+from orch_runtime.protocol.leader.slot_assignment import without_device
+from orch_runtime.protocol.sharding.optimizer_holders import lost
+
+START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker reported or became ready
+# additional wait if a missing worker's host, which may be booting, could have a newer checkpoint
+NEWEST_PATIENCE_S = 60.0
+HAND_OVER_S = 30.0  # for a drained worker, whose strategy state may have to wait for a slow step
+BLAMELESS_S = 0.02  # a broken view for which no member is responsible is replaced after this long
+BLAMELESS_MAX_S = 1.0  # ... doubled each time in a row up to this, in case a link breaks at once each time
+LISTED_LIMIT = 64  # parts of a view's reason
+PEERS_LISTED_LIMIT = 16  # unreachable peers in one part
+BLAME_S = STALE_S  # the wait if a member may be at fault: by then all have reported or are stale
+
+
+def next_view(
+    cluster_state: ClusterState, observed: Observed, now: float, wall: float
+) -> tuple[ClusterState, float | None]:
+    """Install a new view if the membership must change. Return the cluster state and when to check again."""
+    view = cluster_state.view
+    waiting = ready(cluster_state, observed)
+    if view is None:
+        if cluster_state.stop:
+            how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+            return replace(cluster_state, status=how), None
+        return _begin(cluster_state, waiting, observed, now, wall)
+    change = _removals(cluster_state, view, observed, now)
+    stay = [m for m in view.members if m.worker not in change.out]
+    if not stay and cluster_state.stop:
+        how = JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED
+        return replace(cluster_state, status=how), None
+    lacking = change.out and lost(s.owned for m in stay if (s := observed.status(m.worker)) and s.applied is not None)
+    if (change.restart or lacking) and (back := _departing_holders(cluster_state, view, observed)):
+        stay = [*back, *stay]  # they exit if another member is further ahead: see `_removals`
+        change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
+    if not stay:
+        return _start(cluster_state, waiting, observed, now, wall, "all workers had died")
+    new: list[ViewMember] = []
+    if waiting:
+        room = len(cluster_state.seats) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
+        new = joiners(cluster_state, observed, stay, max(0, room), now, wall)
+    reasons = list(change.out.values())
+    cause = change.cause
+    if cause is None and new and cluster_state.formed == view.number:
+        cause = Cause.JOIN
+    if cause is None:
+        return cluster_state, change.again
+    reasons += [f"{m.worker} joins" for m in new]
+    if cause is Cause.BROKEN:
+        reasons.insert(0, "a connection broke, but all workers are alive")
+    if not reasons:
+        reasons.append(f"{', '.join(change.leaving)} leaves as soon as others have taken over what only it has")
+    members, joined = (*stay, *new), len(new)
+    reason = _listed(reasons, "; ", LISTED_LIMIT)
+    nobody_found_one = view.fresh and not view.rereads and cluster_state.formed != view.number
+    may_be_saved = bool(
+        cluster_state.checkpoints or (cluster_state.job.checkpoint and cluster_state.formed)
+    )  # the last member may have saved a checkpoint
+    rereads = change.restart and may_be_saved and not nobody_found_one
+    cluster_state = install(
+        *(cluster_state, members, cause, reason, observed, wall),
+        fresh=change.restart,
+        joined=joined,
+        rereads=rereads,
+        leaving=change.leaving,
+    )
+    if change.out and (count := count_ownerless((m.worker for m in stay), observed)):
+        gone = f"only {', '.join(change.out)} had the optimizer state of {count} parameter{'s' * (count > 1)}"
+        then = (
+            "continue from the newest checkpoint"
+            if cluster_state.named_checkpoints
+            else "start from the beginning, because there is no checkpoint"
+        )
+        cluster_state = cluster_state.told(wall, "lost", f"{gone}: all workers {then}")
+    return cluster_state, change.again
+
+
+def _listed(parts: Sequence[str], separator: str, limit: int) -> str:
+    """Join the first `limit` parts, and count the others."""
+    return separator.join(parts if len(parts) <= limit else (*parts[:limit], f"{len(parts) - limit} more"))
+
+
+def _begin(
+    cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float
+) -> tuple[ClusterState, float | None]:
+    """Install the job's first view once enough workers are ready, starting from any checkpoint that they have read."""
+    begins = max(
+        (training_point_of(observed.workers[m.worker].status) for m in ready), default=TrainingPoint(Step(0), 0)
+    )
+    if not begins.step:
+        return _start(cluster_state, ready, observed, now, wall, "the first view")
+    reason = f"the first view, which continues from a checkpoint with step {begins.made}"
+    cluster_state = replace(
+        cluster_state, reached=begins.step, reached_evaluations=begins.evaluations, resumed_at=begins.made
+    )
+    return _start(cluster_state, ready, observed, now, wall, reason)
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """A pending membership change: the members to remove with a reason for each, and the most serious cause."""
+
+    out: Mapping[WorkerId, str]
+    cause: Cause | None
+    restart: bool = False  # no member is known to hold training state
+    again: float | None = None
+    leaving: tuple[WorkerId, ...] = ()  # members that stay until they have handed over state that only they hold
+
+
+def _departing_holders(cluster_state: ClusterState, view: View, observed: Observed) -> list[ViewMember]:
+    """Return the leaving workers that the current view omits but that still hold state, because it is not formed."""
+    return [
+        ViewMember(p.worker, s.address if (s := observed.status(p.worker)) else p.address)
+        for p in cluster_state.places
+        if p.state is IncarnationState.LEAVING
+        and p.worker not in view.worker_set
+        and p.worker not in cluster_state.dead_set
+    ]
+
+
+def _start(
+    cluster_state: ClusterState, ready: list[ViewMember], observed: Observed, now: float, wall: float, reason: str
+) -> tuple[ClusterState, float | None]:
+    """Install a fresh view of ready workers: the job's first, or a restart after all members have died.
+
+    The view starts when all workers are ready, or when enough are and no other has arrived for a while. It waits longer
+    if none of them has read the newest checkpoint, because a missing worker may be able to.
+    """
+    if not ready:
+        return cluster_state, None
+    expected = max(
+        cluster_state.job.min_workers, len(cluster_state.seats) - without_device(cluster_state, observed, now)
+    )
+    if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(
+        observed.workers[m.worker].status.applied is None for m in ready
+    ):
+        if len(ready) < expected:
+            tell_at = max(observed.workers[m.worker].phase_since for m in ready) + START_PATIENCE_S
+            return (cluster_state, tell_at) if now < tell_at else (_waiting_for_all(cluster_state, wall), None)
+        statuses = [observed.workers[m.worker].status for m in ready]
+        unread = next((status.unread for status in statuses if status.unread), "")
+        if unread or (cluster_state.job.resume and not cluster_state.job.auto_resume):
+            failure = _nothing_to_resume(ready[0].worker, unread, wall)
+            return replace(cluster_state, failure=failure, status=JobStatus.FAILED), None
+    if len(ready) < expected:
+        patience = _last_arrival_at(ready, cluster_state, observed) + START_PATIENCE_S
+        statuses = [observed.workers[m.worker].status for m in ready]
+        if cluster_state.checkpoints and all(s.applied is None or s.read_older for s in statuses):
+            patience += NEWEST_PATIENCE_S
+        if now < patience or workers_in(m.worker for m in ready) < cluster_state.job.min_workers:
+            return cluster_state, patience if now < patience else None
+    first = cluster_state.view is None
+    cause = Cause.START if first else Cause.RESTART
+    members = tuple(ready[: len(cluster_state.seats)])
+    found = any(observed.workers[m.worker].status.applied is not None for m in members)
+    return install(cluster_state, members, cause, reason, observed, wall, fresh=True, rereads=found), None
+
+
+def _last_arrival_at(ready: list[ViewMember], cluster_state: ClusterState, observed: Observed) -> float:
+    """Return when a worker last became ready or, at the job's start, when a slot's first worker began to report."""
+    workers = [member.worker for member in ready]
+    if cluster_state.view is None:
+        workers += [worker for worker in observed.workers if slot_and_incarnation(worker)[1] == 1]
+    return max(observed.workers[worker].phase_since for worker in workers)
+
+
+def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
+    """Add the event that the job is waiting for all workers, unless it is already present."""
+    text = f"waiting for all {len(cluster_state.seats)} workers: the host of one that is missing may have a checkpoint"
+    return (
+        cluster_state
+        if any(event.text == text for event in cluster_state.events)
+        else cluster_state.told(wall, "waiting", text)
+    )
+
+
+def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
+    """Return the failure for a job that should resume but has no readable checkpoint.
+
+    `unread` explains why a checkpoint that may exist could not be read; starting over would then discard training.
+    """
+    if unread:
+        message = f"no worker can read a checkpoint ({unread}): mend that, and start the job again with --resume"
+        return Failure(worker, "exit", message, at=wall)
+    message = "no worker has found a checkpoint: --auto-resume in place of --resume begins a job that has none"
+    return Failure(worker, "configuration", message, exit_code=2, at=wall)
+
+
+def _has_successor(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    """Return whether a new incarnation will fill the worker's slot after it exits.
+
+    If all holders of the state leave, one stays until a new incarnation has taken over the state. That must not be a
+    worker whose own slot the new incarnation needs, because a slot has one process at a time.
+    """
+    return slot_and_incarnation(worker)[0] in cluster_state.seat_set
+
+
+def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: float) -> _Change:
+    """Determine which members to remove from the current view and why, subject to the module's keep rule."""
+    out: dict[WorkerId, str] = {w: death_of(w, observed) for w in view.workers if w in cluster_state.dead_set}
+    cause = Cause.DEATH if out else None
+    living = [w for w in view.workers if w not in out]
+    # If a worker that was leaving is back in this view, membership of the formed view proves nothing until this one is
+    # formed.
+    leavers = {p.worker for p in cluster_state.places if p.state is IncarnationState.LEAVING}
+    restarting = cluster_state.begins_anew and not leavers.isdisjoint(living)
+    survivors = set() if restarting else set(living).intersection(cluster_state.formed_members)
+    restart = False
+    if not survivors:
+        survivors = _furthest({w for w in living if holds_state(w, observed)}, observed)
+        if not survivors:
+            restart, survivors = True, set(living)
+    silent_from = {w: silent_at(w, observed) for w in living}
+    spared_until = silence_judged_at(view, silent_from, now)
+    silent = [w for w, at in silent_from.items() if now >= at and spared_until is None]
+    # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
+    heard_in = {w for w in living if (s := observed.status(w)) and s.view == view.number}
+    unheard = set(living) - heard_in if restarting else set()
+    kept_silent = set(silent) if restart or not survivors - set(silent) else set()
+    for worker in silent:
+        if worker not in kept_silent and worker not in unheard:
+            out[worker] = f"{worker} was silent for {SILENCE_S:.0f} s"
+            cause = cause or Cause.SILENCE
+    survivors -= set(out)
+    links = broken_links(view, observed, {*out, *kept_silent, *unheard})
+    links, reported_at = conclusive(links, view, observed, now) if spared_until is None else ({}, spared_until)
+    links, judged_at = _decidable_pairs(links, observed, now)
+    judged_at = judged_at or reported_at
+    may_go = heard_in if restart else set(living)
+    for loser, reason in _pair_losers(links, view, survivors, may_go, observed, now):
+        out[loser] = reason
+        survivors.discard(loser)
+        cause = cause or Cause.UNREACHABLE
+    replaced = {w for w in survivors if leaves(w, cluster_state, observed) and _has_successor(w, cluster_state)}
+    held_up: list[WorkerId] = []
+    hand_over_until: list[float] = []
+    present, lasting = set(living) - set(out), survivors - replaced
+    for worker in () if restart or restarting else living:
+        status = observed.status(worker)
+        others = _has_other(survivors if worker in replaced else lasting, worker)
+        falls_back = None if worker in out or status is None else status.fallback
+        if falls_back and (until := stays_until(worker, survivors, cluster_state, observed, now)) is not None:
+            hand_over_until.append(until)
+            held_up += [] if falls_back.is_adopted else [worker]  # its hello in the next view tells the others
+        elif worker not in out and status is not None and status.leaving and others:
+            until = _hands_over_until(worker, present, cluster_state, observed, now)
+            if until is not None or not can_be_spared(worker, present, view, observed):
+                hand_over_until += [] if until is None else [until]
+                held_up.append(worker)
+                continue
+            out[worker] = f"{worker} leaves"
+            for members in (survivors, lasting, present):
+                members.discard(worker)
+            cause = cause or Cause.LEAVE
+    if not {*held_up} <= {*view.leaving}:
+        cause = cause or Cause.LEAVE  # the next view tells the others what to take over
+    again = min((at for w, at in silent_from.items() if w not in out and now < at), default=None)
+    again = min((t for t in (again, judged_at, *hand_over_until) if t is not None), default=None)
+    if cause is None:
+        cause, blameless = _blameless(cluster_state, view, observed, now, accused=judged_at is not None)
+        again = min((t for t in (again, blameless) if t is not None), default=None)
+    return _Change(out, cause, restart and cause is not None, again, tuple(held_up))
+
+
+def _has_other(workers: Set[WorkerId], worker: WorkerId) -> bool:
+    return len(workers) > (worker in workers)
+
+
+def _hands_over_until(
+    worker: WorkerId, present: set[WorkerId], cluster_state: ClusterState, observed: Observed, now: float
+) -> float | None:
+    """Return the time until which a leaving member stays to hand over its shards' strategy state.
+
+    Returns None if it has no such state, no other member stays, no member is training, or the time is up. The state is
+    not worth being killed for, so the limit after SIGTERM is short.
+    """
+    heard = observed.workers[worker]
+    if not heard.status.has_shard_state:
+        return None
+    statuses = (status for member in present if (status := observed.status(member)))
+    trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
+    stays = any(member != worker and not leaves(member, cluster_state, observed) for member in present)
+    if not trains or not stays:
+        return None
+    patience_s = HAND_OVER_S if cluster_state.sends_away(worker) else cluster_state.job.grace_s / 4
+    until = (now if heard.leaving_since is None else heard.leaving_since) + patience_s
+    return until if now < until else None
+
+
+def _furthest(holders: set[WorkerId], observed: Observed) -> set[WorkerId]:
+    """Return the holders of state that are at most one step behind the most advanced one."""
+    applied = {w: s.applied for w in holders if (s := observed.status(w)) and s.applied is not None}
+    furthest = max(applied.values(), default=0)
+    return {w for w, step in applied.items() if step >= furthest - 1}
+
+
+def _decidable_pairs(links: BrokenLinks, observed: Observed, now: float) -> tuple[BrokenLinks, float | None]:
+    """Return the broken pairs that can be judged now, and the time at which to check the others.
+
+    A member that has just missed a heartbeat gets time to report or become stale: a leader that was itself stalled may
+    read the accuser's status first, and would remove the healthy member. A member that has just come back gets time to
+    exchange hellos, because the reports about it date from its absence.
+    """
+    waits = {w: t for w in links if (t := doubtful_until(w, observed, now)) is not None}
+    return without(links, {*waits}), min(waits.values(), default=None)
+
+
+def _pair_losers(
+    links: BrokenLinks,
+    view: View,
+    survivors: set[WorkerId],
+    may_go: set[WorkerId],
+    observed: Observed,
+    now: float,
+) -> Iterable[tuple[WorkerId, str]]:
+    """Yield one member to remove, with the reason, from each pair that cannot reach each other.
+
+    A stopped or stale member goes first, then one that is not on the larger side of a cut between hosts, then the one
+    in the most broken pairs, then the most junior. The last of the `survivors` always stays, and the next candidate
+    goes instead. But if that member is stale, its pairs wait until it reports or becomes silent, because removing its
+    peer would not help.
+    """
+    survivors, stale = set(survivors), {w for w in links if is_stale(w, observed, now)}
+    links = without(links, {w for w in stale if not _has_other(survivors, w)})
+    seniority, gone = {w: i for i, w in enumerate(view.workers) if w in links}, set[WorkerId]()
+    order = {w: i for i, w in enumerate(sorted(links, key=worker_order))}
+    spared = larger_sides(links, view)
+
+    def rank(worker: WorkerId, pairs: int) -> tuple[bool, bool, int, int, WorkerId]:
+        return worker not in stale, worker in spared, -pairs, -seniority[worker], worker
+
+    candidates = sorted(rank(w, len(links[w])) for w in links)  # a heap; removals only move a candidate further back
+    while candidates:
+        loser = (queued := heapq.heappop(candidates))[-1]
+        peers = links[loser] - gone
+        if not (peers and loser in may_go and _has_other(survivors, loser)):
+            continue
+        if queued != rank(loser, len(peers)):
+            heapq.heappush(candidates, rank(loser, len(peers)))
+            continue
+        gone.add(loser)
+        survivors.discard(loser)
+        ordered = sorted(peers, key=order.__getitem__)
+        others = _listed(ordered, ", ", PEERS_LISTED_LIMIT)
+        yield loser, f"{loser} and {others} cannot reach each other"
+
+
+def _blameless(
+    cluster_state: ClusterState, view: View, observed: Observed, now: float, *, accused: bool
+) -> tuple[Cause | None, float | None]:
+    """Decide whether to replace a broken view for which no member is at fault with one that has the same members.
+
+    Returns (Cause.BROKEN, None) if so, and otherwise (None, the time at which to check again, if any). The wait doubles
+    with each such view in a row.
+
+    The wait is longer while a member may still be at fault. An `accused` member may not have been judged yet. And if a
+    link fails in one direction, one end sees only a reset and reports first, while only the other end knows the cause.
+    """
+    since = [
+        heard.broken_since
+        for w in view.workers
+        if (heard := observed.workers.get(w)) and heard.status.broken == view.number and heard.broken_since is not None
+    ]
+    if not since:
+        return None, None
+    in_a_row = 0
+    for earlier in reversed([*(past.view for past in cluster_state.past_views), *cluster_state.views]):
+        if earlier.cause is not Cause.BROKEN or earlier.at_step != view.at_step:
+            break
+        in_a_row += 1
+    patience = min(BLAMELESS_S * 2**in_a_row, BLAMELESS_MAX_S)
+    if accused or _unheard_ends(view, observed):
+        patience = BLAME_S
+    due = min(since) + patience
+    return (Cause.BROKEN, None) if now >= due else (None, due)
+
+
+def _unheard_ends(view: View, observed: Observed) -> set[WorkerId]:
+    """Return the members at the other end of a broken link that have not yet reported this view as broken."""
+    statuses = {w: s for w in view.workers if (s := observed.status(w)) and s.view == view.number}
+    named = {peer for s in statuses.values() if s.broken == view.number for peer in s.broken_peers}
+    return {w for w in named & statuses.keys() if statuses[w].broken != view.number}
+
+
+def install(
+    cluster_state: ClusterState,
+    members: tuple[ViewMember, ...],
+    cause: Cause,
+    reason: str,
+    observed: Observed,
+    wall: float,
+    *,
+    fresh: bool,
+    joined: int = 0,
+    rereads: bool = False,
+    leaving: tuple[WorkerId, ...] = (),
+) -> ClusterState:
+    """Return the cluster state with a new view of `members` appended, along with its event."""
+    number = _next_number(cluster_state)
+    stands = reached(cluster_state, observed)
+    workers = tuple(m.worker for m in members)
+    begins = workers if number == 1 and not stands.step else ()  # otherwise the job is resuming
+    origin = begins if fresh else cluster_state.view.origin if cluster_state.view else ()
+    view = View(
+        number=number,
+        members=members,
+        cause=Cause.RESTART if fresh and number > 1 else cause,
+        reason=reason,
+        at_step=stands.made,
+        at_s=round(wall - cluster_state.started_at, 3),
+        fresh=fresh,
+        origin=origin,
+        joined=joined,
+        shards=(cluster_state.cut.shards if cluster_state.cut else cluster_state.job.shards) if fresh else 0,
+        leaving=leaving,
+        rereads=rereads,
+    )
+    cluster_state = replace(cluster_state.with_view(view), reached=stands.step, reached_evaluations=stands.evaluations)
+    text = f"view {number}: {', '.join(workers)} ({reason})"
+    return cluster_state.told(wall, "view", text, view=number, step=view.at_step)
+
+
+def _next_number(cluster_state: ClusterState) -> ViewNumber:
+    last = 0 if cluster_state.view is None else cluster_state.view.number
+    return ViewNumber(max(last, cluster_state.forgotten[1] if cluster_state.forgotten is not None else 0) + 1)
+
+
+def form(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Mark the current view as formed if its members are known to hold the state, and count any lost steps."""
+    view = cluster_state.view
+    if view is None or cluster_state.formed == view.number:
+        return cluster_state
+    statuses = {w: observed.status(w) for w in view.workers}
+    first = view.number == 1 and bool(view.origin)
+    if not first and not any(s is not None and s.opened == view.number for s in statuses.values()):
+        return cluster_state  # a leaving worker waits until a member has reported that it holds the state
+    were_formed = {*cluster_state.formed_members}
+    for worker in view.workers:
+        status = statuses[worker]
+        reported = status is not None and status.opened == view.number
+        if not (first or reported or (not view.fresh and worker in were_formed)):
+            return cluster_state
+    lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
+    if cluster_state.loses_steps:
+        begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
+        lost, stands = max(0, stands.made - begins.made), begins
+    cluster_state = replace(
+        cluster_state,
+        formed=view.number,
+        formed_members=view.workers,
+        lost_steps=cluster_state.lost_steps + lost,
+        reached=stands.step,
+        reached_evaluations=stands.evaluations,
+    )
+    if lost:
+        text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
+        cluster_state = cluster_state.told(wall, "lost", text, view=view.number)
+    return cluster_state.told(wall, "formed", f"view {view.number} is formed", view=view.number)
+
+
+def _begins(status: WorkerStatus) -> TrainingPoint:
+    """Return the point in training at which a member began its view.
+
+    The member may have advanced since, so the number of evaluations is an upper bound.
+    """
+    now = training_point_of(status)
+    return (
+        now
+        if status.opened_step is None
+        else TrainingPoint(status.opened_step, min(status.opened_step, now.evaluations))
+    )

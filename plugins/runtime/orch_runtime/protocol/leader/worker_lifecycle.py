@@ -1,0 +1,250 @@
+"""The leader's bookkeeping of worker starts and deaths, based on the statuses of workers and agents.
+
+Each slot is filled by one incarnation after another. A worker is known to be dead when its agent has reaped the
+process, or when a later incarnation of its slot reports. With several agents, the latter proves nothing about a worker
+that was already removed, which may only be partitioned. The cluster state records which shard a worker was computing
+when a signal killed it; a shard in which three workers have died that way fails the job as *poison*.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import (
+    HAS_LEFT,
+    RECOVERIES_KEPT,
+    ClusterState,
+    Death,
+    Ending,
+    Event,
+    Failure,
+    IncarnationState,
+    Slot,
+    amended,
+)
+from orch_core.contracts.ids import GlobalStep, Shard, WorkerId, slot_and_incarnation, worker_order
+from orch_core.contracts.status import Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.protocol.leader.failure_detector import Observed, death_of, end_of, leaves, reached
+from orch_runtime.protocol.leader.slot_assignment import is_superseded
+from orch_runtime.protocol.worker.member import EVICTED, is_failure
+
+POISON_DEATHS = 3
+DEATHS_KEPT = 32
+REACHED_EVERY_S = 1.0  # progress is committed this often: a new leader may count `lost_steps` wrong by as much
+
+
+def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Update the cluster state from statuses: incarnations, deaths, first failure, stop, progress and recoveries."""
+    cluster_state = _record_exits(
+        cluster_state, observed, wall
+    )  # first, because a later incarnation would prove the death but lose its details
+    cluster_state = _record_incarnations(cluster_state, observed)
+    cluster_state = _record_exits(cluster_state, observed, wall)
+    cluster_state = _asked_to_stop(cluster_state, observed, wall)
+    if cluster_state.failure is None:
+        failures = [r.failure for r, _ in observed.reports() if r.failure]
+        failures += [h.status.failure for h in observed.workers.values() if h.status.failure]
+        failures += [h.status.failure for h in observed.agents.values() if h.status.failure]
+        failures += list(_poison(cluster_state, observed))
+        if failures:
+            cluster_state = replace(cluster_state, failure=min(failures, key=lambda f: f.at))
+    if cluster_state.first_step_at is None:
+        firsts = [h.status.first_step_at for h in observed.workers.values() if h.status.first_step_at is not None]
+        cluster_state = amended(cluster_state, first_step_at=min(firsts, default=None))
+    step, evaluations = reached(cluster_state, observed)
+    if step > cluster_state.reached and wall - cluster_state.reached_at >= REACHED_EVERY_S:
+        cluster_state = replace(cluster_state, reached=step, reached_evaluations=evaluations, reached_at=wall)
+    return _recoveries(cluster_state, observed)
+
+
+def _record_incarnations(cluster_state: ClusterState, observed: Observed) -> ClusterState:
+    """Record the newest incarnation of each slot, and mark the one that it replaces as dead where that is certain."""
+    seen = {*observed.workers, *(r.worker for r, _ in observed.reports())} - cluster_state.slot_of.keys()
+    if not seen:
+        return cluster_state
+    newest, relevant = dict(cluster_state.slots_by_id), _relevant(cluster_state)
+    dead, restarts = list(cluster_state.dead), cluster_state.restarts
+    for worker in sorted(seen, key=worker_order):
+        slot, incarnation = slot_and_incarnation(worker)
+        known = newest.get(slot)
+        if (known is not None and slot_and_incarnation(known.worker)[1] >= incarnation) or is_superseded(
+            worker, cluster_state
+        ):
+            continue
+        if known is not None:
+            is_dead = known.worker in cluster_state.dead_set
+            if cluster_state.forgotten is not None and known.worker in _members(cluster_state) and not is_dead:
+                continue  # whether it has really left the job is not known yet
+            # If the slot moved to another agent, the earlier incarnation may only be partitioned.
+            proves = known.state is not IncarnationState.GONE or not cluster_state.assignments
+            if proves and not is_dead and known.worker in relevant:
+                dead.append(known.worker)
+            restarts += _was_failure(known, observed)
+        newest[slot] = Slot(slot, worker, IncarnationState.STARTING)
+    slots = tuple(sorted(newest.values(), key=lambda p: worker_order(p.worker)))
+    return amended(cluster_state, places=slots, dead=tuple(dead), restarts=restarts)
+
+
+def _was_failure(slot: Slot, observed: Observed) -> bool:
+    """Return whether replacing the slot's current incarnation counts as a restart."""
+    found = observed.report(slot.worker)
+    code = found[0].exit_code if found else None
+    return is_failure(code) and (slot.ended is None or slot.ended.is_failure)
+
+
+def _relevant(cluster_state: ClusterState) -> set[WorkerId]:
+    """Return the workers whose death still matters: members of the formed or current view, and each slot's newest."""
+    view = cluster_state.view
+    return {*cluster_state.formed_members, *(view.workers if view else ()), *cluster_state.slot_of}
+
+
+def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Record in the cluster state the worker exits that agents report."""
+    exits = [report for report, _ in observed.reports() if report.state is ProcessState.EXITED]
+    if not exits and not cluster_state.dead:
+        return cluster_state
+    dead, ended = dict.fromkeys(cluster_state.dead), dict.fromkeys(cluster_state.ended)  # ordered sets
+    deaths, events, finished = list(cluster_state.deaths), [], cluster_state.finished
+    members, relevant = _members(cluster_state), _relevant(cluster_state)
+    for report in exits:
+        if report.worker in ended:
+            continue
+        if report.exit_code == 0 and report.agreed and finished is None and report.worker in members:
+            text = f"training ended after {report.agreed.steps} steps, while there was no leader"
+            finished = report.agreed
+            events.append(Event(wall, "finished", text))
+        if report.exit_code == 0 and finished is not None and report.worker in members:
+            ended[report.worker] = None  # only members have the final state
+        if report.worker in members and _may_know_forgotten_view(report, cluster_state):
+            continue
+        if report.worker in dead or report.worker not in relevant:
+            continue
+        dead[report.worker] = None
+        expected = report.exit_code == 0 or was_sent_away(report.worker, cluster_state)
+        kind = "exited" if expected else "died"
+        events.append(Event(wall, kind, f"{report.worker} {end_of(report)}", report.worker))
+        if report.exit_code is not None and report.exit_code < 0 and report.note is not None:
+            stuck = [s for s in cluster_state.stuck if s.worker == report.worker and s.replaced]
+            if not any(s.device for s in stuck):  # `hang_detector` counts those
+                deaths.append(Death(report.worker, report.note.step, report.note.shard, bool(stuck)))
+    return amended(
+        cluster_state.with_events(events),
+        finished=finished,
+        dead=tuple(w for w in dead if w in relevant),
+        deaths=tuple(deaths[-DEATHS_KEPT:]),
+        ended=tuple(ended),
+    )
+
+
+def _members(cluster_state: ClusterState) -> frozenset[WorkerId]:
+    return frozenset() if cluster_state.view is None else cluster_state.view.worker_set
+
+
+def _may_know_forgotten_view(report: ProcessReport, cluster_state: ClusterState) -> bool:
+    """Return whether a dead worker may have joined a view that the only coordinator lost with its log."""
+    if cluster_state.forgotten is None:
+        return False
+    last_known, unused = cluster_state.forgotten
+    return report.saw is None or last_known < report.saw <= unused
+
+
+def was_sent_away(worker: WorkerId, cluster_state: ClusterState) -> bool:
+    """Return whether the worker was asked to leave before becoming a member, so that its exit is not a failure."""
+    waits = (IncarnationState.STARTING, IncarnationState.READY)
+    slot = cluster_state.slot_of.get(worker)
+    return slot is not None and slot.state in waits and cluster_state.sends_away(worker)
+
+
+def _poison(cluster_state: ClusterState, observed: Observed) -> Iterable[Failure]:
+    by_shard: dict[tuple[GlobalStep, Shard], list[Death]] = {}
+    for death in cluster_state.deaths:
+        by_shard.setdefault((death.step, death.shard), []).append(death)
+    for (step, shard), deaths in by_shard.items():
+        if len(deaths) >= POISON_DEATHS:
+            workers = [death.worker for death in deaths]
+            found = observed.report(workers[-1])
+            note = found[0].note if found is not None else None
+            did, hint = "died", "check its samples, and the memory that they need"
+            if any(death.stuck for death in deaths):
+                did, hint = "hung or died", "check its samples, and what the script waits for there"
+            yield Failure(
+                worker=workers[-1],
+                kind="poison",
+                message=(
+                    f"{len(workers)} workers in a row ({', '.join(workers)}) {did} in shard {shard} of step {step}: "
+                    f"{hint}"
+                ),
+                step=step,
+                shard=shard,
+                samples=note.samples if note is not None else (),
+            )
+
+
+def _asked_to_stop(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    if cluster_state.stop:
+        return cluster_state
+    asked = next((h.status.stop for h in observed.agents.values() if h.status.stop), "")
+    return stop(cluster_state, asked, wall) if asked else cluster_state
+
+
+def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
+    return replace(cluster_state, stop=how).told(wall, "stop", f"the job ends after its current step ({how})")
+
+
+def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState:
+    known = {r.view for r in cluster_state.recoveries}
+    recoveries = list(cluster_state.recoveries)
+    news = [w for w, heard in observed.workers.items() if (r := heard.status.recovery) and r.view not in known]
+    for worker in sorted(news, key=worker_order):
+        recovery = observed.workers[worker].status.recovery
+        if recovery is not None and recovery.view not in known and recovery.cause.is_failure:
+            known.add(recovery.view)
+            recoveries.append(recovery)
+    return amended(cluster_state, recoveries=tuple(recoveries[-RECOVERIES_KEPT:]))
+
+
+def updated_slots(cluster_state: ClusterState, observed: Observed) -> tuple[Slot, ...]:
+    members = _members(cluster_state)
+    return tuple(
+        _updated_slot(p, cluster_state, members, observed.status(p.worker), observed) for p in cluster_state.places
+    )
+
+
+def _updated_slot(
+    slot: Slot,
+    cluster_state: ClusterState,
+    members: frozenset[WorkerId],
+    status: WorkerStatus | None,
+    observed: Observed,
+) -> Slot:
+    found = observed.report(slot.worker)
+    host, address = (status.host, status.address) if status else (slot.host, slot.address)
+    if found and cluster_state.assignments:
+        host = found[1].status.host  # the name that the user gave the agent's host
+    pid = status.pid if status else found[0].pid if found else slot.pid
+    if slot.state is IncarnationState.GONE:
+        return slot
+    if slot.worker in cluster_state.dead_set:
+        why, ended = death_of(slot.worker, observed), Ending.DIED
+        if was_sent_away(slot.worker, cluster_state):
+            why, ended = HAS_LEFT, Ending.LEFT
+        if found is not None and found[0].exit_code == EVICTED:
+            why, ended = f"evicted: {why}", Ending.EVICTED  # its agent stops reporting it once it has read this
+        return amended(slot, state=IncarnationState.GONE, why=why, ended=ended)
+    if slot.state in (IncarnationState.MEMBER, IncarnationState.LEAVING) and slot.worker not in members:
+        if not (slot.state is IncarnationState.LEAVING or (status is not None and status.leaving)):
+            return amended(
+                slot, state=IncarnationState.GONE, why="removed, because it could not be reached", ended=Ending.EVICTED
+            )
+        if cluster_state.view is not None and cluster_state.formed != cluster_state.view.number:
+            return amended(slot, state=IncarnationState.LEAVING)  # until the others are known to hold the state
+        return amended(slot, state=IncarnationState.GONE, why=HAS_LEFT, ended=Ending.LEFT)
+    if slot.worker in members:
+        goes = slot.state is IncarnationState.LEAVING or leaves(slot.worker, cluster_state, observed)
+        state = IncarnationState.LEAVING if goes else IncarnationState.MEMBER
+    elif status is not None and status.phase is Phase.READY:
+        state = IncarnationState.READY
+    else:
+        state = IncarnationState.STARTING
+    if (state, host, pid, address) == (slot.state, slot.host, slot.pid, slot.address):
+        return slot  # the usual case, in which even `amended` costs too much
+    return Slot(slot.id, slot.worker, state, host, pid, address, slot.why, slot.ended)

@@ -1,0 +1,205 @@
+"""The routes along which partial sums travel to be added, and along which the total returns to all members.
+
+No route changes the order of additions. A large tensor is split into chunks. The members on one host send their partial
+sums of a chunk to one of them, the host's *adder*, so a host whose shards form a subtree sends only one partial sum.
+The adders of `RADIX` neighbouring hosts send their sums to one of them, and so on, until one member has the total. It
+returns the same way. The roles rotate from chunk to chunk and from bucket to bucket, so every member moves about as
+many bytes as in a ring, but over O(log hosts) hops and links.
+
+A small tensor follows the view's fixed tree (`member_tree.py`), whose links exist anyway.
+
+An *island* is a set of members that add among themselves with a collective operation. Each then holds one slice of the
+island's partial sums, and exchanges it with the holders of that slice on other islands.
+"""
+
+import functools
+import math
+from collections.abc import Iterable, Sequence
+from itertools import pairwise
+from typing import NamedTuple
+
+from orch_runtime.protocol.sharding.member_tree import RADIX, Sets, member_tree
+from orch_runtime.protocol.sharding.summation_tree import Addition, Subtree, joined
+
+ALIGNED = 32  # slices start at multiples of this many elements
+CACHED_BUCKETS = 8192
+
+Sums = tuple[Subtree, ...]
+Held = tuple[Sums, ...]  # each member's partial sums
+
+
+class Route(NamedTuple):
+    """One member's part in summing one chunk: what it receives, adds and sends."""
+
+    inputs: tuple[tuple[int, Sums], ...]  # each sender, with the partial sums that it sends here
+    additions: tuple[Addition, ...]  # the additions of the inputs and this member's own partial sums
+    sums: Sums  # the partial sums that result
+    up: int | None = None  # the member that receives `sums` and returns the total; None: the total is computed here
+    down: tuple[int, ...] = ()  # the members to which this one sends the total
+    beside: tuple[int, ...] = ()  # members that receive this one's partial sums and compute the total themselves
+
+
+class Chunk(NamedTuple):
+    number: int
+    start: int  # an offset into this member's part of the tensor
+    stop: int
+    route: Route
+
+
+@functools.lru_cache(maxsize=1024)
+def along_tree(size: int, held: Held, hosts: Sets, me: int, shards: int) -> tuple[Chunk, ...]:
+    """Return a single chunk that travels only between neighbours in the view's tree.
+
+    If all members are roots, each sends its partial sums to all others, because one network hop is faster than two.
+    Otherwise the first root computes the total.
+    """
+    tree = member_tree(hosts)
+    if len(tree.roots) == len(held):
+        others = tree.other_roots(me)
+        route = _adding(held[me], [(other, held[other]) for other in others], None, shards)
+        return (Chunk(0, 0, size, route._replace(down=(), beside=others)),)
+    top, parent = tree.roots[0], tree.parents[me]
+    below = (*tree.children[me], *(tree.other_roots(me) if me == top else ()))
+    inputs = [(member, _sums(held, tree.branch(member), shards)) for member in below]
+    up = None if me == top else top if parent is None else parent
+    return (Chunk(0, 0, size, _adding(held[me], inputs, up, shards)),)
+
+
+@functools.lru_cache(maxsize=CACHED_BUCKETS)
+def by_hosts(size: int, most: int, held: Held, hosts: Sets, me: int, shards: int, bucket: int) -> tuple[Chunk, ...]:
+    """Split a tensor into chunks of at most `most` elements, each routed through one adder per host."""
+    rotation, edges = _rotation(held, hosts, me, shards), _edges(0, size, most)
+    return tuple(
+        Chunk(number, *edge, rotation.route(bucket * len(edges) + number)) for number, edge in enumerate(edges)
+    )
+
+
+@functools.lru_cache(maxsize=CACHED_BUCKETS)
+def by_islands(
+    size: int, most: int, held: Held, islands: Sets, me: int, shards: int, hosts: Sets, bucket: int
+) -> tuple[Chunk, ...]:
+    """Return the chunks of this member's slice, routed between the holders of that slice on all islands.
+
+    If islands differ in size, chunks are split at the slice boundaries of all of them. Islands that share one of
+    `hosts` add among themselves first.
+    """
+    sums, widths = _sums_by_island(held, islands, shards), {len(island): width(size, len(island)) for island in islands}
+    own = next(island for island in islands if me in island)
+    cuts = sorted({edge for members in widths for edge in slices(size, members)})
+    found: list[Chunk] = []
+    first = 0
+    for cut in pairwise(cuts):
+        edges = _edges(*cut, most)
+        rank, offset = divmod(cut[0], widths[len(own)])
+        if own[rank] == me:
+            ranks = tuple((members, cut[0] // its_width) for members, its_width in widths.items())
+            rotation, shift = _rotation(sums, _holders(islands, hosts, ranks), me, shards), offset - cut[0]
+            found += [
+                Chunk(number, start + shift, stop + shift, rotation.route(bucket * len(edges) + number))
+                for number, (start, stop) in enumerate(edges, first)
+            ]
+        first += len(edges)
+    return tuple(found)
+
+
+def width(size: int, members: int) -> int:
+    """Return the number of elements per slice on an island of `members`. The last slices may be shorter or empty."""
+    return -(-size // (members * ALIGNED)) * ALIGNED
+
+
+def slices(size: int, members: int) -> list[int]:
+    """Return the start offset of each member's slice, followed by the end of the last slice."""
+    return [min(size, member * width(size, members)) for member in range(members + 1)]
+
+
+class _Node(NamedTuple):
+    """A member, a host or a run of hosts, with the partial sums that leave it."""
+
+    sums: Sums
+    member: int = -1  # only for a single member
+    parts: "tuple[_Node, ...]" = ()
+    adding: "tuple[_Node, ...]" = ()  # the parts that take turns at adding: those with shards, if any has some
+
+
+class _Rotation:
+    """One member's routes through the hierarchy of members, hosts and runs of hosts, for each turn of the roles.
+
+    A turn has one digit for each level, which selects the part of a node that does the adding. All nodes of a level use
+    the same digit, so an adder talks to the members at the same position in the neighbouring nodes, and to few others.
+    """
+
+    def __init__(self, held: Held, hosts: Sets, me: int, shards: int) -> None:
+        self._own, self._shards = held[me], shards
+        at = next(index for index, host in enumerate(hosts) if me in host)
+        nodes = [_node([_Node(held[member], member) for member in host], shards) for host in hosts]
+        self._path = [(nodes[at], nodes[at].parts[hosts[at].index(me)])]  # by level: the node and part that hold `me`
+        self._bases = [max(len(node.adding) for node in nodes)]
+        while len(nodes) > 1:
+            part, at = nodes[at], at // RADIX
+            nodes = [_node(nodes[first : first + RADIX], shards) for first in range(0, len(nodes), RADIX)]
+            self._path.append((nodes[at], part))
+            self._bases.append(max(len(node.adding) for node in nodes))
+
+    def route(self, turn: int) -> Route:
+        inputs: list[tuple[int, Sums]] = []
+        for level, (node, mine) in enumerate(self._path):
+            if self._chosen(node, level, turn) is not mine:
+                return _adding(self._own, inputs, self._adder(node, level, turn), self._shards)
+            others = [(self._adder(part, level - 1, turn), part.sums) for part in node.parts if part is not mine]
+            inputs = others + inputs  # the total goes to the most distant first
+        return _adding(self._own, inputs, None, self._shards)
+
+    def _adder(self, node: _Node, level: int, turn: int) -> int:
+        return node.member if level < 0 else self._adder(self._chosen(node, level, turn), level - 1, turn)
+
+    def _chosen(self, node: _Node, level: int, turn: int) -> _Node:
+        """Return the part of `node` that adds in `turn`.
+
+        The lower digits are added to the level's own, so that it changes with every turn even in a short sequence. A
+        node with fewer parts than the level's largest spreads the surplus digits over all of its parts.
+        """
+        base, count = self._bases[level], len(node.adding)
+        upper, lower = divmod(turn, math.prod(self._bases[:level]))
+        digit = (upper + lower) % base
+        return node.adding[digit if digit < count else (upper // base * (base - count) + digit) % count]
+
+
+_rotation = functools.lru_cache(maxsize=64)(_Rotation)
+
+
+def _node(parts: Sequence[_Node], shards: int) -> _Node:
+    sums = joined([subtree for part in parts for subtree in part.sums], shards)[1]
+    return _Node(sums, parts=tuple(parts), adding=tuple(part for part in parts if part.sums) or tuple(parts))
+
+
+@functools.lru_cache(maxsize=64)
+def _sums_by_island(held: Held, islands: Sets, shards: int) -> Held:
+    """Return, for each member, the partial sums of its whole island."""
+    sums: dict[int, Sums] = {}
+    for island in islands:
+        sums |= dict.fromkeys(island, _sums(held, island, shards))
+    return tuple(sums[member] for member in range(len(held)))
+
+
+@functools.lru_cache(maxsize=64)
+def _holders(islands: Sets, hosts: Sets, ranks: tuple[tuple[int, int], ...]) -> Sets:
+    """Return one member of each island, grouped by host. `ranks` maps an island's size to that member's rank in it."""
+    rank = dict(ranks)
+    holders = {island[rank[len(island)]] for island in islands}
+    return tuple(here for host in hosts if (here := tuple(member for member in host if member in holders)))
+
+
+def _edges(start: int, stop: int, most: int) -> list[tuple[int, int]]:
+    return list(pairwise([*range(start, stop, most), stop]))
+
+
+def _adding(own: Sums, inputs: Sequence[tuple[int, Sums]], up: int | None, shards: int) -> Route:
+    if not inputs:
+        return Route((), (), own, up)
+    everything = [*own, *(subtree for _, subtrees in inputs for subtree in subtrees)]
+    senders = tuple(one for one in inputs if one[1])
+    return Route(senders, *joined(everything, shards), up, tuple(member for member, _ in inputs))
+
+
+def _sums(held: Held, members: Iterable[int], shards: int) -> Sums:
+    return joined([subtree for member in members for subtree in held[member]], shards)[1]

@@ -1,0 +1,321 @@
+"""The assignment of shards to members.
+
+All members compute the same assignment, because they know the same view, hellos and barriers. Hellos and barriers
+report each member's time per pass (its *cost*), and slow members get fewer shards. That changes only who computes what;
+the sum stays bitwise identical.
+"""
+
+import heapq
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate, pairwise
+
+from orch_core.contracts.cursor import Fallback
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId, is_server
+from orch_runtime.protocol.sharding.member_tree import RADIX, together
+
+ShardAssignment = tuple[tuple[Shard, ...], ...]  # by member, in the view's order
+MARGIN_PERCENT = 15  # a new assignment must save the slowest member at least this much time
+ALIGNING_PERCENT = 10  # the slowest member may take this much longer if hosts then send fewer partial sums
+IN_A_ROW = 3  # consecutive barriers that must favour a change, to filter out noise
+SETTLED, SETTLED_MAX = 8, 64  # steps between two changes, doubled each time; a member's first known cost ends the wait
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """A worker's progress through training when it sends its hello. It is never amended afterwards."""
+
+    applied: Step | None = None  # the last applied step; BEFORE_FIRST_STEP with State(0); None without a state
+    # for step applied + 1: groups of shards of which it holds only the sum
+    partials: tuple[tuple[Shard, ...], ...] = ()
+    computing: Shard | None = None  # the pass that is under way and may still end
+    shard_state: tuple[Shard, ...] = ()  # shards whose strategy state it holds, as of State(applied + 1)
+    cost: int = 0  # the duration of one of its passes in microseconds; 0: unknown
+    promised: tuple[Shard, ...] = ()  # the passes after that one, which it runs while the view forms
+    shards: int = 0  # the shard count of step applied + 1; 0: that of the view or the job
+    ended_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended step `applied`
+    summed_in: ViewNumber = ViewNumber(0)  # the view in whose barrier of step applied + 1 it has taken part
+    keeps: bool = False  # it keeps the sums of step `applied` to send them to a joiner
+    learns: bool = True  # step applied + 1 has gradients; one without them leaves strategy state as it is
+    owned: str = ""  # the parameters whose optimizer state it holds (`pack`); "": all members hold all of it
+    fallback: Fallback | None = None  # its script computes nothing more
+    applied_shards: int = 0  # the shard count of step `applied`; 0: it has not applied that step itself
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether the worker has computed, is computing or has promised a pass of step `applied + 1`."""
+        return bool(self.partials or self.promised) or self.computing is not None
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A transfer of a shard's strategy state to the shard's new member. `source` is None if that state is lost."""
+
+    shard: Shard
+    source: WorkerId | None
+    target: WorkerId
+
+
+def carriers(workers: Sequence[WorkerId], leaving: Collection[WorkerId] = (), hosts: Sequence[str] = ()) -> list[int]:
+    """Return the indices of the members that get shards, grouped by host.
+
+    Servers and leaving members are excluded unless no other member remains. Grouping by host lets each host's shards
+    add up to few partial sums.
+    """
+    able = [member for member, worker in enumerate(workers) if not is_server(worker)] or list(range(len(workers)))
+    if hosts:
+        kept = set(able)
+        able = [member for host in together(hosts) for member in host if member in kept]
+    gone = set(leaving)
+    return [member for member in able if workers[member] not in gone] or able
+
+
+def among(able: Sequence[int], assignment: ShardAssignment, members: int) -> ShardAssignment:
+    """Expand a shard assignment for the members at the indices `able` to one for all members."""
+    spread: list[tuple[Shard, ...]] = [()] * members
+    for member, carried in zip(able, assignment, strict=True):
+        spread[member] = carried
+    return tuple(spread)
+
+
+def even_assignment(members: int, shards: int) -> ShardAssignment:
+    """Assign contiguous shard ranges to members as evenly as possible. Surplus members get none and are hot spares.
+
+    The sum of a contiguous range needs at most 2 log2(shards) partial sums.
+    """
+    carriers = min(members, shards)
+    cuts = [shards * i // carriers for i in range(carriers + 1)]
+    return _ranges([hi - lo for lo, hi in pairwise(cuts)] + [0] * (members - carriers))
+
+
+def weighted(costs: Sequence[int], shards: int, hosts: Sequence[str] = ()) -> ShardAssignment:
+    """Return the shard assignment that lets the slowest member finish as early as possible.
+
+    `costs` holds each member's time per pass in microseconds, or 0 if unknown. Given enough shards, every member gets
+    at least one, or its cost would never be measured again. If some costs are known, a member with an unknown cost gets
+    just one, because a process's first pass takes several times as long as later ones. `hosts` names each member's
+    host, in the order of :func:`carriers`.
+    """
+    if len(costs) > RADIX and len(set(hosts)) > 1 and len(costs) < shards:
+        return _ranges(_aligned_counts(costs if any(costs) else [1] * len(costs), shards, hosts))
+    if len(costs) >= shards or not any(costs):
+        return even_assignment(len(costs), shards)
+    return _ranges(_counts(costs, shards))
+
+
+def rebalanced(
+    present: ShardAssignment, costs: Sequence[int], shards: int, hosts: Sequence[str] = ()
+) -> ShardAssignment:
+    """Return the cost-weighted shard assignment if it is at least MARGIN_PERCENT faster, and otherwise `present`."""
+    other = weighted(costs, shards, hosts)
+    return other if 100 * _longest(other, costs) <= (100 - MARGIN_PERCENT) * _longest(present, costs) else present
+
+
+def initial_assignment(costs: Sequence[int], shards: int, hosts: Sequence[str] = ()) -> ShardAssignment:
+    """Return a view's initial shard assignment for whole steps, which applies from the step after the open one."""
+    return rebalanced(weighted([1 if cost else 0 for cost in costs], shards, hosts), costs, shards, hosts)
+
+
+def _counts(costs: Sequence[int], shards: int) -> list[int]:
+    """Give every member one shard, and each further shard to the member with a known cost that finishes it first."""
+    counts = [1] * len(costs)
+    finishing = sorted((2 * cost, 1, member) for member, cost in enumerate(costs) if cost)
+    for _ in range(shards - len(costs)):
+        time, _, member = finishing[0]
+        counts[member] += 1
+        heapq.heapreplace(finishing, (time + costs[member], counts[member], member))
+    return counts
+
+
+def _aligned_counts(costs: Sequence[int], shards: int, hosts: Sequence[str]) -> list[int]:
+    """Return shard counts like :func:`_counts`, but move the boundaries between hosts onto those of large subtrees.
+
+    Otherwise one death shifts the ranges of most hosts by one shard, and each then sends up to four partial sums.
+    """
+    best = _counts(costs, shards)
+    limit = max(count * cost for count, cost in zip(best, costs, strict=True)) * (100 + ALIGNING_PERCENT) // 100
+    room = [limit // cost if cost else 1 for cost in costs]
+    counts: list[int] = []
+    end, best_end, later_room = 0, 0, sum(room)
+    for first, last in pairwise(accumulate(Counter(hosts).values(), initial=0)):
+        best_here, room_here = sum(best[first:last]), sum(room[first:last])
+        best_end, later_room = best_end + best_here, later_room - room_here
+        lowest = max(end + last - first, shards - later_room)
+        highest = min(end + room_here, shards - (len(costs) - last))
+        reach = min(shards % len(costs), best_here // 2, last - first)
+        ends = range(max(best_end - reach, lowest), min(best_end + reach, highest) + 1)
+        start, end = end, max(ends, key=lambda shard: shard & -shard, default=min(max(best_end, lowest), highest))
+        counts += _counts(costs[first:last], end - start)
+    return counts
+
+
+def _longest(assignment: ShardAssignment, costs: Sequence[int]) -> int:
+    return max((len(shards) * cost for shards, cost in zip(assignment, costs, strict=True)), default=0)
+
+
+def _ranges(counts: Sequence[int]) -> ShardAssignment:
+    assignment, at = [], 0
+    for count in counts:
+        assignment.append(tuple(Shard(v) for v in range(at, at + count)))
+        at += count
+    return tuple(assignment)
+
+
+def reassign_open_step(
+    positions: Sequence[Position], open_step: Step, shards: int, hosts: Sequence[str] = ()
+) -> ShardAssignment:
+    """Return the shard assignment for the step that is open when a view starts, preserving work already begun.
+
+    Partial sums stay with their holders, and shards being computed or promised stay with their workers; ties go to the
+    lowest member. Each remaining shard goes to the member that would finish it first. If work has begun, members with
+    an unknown cost get no further shards, because all would wait for their slow first pass.
+    """
+    owner: dict[Shard, int] = {}
+    costs = [p.cost for p in positions]
+    to_compute = [0] * len(positions)
+    here = [p.applied is not None and p.applied + 1 == open_step for p in positions]
+    for i, position in enumerate(positions):
+        if here[i]:
+            for shard in (v for partial in position.partials for v in partial):
+                owner.setdefault(shard, i)
+    for i, position in enumerate(positions):
+        under_way = () if position.computing is None else (position.computing,)
+        for shard in (*under_way, *position.promised):
+            if here[i] and shard not in owner:
+                owner[shard] = i
+                to_compute[i] += 1
+    if not owner:
+        return initial_assignment(costs, shards, hosts)
+    able = [i for i, cost in enumerate(costs) if cost] or list(range(len(positions)))
+    finishing = sorted(((to_compute[i] + 1) * (costs[i] or 1), i) for i in able)
+    assignment: list[list[Shard]] = [[] for _ in positions]
+    for shard in map(Shard, range(shards)):
+        if shard not in owner:
+            time, owner[shard] = finishing[0]
+            heapq.heapreplace(finishing, (time + (costs[owner[shard]] or 1), owner[shard]))
+        assignment[owner[shard]].append(shard)
+    return tuple(map(tuple, assignment))
+
+
+def moves_at_start(
+    workers: Sequence[WorkerId], positions: Sequence[Position], assignment: ShardAssignment, open_step: Step
+) -> tuple[Move, ...]:
+    """Return the transfers of strategy state that are needed before the open step of a new view."""
+    if open_step == 0:
+        return ()
+    held = {w: _state_at(p, open_step) for w, p in zip(workers, positions, strict=True)}
+    targets = zip(workers, assignment, strict=True)
+    missing = [(shard, worker) for worker, carried in targets for shard in carried if shard not in held[worker]]
+    if not missing:
+        return ()
+    holders = {shard: worker for worker in reversed(workers) for shard in held[worker]}
+    return tuple(Move(shard, holders.get(shard), worker) for shard, worker in missing)
+
+
+def _state_at(position: Position, open_step: Step) -> tuple[Shard, ...]:
+    """Return the shards whose strategy state a member holds when `open_step` begins.
+
+    A member that is one step behind has staged the state of the shards that it computed in that step, and holds it once
+    it has received the step's results.
+    """
+    if position.applied is None or position.applied < open_step - 2:
+        return ()
+    if position.applied == open_step - 1 or not position.learns:
+        return position.shard_state
+    return tuple(shard for partial in position.partials for shard in partial)
+
+
+def moves_between(workers: Sequence[WorkerId], before: ShardAssignment, after: ShardAssignment) -> tuple[Move, ...]:
+    """Return the transfers of strategy state that are needed when the shard assignment changes within a view."""
+    source = {shard: worker for worker, carried in zip(workers, before, strict=True) for shard in carried}
+    return tuple(
+        Move(shard, source[shard], worker)
+        for worker, carried in zip(workers, after, strict=True)
+        for shard in carried
+        if source[shard] != worker
+    )
+
+
+def most_advanced(positions: Mapping[WorkerId, Position]) -> Step | None:
+    """Return the highest applied step among the positions, or None if no worker holds training state."""
+    applied = [p.applied for p in positions.values() if p.applied is not None]
+    return max(applied) if applied else None
+
+
+def start_of(positions: Mapping[WorkerId, Position], *, fresh: bool) -> Step | None:
+    """Return the last applied step from which a view continues.
+
+    If no member holds state, that is BEFORE_FIRST_STEP for a fresh view and None for any other.
+    """
+    best = most_advanced(positions)
+    return BEFORE_FIRST_STEP if best is None and fresh else best
+
+
+class ShardAssignments:
+    """The shard assignment of each step in one view, which adapts to the members' measured speeds."""
+
+    def __init__(
+        self,
+        workers: Sequence[WorkerId],
+        step: Step,
+        first: ShardAssignment,
+        later: ShardAssignment,
+        moves: Sequence[Move],
+        leaving: Collection[WorkerId] = (),
+        hosts: Sequence[str] = (),
+    ) -> None:
+        self._workers, self._able = tuple(workers), carriers(workers, leaving, hosts)
+        self._hosts = [hosts[member] for member in self._able] if hosts else []
+        self._first = step
+        self._assignments = {step: first}
+        self._later = later
+        self._moves = tuple(moves)
+        self._shards = sum(len(carried) for carried in first)
+        self._one_each = among(self._able, even_assignment(len(self._able), len(self._able)), len(self._workers))
+        self._known: frozenset[int] = frozenset()
+        self._has_new_cost = False  # a member's cost has become known since the last change
+        self._in_a_row = 0  # consecutive barriers that favoured a change because of the same slowest member
+        self._longest = -1
+        self._age, self._rest = 0, SETTLED
+
+    def dealt(self, step: Step) -> ShardAssignment:
+        """Return the shard assignment of the open step, or the one currently planned for a later step."""
+        return self._assignments.get(step, self._later)
+
+    def moves(self, step: Step) -> tuple[Move, ...]:
+        """Return the transfers of strategy state that are needed before the open step, `step`."""
+        if step == self._first:
+            return self._moves
+        return moves_between(self._workers, self._assignments.get(Step(step - 1), self._later), self.dealt(step))
+
+    def cut(self, step: Step, shards: int) -> None:
+        """Switch to an even assignment of a new shard count after `step`, and forget the measured costs."""
+        if step < self._first:
+            return  # this view already began with the new shard count
+        even = weighted([0] * len(self._able), shards, self._hosts)
+        self._later, self._shards = among(self._able, even, len(self._workers)), shards
+        self._known, self._in_a_row, self._age, self._rest = frozenset(), 0, 0, SETTLED
+
+    def applied(self, step: Step, costs: Sequence[int]) -> bool:
+        """Record the members' pass `costs` from an applied step, and return whether the shard assignment changes."""
+        if step < self._first:
+            return False  # a step of an earlier view, which this member has caught up on
+        self._assignments = {step: self.dealt(step)}
+        if len(self._able) == 1 or self._later == self._one_each:
+            return False  # no other assignment is faster
+        known = frozenset(i for i, cost in enumerate(costs) if cost)
+        self._has_new_cost = self._has_new_cost or not known <= self._known
+        self._known, before = known, self._later
+        present = tuple(before[i] for i in self._able)
+        among_them = rebalanced(present, [costs[i] for i in self._able], self._shards, self._hosts)
+        wanted = among(self._able, among_them, len(self._workers))
+        self._age += 1
+        longest = max(range(len(costs)), key=lambda i: len(before[i]) * costs[i])
+        self._in_a_row = 0 if wanted == before else self._in_a_row + 1 if longest == self._longest else 1
+        self._longest = longest
+        if self._in_a_row < IN_A_ROW or not (self._has_new_cost or self._age >= self._rest):
+            return False
+        self._later, self._has_new_cost, self._in_a_row = wanted, False, 0
+        self._age, self._rest = 0, min(2 * self._rest, SETTLED_MAX)
+        return True

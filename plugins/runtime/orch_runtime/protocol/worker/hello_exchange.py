@@ -1,0 +1,134 @@
+"""The messages with which a view begins, and their relaying along the member tree. It performs no I/O.
+
+A link between two neighbours begins with an :class:`Introduction`, which carries everything large: the view and the
+description of the model. Only neighbours compare their models, but the tree connects all members, so any difference
+shows on some link.
+
+Then the members all-gather their hellos. An admitted joiner cannot give its hello until it has seen the others', so it
+first gives none. The incomplete *first wave* then tells it where the others are, and the *last wave* carries all
+hellos. On a link over which no such joiner's hello travels, the last wave is the only one.
+"""
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from orch_core.contracts.cluster_state import View
+from orch_core.contracts.ids import Shard, WorkerId
+from orch_runtime.protocol.sharding.member_tree import MemberTree
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.tree_gather import TreeGather
+
+
+@dataclass(frozen=True, slots=True)
+class Introduction:
+    """The first message on a link between two neighbours, with the view and the sender's setup."""
+
+    view: View
+    sender: WorkerId
+    fingerprint: str = ""  # the versions and hardware that determine its numerical results
+    model: tuple[str, ...] = ()  # "name dtype shape" per tensor, and the loops' numbers; equal on all members
+    version: Literal[2] = 2
+
+
+@dataclass(frozen=True, slots=True)
+class Hello:
+    """A member's progress when a view starts. Every member receives every hello, so its size must not grow with N."""
+
+    sender: WorkerId
+    short_position: Position  # without the shards that `first_shards` stands for
+    store: int = 1  # identifies its checkpoint store; equal numbers mean a shared store, 0 means none
+    first_shards: int = 0  # if not 0, `shard_state` is the shards below this number, as without per-shard state
+    ports: tuple[int, ...] = ()  # on which its local ranks 1, 2, ... listen
+
+    @classmethod
+    def of(cls, sender: WorkerId, position: Position, store: int = 1, ports: tuple[int, ...] = ()) -> "Hello":
+        count = len(position.shard_state)
+        if position.shard_state != _first(count):
+            return cls(sender, position, store, ports=ports)
+        return cls(sender, replace(position, shard_state=()), store, count, ports)
+
+    @property
+    def position(self) -> Position:
+        short = self.short_position
+        return replace(short, shard_state=_first(self.first_shards)) if self.first_shards else short
+
+
+@dataclass(frozen=True, slots=True)
+class Wave:
+    """A message with the hellos that the sender relays. After the `last` one, the link belongs to the data plane."""
+
+    hellos: tuple[Hello, ...]
+    last: bool = True
+
+
+class HelloExchange:
+    """One member's part in both waves of one view's hellos. Members are given by their indices in the view."""
+
+    def __init__(self, tree: MemberTree, me: int) -> None:
+        self._first = TreeGather[Hello](tree, me)
+        self._last = TreeGather[Hello](tree, me)
+        self._me = me
+        self._finished: set[int] = set()  # the neighbours to which the last wave has been sent
+
+    @property
+    def first_wave(self) -> Sequence[Hello] | None:
+        """The hellos of all members but the joiners that are still catching up, or None until they have arrived."""
+        return self._first.values if self._first.is_complete else None
+
+    @property
+    def last_wave(self) -> Sequence[Hello] | None:
+        """The hellos of all members, or None until they have arrived."""
+        return self._last.values if self._last.is_complete else None
+
+    def postpone(self) -> None:
+        """Let the first wave pass without this member's hello."""
+        self._first.receive(self._me, ())
+
+    def give(self, hello: Hello) -> None:
+        self._first.give(hello)
+        self._last.give(hello)
+
+    def receive(self, neighbour: int, wave: Wave) -> None:
+        self._first.receive(neighbour, wave.hellos)
+        if wave.last:
+            self._last.receive(neighbour, wave.hellos)
+
+    def due(self) -> list[tuple[tuple[int, ...], Wave]]:
+        """Return the waves that must be sent now, each with its recipients."""
+        last = [(to, Wave(tuple(hellos))) for to, hellos in self._last.due()]
+        self._finished.update(member for to, _ in last for member in to)
+        first = [(to, hellos) for to, hellos in self._first.due() if self._finished.isdisjoint(to)]
+        return [*((to, Wave(tuple(hellos), last=False)) for to, hellos in first), *last]
+
+
+def disagreement(ours: Introduction, theirs: Introduction) -> str:
+    """Return an error message if two workers would compute different results, and otherwise ""."""
+    me, other = ours.sender, theirs.sender
+    if ours.fingerprint != theirs.fingerprint:
+        return (
+            f"{me} and {other} would compute different results: {me} has {ours.fingerprint}, {other} "
+            f"has {theirs.fingerprint}; use the same versions and the same kind of processor for all workers"
+        )
+    if ours.model and theirs.model and ours.model != theirs.model:
+        return _difference(me, ours.model, other, theirs.model)
+    return ""
+
+
+def _difference(me: WorkerId, ours: tuple[str, ...], other: WorkerId, theirs: tuple[str, ...]) -> str:
+    """Return an error message that names the first difference between the models of two workers."""
+    for mine, its in zip(ours, theirs, strict=False):
+        if mine != its:
+            return (
+                f"the models of {me} and {other} differ: {mine} on {me}, {its} on {other}; "
+                "build the same model on every worker, after orch.init()"
+            )
+    longer, lines = (me, ours) if len(ours) > len(theirs) else (other, theirs)
+    extra = lines[min(len(ours), len(theirs))]
+    return f"the models of {me} and {other} differ: only {longer} has {extra}; build the same model on every worker"
+
+
+@functools.lru_cache(maxsize=16)
+def _first(count: int) -> tuple[Shard, ...]:
+    return tuple(map(Shard, range(count)))

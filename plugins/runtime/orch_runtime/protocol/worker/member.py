@@ -1,0 +1,499 @@
+"""The state machine that takes a worker from view to view. It performs no I/O.
+
+::
+
+            ViewSeen(higher)                GroupClosed(position)          all hellos in, and relayed
+    idle ───────────────────► closing ───────────────────────► greeting ───────────────────────────► open
+     ▲                           ▲                                │  LinkBroken                        │ LinkBroken
+     │                           └────────────────────────────────┴──── broken ◄───────────────────────┘
+     └─ Exit when a view leaves this worker out
+
+A *group* is the set of links between the members of one view. It begins with the links between neighbours in the member
+tree, and any other link is dialled when the script first needs it. These rules keep the members within one step of each
+other:
+
+* A hello carries the worker's position at the moment the old group was closed, and is never amended.
+* A group opens only when every member's hello has arrived and this member has delivered all that it must relay.
+* When any link of the view breaks, the member closes all of them, reports that, and waits for a higher view. So the end
+  of a view spreads along the tree.
+* A member reports a peer as unreachable only if their own connection fails, because a hello may be held up anywhere.
+  One missing link does not show which end is cut off, so in a view that is slow to open each member also tests a few
+  *witnesses* on other hosts.
+* Views may be skipped, and messages for lower views are dropped.
+* An admitted joiner (:class:`Fed`) keeps receiving results until the others' hellos show that it has caught up, or
+  lacks only what one of them can send (:func:`stand`). Only then does it freeze its position.
+* A leaving worker keeps its state until the view without it is formed, and returns if no member of that view has one.
+* A worker that must exit, and whose state no other can take over, may finish alone what the members began together
+  (:class:`GoAlone`). It never rejoins, because others may do the same.
+
+All members compute the same :class:`Plan` from the same view and the same hellos.
+"""
+
+from dataclasses import dataclass, field, replace
+
+from orch_core.contracts.cluster_state import Ending, IncarnationState, View
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Step, ViewNumber, WorkerId
+from orch_runtime.protocol.sharding.member_tree import RADIX
+from orch_runtime.protocol.sharding.optimizer_holders import lost
+from orch_runtime.protocol.sharding.shard_assignment import Position, start_of
+from orch_runtime.protocol.worker.hello_exchange import Hello, HelloExchange, Introduction, Wave, disagreement
+from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
+from orch_runtime.protocol.worker.member_events import (
+    CloseGroup,
+    ClusterStateSeen,
+    Dial,
+    Effect,
+    Ended,
+    Event,
+    Exit,
+    Fed,
+    FormedSeen,
+    GoAlone,
+    Greet,
+    GroupClosed,
+    HellosDelivered,
+    HellosReceived,
+    Introduced,
+    Knock,
+    Leave,
+    LinkAccepted,
+    LinkBroken,
+    LinkOpened,
+    LinkUnanswered,
+    LinkWanted,
+    OpenGroup,
+    Relay,
+    Rest,
+    SendStatus,
+    StateHeld,
+    Tick,
+    ViewSeen,
+)
+from orch_runtime.protocol.worker.view_plan import ViewTree, make_plan, stand
+
+CATCHING_DEADLINE_S = 0.5  # how long the members wait for an admitted joiner that receives no more results
+WITNESSES_AFTER_S = 0.25  # a view that has not opened by then is slow
+EVICTED = 75  # exit code: a restart that is not counted
+
+
+def is_failure(exit_code: int | None) -> bool:
+    """Return whether a worker's exit code makes its restart count as a failure: any code but 0 and EVICTED."""
+    return exit_code not in (0, EVICTED)
+
+
+@dataclass(slots=True)
+class Member:
+    """One worker's membership state machine, which turns events into effects for its driver to perform.
+
+    `status_report` builds the worker's status from its public attributes.
+    """
+
+    me: WorkerId
+    shards: int
+    min_workers: int = 1
+    fingerprint: str = ""
+    model: tuple[str, ...] = ()
+    store: int = 1
+    radix: int = RADIX
+    ports: tuple[int, ...] = ()  # see Hello
+
+    view: View | None = None  # the newest one adopted
+    hello: Hello | None = None  # the newest one that it has given
+    opened: ViewNumber | None = None
+    opened_step: Step | None = None  # the step with which `opened` began
+    broken: ViewNumber | None = None
+    broken_peers: tuple[WorkerId, ...] = ()
+    unreachable: tuple[WorkerId, ...] = ()
+    leaving: bool = False
+    returns: bool = False  # it was taken back after leaving, and has held no view's state since
+    has_caught_up: bool = False  # it caught up as a joiner, and has held no view's state since
+    rests: bool = False  # training has ended, and the script runs the code after its loops
+
+    _state: str = "idle"  # idle | catching | closing | greeting | open | broken | parting | over
+    _tree: ViewTree | None = None  # of `view`
+    _hellos: HelloExchange | None = None  # of `view`, until this worker is left out
+    _links: LinkDeadlines = field(default_factory=LinkDeadlines)
+    _has_dialled: bool = False  # its neighbours in `view`
+    _introduced: set[WorkerId] = field(default_factory=set)  # the neighbours whose setup equals its own
+    _undelivered: set[WorkerId] = field(default_factory=set)  # the neighbours that lack its last wave of hellos
+    _catching_until: float | None = None
+    _witnesses_at: float | None = None
+    _fed: Step | None = None  # for a joiner, until it sends its hello: the last step received
+    _begins: Step | None = None  # the step with which the open group began
+    _formed: ViewNumber = ViewNumber(0)
+    _left_out: View | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this worker is a member of its newest view, and none of its links has broken."""
+        return self._state == "open" and not self.is_left_out
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether the newest known view omits this worker, which was a member before."""
+        return self._left_out is not None
+
+    @property
+    def saw(self) -> ViewNumber:
+        """The number of the newest view that this worker knows of, or 0."""
+        newest = self._left_out or self.view
+        return ViewNumber(0) if newest is None else newest.number
+
+    @property
+    def drops_below(self) -> ViewNumber:
+        """The view number below which all links are closed when the group is closed."""
+        return ViewNumber(self.saw + 1) if self.broken == self.saw else self.saw
+
+    @property
+    def deadline(self) -> float | None:
+        """The time at which the driver must send :class:`Tick`, if any."""
+        if self._state not in ("catching", "closing", "greeting", "open") or self.is_left_out:
+            return None
+        return min(
+            (at for at in (self._links.due_at, self._catching_until, self._witnesses_at) if at is not None),
+            default=None,
+        )
+
+    @property
+    def tree(self) -> ViewTree:
+        """The member tree of `view`, which must not be None."""
+        assert self._tree is not None
+        return self._tree
+
+    def handle(self, event: Event, now: float) -> list[Effect]:
+        """Process one event and return the effects that the driver must perform, in order."""
+        if self._state == "over":
+            return []
+        match event:
+            case ClusterStateSeen():
+                return self._on_cluster_state(event, now)
+            case ViewSeen(view):
+                return self._on_view(view, now)
+            case FormedSeen(number):
+                self._formed = max(self._formed, number)
+                return self._leave_if_free()
+            case GroupClosed(position):
+                return self._greet(position, now)
+            case Introduced(introduction):
+                return self._on_introduction(introduction, now)
+            case HellosReceived() | HellosDelivered() | LinkAccepted() | LinkUnanswered() | LinkOpened() | LinkWanted():
+                is_current = self._hellos is not None and event.view == self.saw
+                return self._on_link(event, now) if is_current and self._state not in ("broken", "parting") else []
+            case LinkBroken(number, peer, silent):
+                return self._break(number, peer, silent=silent)
+            case StateHeld(number):
+                if self._state == "open" and self.view is not None and number == self.view.number:
+                    self.returns = self.has_caught_up = False
+                    self.opened, self.opened_step = number, self._begins
+                    return [SendStatus()]
+                return []
+            case Fed(applied):
+                if self.view is not None and self._fed is None:
+                    return []  # its position is in a hello by now: it is a member like any other
+                if applied != self._fed:
+                    self._catching_until = None
+                self._fed, self.has_caught_up = applied, True
+                return self._freeze_if_level(now)
+            case Leave():
+                self.leaving = True
+                if self.view is None:
+                    self._state = "over"
+                    return [Exit(EVICTED, f"{self.me} was asked to leave before it had joined")]
+                return [SendStatus()]
+            case GoAlone():
+                # without a store, others must take over its state
+                if self.view is None or self.is_open or not self.store:
+                    return []
+                self._state = "parting"
+                return [CloseGroup()]
+            case Ended(done, gone):
+                return self._end(done=done, gone=gone)
+            case Tick():
+                return self._on_deadline(now)
+
+    # cluster state updates
+
+    def _on_cluster_state(self, seen: ClusterStateSeen, now: float) -> list[Effect]:
+        cluster_state, effects = seen.cluster_state, list[Effect]()
+        slot = next((slot for slot in cluster_state.places if slot.worker == self.me), None)
+        state = None if slot is None else slot.state
+        out = "" if slot is None else f"{self.me} is not part of the job any more: {slot.why}"
+        if slot is not None and state is IncarnationState.GONE and slot.ended is not Ending.LEFT:
+            return self._exit(EVICTED, out)  # even if it wanted to leave
+        if state is IncarnationState.LEAVING and self.view is not None and not self.leaving:
+            effects += self.handle(Leave(), now)  # first, so that a view without this worker is not an eviction
+        if cluster_state.view is not None:
+            effects += self.handle(ViewSeen(cluster_state.view), now)
+        if self.view is None and seen.is_outdated:
+            return effects + self._exit(EVICTED, "there is a newer checkpoint than the one that it has read")
+        if cluster_state.formed is not None:
+            effects += self.handle(FormedSeen(cluster_state.formed), now)
+        if state is IncarnationState.GONE:
+            return effects + self._exit(0 if self.leaving else EVICTED, out)
+        if state is IncarnationState.LEAVING and not self.leaving:
+            effects += self.handle(Leave(), now)
+        if cluster_state.finished is not None:
+            effects += self.handle(Ended(done=seen.done, gone=bool(cluster_state.ended)), now)
+        return effects
+
+    def _exit(self, code: int, reason: str) -> list[Effect]:
+        if self._state == "over":
+            return []
+        self._state = "over"
+        return [Exit(code, reason)]
+
+    # view changes
+
+    def _on_view(self, view: View, now: float) -> list[Effect]:
+        newest = self._left_out or self.view
+        if newest is not None and view.number <= newest.number:
+            return []
+        if self.me not in view.workers:
+            if self.view is None:
+                return []  # not a member yet: it waits to be admitted
+            self._left_out = view
+            self._hellos = self._fed = None
+            return [CloseGroup(), *self._leave_if_free()]
+        self.returns = self.returns or self._left_out is not None
+        self.view, self._left_out = view, None
+        self._state = "closing" if self._fed is None else "catching"
+        self._tree = ViewTree(view, self.radix)
+        self._hellos = HelloExchange(self._tree.indices, self._tree.index_of[self.me])
+        self._links, self._has_dialled, self._catching_until, self._witnesses_at = LinkDeadlines(), False, None, None
+        self._introduced, self._undelivered = set(), set(self._tree.neighbours(self.me))
+        self.broken, self.broken_peers, self.unreachable = None, (), ()
+        if self._state == "closing":
+            return [CloseGroup()]
+        self._hellos.postpone()
+        return self._dial_neighbours(now) + self._relay() + self._freeze_if_level(now)
+
+    def _freeze_if_level(self, now: float) -> list[Effect]:
+        """Freeze an admitted joiner's position once the other members' hellos show that it is close enough to them."""
+        if self._state != "catching" or self._hellos is None or self._fed is None:
+            return []
+        if (hellos := self._hellos.first_wave) is None:
+            return []
+        positions = {hello.sender: hello.short_position for hello in hellos}
+        if self.me not in stand({**positions, self.me: Position(self._fed)}).overtaken:
+            return self._freeze()
+        if self._catching_until is None:
+            self._catching_until = now + CATCHING_DEADLINE_S
+        return []
+
+    def _freeze(self) -> list[Effect]:
+        self._state, self._catching_until, self._fed = "closing", None, None
+        return [CloseGroup()]
+
+    def _leave_if_free(self) -> list[Effect]:
+        """Exit if a view omits this worker: at once if it was evicted, or once that view is formed if it is leaving."""
+        if self._left_out is None:
+            return []
+        if not self.leaving:
+            self._state = "over"
+            why = f"{self.me} is not in view {self._left_out.number}: {self._left_out.reason}"
+            return [Exit(EVICTED, why)]
+        if self._formed < self._left_out.number:
+            return []
+        self._state = "over"
+        return [Exit(0, f"{self.me} has left: view {self._left_out.number} is formed")]
+
+    def _greet(self, position: Position, now: float) -> list[Effect]:
+        if self._state == "parting":
+            return self._go_alone(position)
+        if self._state != "closing" or self.view is None or self._hellos is None:
+            return []
+        view = self.view
+        if position.applied is None and not view.fresh and self.me in view.origin:
+            position = replace(
+                position, applied=BEFORE_FIRST_STEP
+            )  # a member of view 1 holds State(0) if it skipped that
+        self._state, self.hello = "greeting", Hello.of(self.me, position, self.store, self.ports)
+        self._hellos.give(self.hello)
+        return self._dial_neighbours(now) + self._relay() + self._open_if_complete()
+
+    def _go_alone(self, position: Position) -> list[Effect]:
+        """Open a group with only this worker, so that it can finish its current work and save the state.
+
+        The group reuses the current view's number, because only the leader issues new ones.
+        """
+        assert self.view is not None
+        if position.applied is None or lost([position.owned]):
+            self._state = "broken"  # another view may still come
+            return []
+        members = tuple(member for member in self.view.members if member.worker == self.me)
+        plan = make_plan(replace(self.view, members=members, leaving=()), self.me, {self.me: position}, self.shards)
+        assert plan is not None
+        self._state = "over"
+        return [OpenGroup(replace(plan, stores=(self.store,), alone=True))]
+
+    def _end(self, *, done: bool, gone: bool) -> list[Effect]:
+        """Handle the committed end of training, by releasing the rest of the script or exiting.
+
+        A joiner waits until a member has completed the script: if all members die first, the end is revoked and the
+        joiner holds the last state. A joiner never runs the rest of the script itself.
+        """
+        follows = self.view is None and self._fed is not None
+        if follows and not gone:
+            return []
+        self._state = "over"
+        if done and self.view is not None:
+            self.rests = True
+            return [CloseGroup(), Rest()]
+        return [Exit(0 if done else EVICTED, "the job has ended without this worker")]
+
+    # links and hellos
+
+    def _introduction(self) -> Introduction:
+        return Introduction(self.tree.view, self.me, self.fingerprint, self.model)
+
+    def _dial_neighbours(self, now: float) -> list[Effect]:
+        if self._has_dialled:
+            return []
+        self._has_dialled, neighbours = True, self.tree.neighbours(self.me)
+        self._links.wait_for(neighbours, now, both_ways=True)
+        if len(neighbours) + 1 < len(self.tree.index_of):
+            self._witnesses_at = now + WITNESSES_AFTER_S
+        for early in self._introduced:
+            self._links.linked_from(early, now)
+        return [Greet(self._introduction(), neighbours)]
+
+    def _on_introduction(self, theirs: Introduction, now: float) -> list[Effect]:
+        effects = self._on_view(theirs.view, now)
+        if self._hellos is None or self._state not in ("catching", "closing", "greeting"):
+            return effects
+        if theirs.view.number != self.saw or theirs.sender not in self.tree.neighbours(self.me):
+            return effects
+        if why := disagreement(self._introduction(), theirs):
+            return effects + self._exit(2, why)
+        self._introduced.add(theirs.sender)
+        self._links.linked_from(theirs.sender, now)
+        return effects + self._reached(theirs.sender)
+
+    def _on_link(
+        self,
+        event: HellosReceived | HellosDelivered | LinkAccepted | LinkUnanswered | LinkOpened | LinkWanted,
+        now: float,
+    ) -> list[Effect]:
+        match event:
+            case HellosReceived(_, peer, wave):
+                return self._on_hellos(peer, wave, now)
+            case HellosDelivered(_, peer):
+                self._undelivered.discard(peer)
+                return self._open_if_complete()
+            case LinkAccepted(_, peer):
+                self._links.accepted(peer, now)
+                return self._reached(peer)
+            case LinkUnanswered(_, peer):
+                self._links.unanswered(peer)
+                return []
+            case LinkOpened(_, peer):
+                self._links.linked_to(peer, now)
+                return self._reached(peer)
+            case LinkWanted(number, peer):
+                self._links.wait_for((peer,), now, both_ways=False)
+                return [Dial(number, self.tree.view.members[self.tree.index_of[peer]])]
+
+    def _on_hellos(self, peer: WorkerId, wave: Wave, now: float) -> list[Effect]:
+        assert self._hellos is not None
+        if peer not in self._introduced:
+            return []
+        self._hellos.receive(self.tree.index_of[peer], wave)
+        return self._relay() + self._freeze_if_level(now) + self._open_if_complete()
+
+    def _relay(self) -> list[Effect]:
+        assert self._hellos is not None
+        view = self.tree.view
+        return [Relay(view.number, tuple(view.workers[one] for one in to), wave) for to, wave in self._hellos.due()]
+
+    def _reached(self, peer: WorkerId) -> list[Effect]:
+        """Remove `peer` from `unreachable` if both links with it exist by now, and report the change."""
+        if peer not in self.unreachable or self._links.lacks(peer):
+            return []
+        self.unreachable = tuple(worker for worker in self.unreachable if worker != peer)
+        return [SendStatus()]
+
+    # opening the group
+
+    def _open_if_complete(self) -> list[Effect]:
+        if self._state != "greeting" or self._hellos is None or self._undelivered:
+            return []
+        view, hellos = self.tree.view, {hello.sender: hello for hello in self._hellos.last_wave or ()}
+        if hellos.keys() != self.tree.index_of.keys():
+            return []
+        positions = {w: hellos[w].position for w in view.workers}
+        if overtaken := {*stand(positions).overtaken}:  # there will be a view without them
+            why = f"{self.me} came back with a state that is too old: the others are further ahead"
+            late = {w: p for w, p in positions.items() if w in overtaken}
+            ahead = {w: p for w, p in positions.items() if w not in late and p.applied is not None}
+            if lost(p.owned for p in ahead.values()) and not lost(p.owned for p in late.values()):
+                why = f"{self.me} has followed workers whose optimizer state died with them"
+                late = ahead
+            return self._exit_for_replacement(why) if self.me in late else []
+        if view.rereads and all(position.applied is None for position in positions.values()):
+            return self._exit_for_replacement("no worker has a state: new workers start from a checkpoint")
+        if start_of(positions, fresh=view.fresh) not in (None, BEFORE_FIRST_STEP) and (
+            gone := lost(p.owned for p in positions.values() if p.applied is not None)
+        ):
+            why = f"no worker has the optimizer state of {gone} parameters: new workers start from a checkpoint"
+            return self._exit_for_replacement(why)
+        plan = make_plan(view, self.me, positions, self.shards, self.min_workers, self.radix)
+        if plan is None:
+            return []  # no member holds state, so only another view can help
+        plan = replace(plan, returns=self.returns or (self.has_caught_up and view.fresh))
+        ordered = [hellos[worker] for worker in view.workers]
+        plan = replace(plan, stores=tuple(one.store for one in ordered), ports=tuple(one.ports for one in ordered))
+        self._state, self._begins = "open", plan.step
+        self._links, self._witnesses_at = LinkDeadlines(ON_DEMAND_DEADLINE_S), None
+        accused, self.unreachable = self.unreachable, ()  # witnesses; a link that is needed has its own deadline
+        return [OpenGroup(plan), SendStatus()] if accused else [OpenGroup(plan)]
+
+    def _exit_for_replacement(self, why: str) -> list[Effect]:
+        """Close the group and exit with EVICTED, so that a new incarnation replaces this worker.
+
+        A leaving worker does the same: if no leader knows that it is leaving, its agent would treat exit code 0 as an
+        error.
+        """
+        self._state = "over"
+        return [CloseGroup(), Exit(EVICTED, why)]
+
+    def _break(self, number: ViewNumber, peer: WorkerId, *, silent: bool) -> list[Effect]:
+        if (
+            self.view is None
+            or number != self.view.number
+            or self._state
+            not in (
+                "catching",
+                "closing",
+                "greeting",
+                "open",
+                "broken",
+            )
+        ):
+            return []
+        first, catching = self._state != "broken", self._state == "catching"
+        if not first and peer in self.broken_peers and (not silent or peer in self.unreachable):
+            return []
+        self._state, self.broken = "broken", number
+        if peer not in self.broken_peers:
+            self.broken_peers = (*self.broken_peers, peer)
+        if silent and peer not in self.unreachable:  # silent for seconds, so another hello is not worth trying
+            self.unreachable = (*self.unreachable, peer)
+        if catching:
+            return [SendStatus()]  # its position is not frozen yet, so it keeps receiving results
+        return [CloseGroup(), SendStatus()] if first else [SendStatus()]
+
+    def _on_deadline(self, now: float) -> list[Effect]:
+        if self.deadline is None or now < self.deadline:
+            return []
+        if self._catching_until is not None and now >= self._catching_until:
+            return self._freeze()  # send the hello anyway, because all members wait for it
+        if self._witnesses_at is not None and now >= self._witnesses_at:
+            self._witnesses_at, witnesses = None, self.tree.witnesses(self.me)
+            self._links.wait_for_kernels((witness.worker for witness in witnesses), now)
+            return [Knock(self.saw, witness) for witness in witnesses]
+        overdue = self._links.overdue(now)
+        if self._state == "open":
+            return [effect for peer in overdue for effect in self._break(self.saw, peer, silent=True)]
+        added = tuple(peer for peer in overdue if peer not in self.unreachable)
+        self.unreachable += added
+        return [SendStatus()] if added else []

@@ -1,0 +1,241 @@
+"""The events that a worker's membership state machine handles, and the effects that it asks its driver to perform."""
+
+from dataclasses import dataclass
+from typing import TypeAlias
+
+from orch_core.contracts.cluster_state import ClusterState, View, ViewMember
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.hello_exchange import Introduction, Wave
+from orch_runtime.protocol.worker.view_plan import Plan
+
+# ---------------------------------------------------------------- events
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStateSeen:
+    """The event that a cluster state has arrived from the leader.
+
+    `is_outdated` is true if there is a newer checkpoint than those this worker tried to restore. `done` is true if its
+    script has finished its loops.
+    """
+
+    cluster_state: ClusterState
+    is_outdated: bool = False
+    done: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ViewSeen:
+    """The event that the worker has learned of a view, from the cluster state or from a peer's introduction."""
+
+    view: View
+
+
+@dataclass(frozen=True, slots=True)
+class FormedSeen:
+    """The event that the cluster state shows view `number` as formed."""
+
+    number: ViewNumber
+
+
+@dataclass(frozen=True, slots=True)
+class GroupClosed:
+    """The event that confirms CloseGroup: the script can now apply no step and start only the promised passes."""
+
+    position: Position
+
+
+@dataclass(frozen=True, slots=True)
+class Introduced:
+    """The event that a neighbour's link has arrived, with its first message."""
+
+    introduction: Introduction
+
+
+@dataclass(frozen=True, slots=True)
+class HellosReceived:
+    """The event that a wave of hellos has arrived on the link from `peer`."""
+
+    view: ViewNumber
+    peer: WorkerId
+    wave: Wave
+
+
+@dataclass(frozen=True, slots=True)
+class HellosDelivered:
+    """The event that the last wave of hellos has been written to the link to `peer`."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class LinkWanted:
+    """The event that the script needs a link to `peer`, which is not a neighbour."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class LinkAccepted:
+    """The event that the kernel of `peer` has accepted a connection, which takes no action by that process."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class LinkUnanswered:
+    """The event that the kernel of `peer`, which had accepted a connection, accepts none any more."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class LinkOpened:
+    """The event that the link to `peer` is established and its first message has been written."""
+
+    view: ViewNumber
+    peer: WorkerId
+
+
+@dataclass(frozen=True, slots=True)
+class LinkBroken:
+    """The event that the link to or from `peer` in `view` was closed or reset, or, if `silent`, stopped responding."""
+
+    view: ViewNumber
+    peer: WorkerId
+    silent: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StateHeld:
+    """The event that the script has adopted the plan of `view` and holds the training state for its first step."""
+
+    view: ViewNumber
+
+
+@dataclass(frozen=True, slots=True)
+class Fed:
+    """The event that a joiner has received a state and the results of all steps up to `applied`."""
+
+    applied: Step
+
+
+@dataclass(frozen=True, slots=True)
+class Leave:
+    """The event that this worker should leave the job, after SIGTERM, a drain or a scale-down."""
+
+
+@dataclass(frozen=True, slots=True)
+class GoAlone:
+    """The event that this worker must exit but cannot save its state until it finishes the current work alone.
+
+    An example is an evaluation for which the other members are missing.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The event that the leader has committed the end of training, or all members have agreed on it without one.
+
+    `done` is true if this worker's script has also finished its loops. `gone` is true if a member has completed the
+    script, so this worker's state is no longer needed.
+    """
+
+    done: bool = True
+    gone: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """The event that the member's `deadline` has passed."""
+
+
+Event: TypeAlias = (
+    ClusterStateSeen
+    | ViewSeen
+    | FormedSeen
+    | GroupClosed
+    | Introduced
+    | HellosReceived
+    | HellosDelivered
+    | LinkWanted
+    | LinkAccepted
+    | LinkUnanswered
+    | LinkOpened
+    | LinkBroken
+    | StateHeld
+    | Fed
+    | Leave
+    | GoAlone
+    | Ended
+    | Tick
+)
+
+# ---------------------------------------------------------------- effects
+
+
+@dataclass(frozen=True, slots=True)
+class CloseGroup:
+    """An instruction to close the group and all links of lower views, freeze the position and send GroupClosed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Greet:
+    """An instruction to close the links of lower views, dial each peer until it answers, and send it `introduction`."""
+
+    introduction: Introduction
+    peers: tuple[WorkerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Relay:
+    """An instruction to send `wave` on the link to each of `peers`, as soon as that link is established."""
+
+    view: ViewNumber
+    peers: tuple[WorkerId, ...]
+    wave: Wave
+
+
+@dataclass(frozen=True, slots=True)
+class Dial:
+    """An instruction to dial `peer` until it answers, and to add the link to the open group."""
+
+    view: ViewNumber
+    peer: ViewMember
+
+
+@dataclass(frozen=True, slots=True)
+class Knock:
+    """An instruction to dial `peer` until its kernel accepts, to send LinkAccepted, and to close the connection."""
+
+    view: ViewNumber
+    peer: ViewMember
+
+
+@dataclass(frozen=True, slots=True)
+class OpenGroup:
+    plan: Plan
+
+
+@dataclass(frozen=True, slots=True)
+class SendStatus:
+    """An instruction to send a status to the leader now, because a public attribute of `Member` has changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rest:
+    """An instruction to let the script run the code after its training loops."""
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    code: int
+    reason: str
+
+
+Effect: TypeAlias = CloseGroup | Greet | Relay | Dial | Knock | OpenGroup | SendStatus | Rest | Exit

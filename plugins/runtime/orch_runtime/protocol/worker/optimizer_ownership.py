@@ -1,0 +1,145 @@
+"""One member's record of the optimizer state that it holds across views.
+
+The rules are in :mod:`orch_runtime.protocol.sharding.optimizer_holders`.
+The driver (the worker or the simulator) owns the tensors, links and strategy, and calls, in this order::
+
+    enter(plan, choose), keep(machine)                                          a view begins
+    begin_step(step, machine), [optimizer state], moved(step), keep(machine)    a training step begins
+    routes(touched), [new values]                                               an optimizer was stepped
+
+:meth:`keep` returns the parameters whose optimizer state the driver must drop.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import TypeAlias
+
+from orch_core.contracts.ids import Step
+from orch_runtime.protocol.sharding.optimizer_holders import Holdings, pack, unpack, value_senders
+from orch_runtime.protocol.worker.stepper import Stepper
+from orch_runtime.protocol.worker.view_plan import Plan
+
+Routes: TypeAlias = dict[int, list[int]]  # by member: parameters
+
+
+class OptimizerOwnership:
+    """The parameters whose optimizer state this member holds, and the transfers that it takes part in.
+
+    `sizes` gives the size in bytes of each parameter that can have owners.
+    """
+
+    def __init__(self, sizes: Sequence[int]) -> None:
+        self._sizes = sizes
+        self.held = frozenset(range(len(sizes)))
+        self._plan: Plan | None = None
+        self._holdings: Holdings | None = None
+        self._begun = Step(-1)  # the newest step before which state has moved
+
+    @property
+    def all(self) -> str:
+        """The set of all parameters, in the packed form that hellos use."""
+        return pack(range(len(self._sizes)), len(self._sizes)) if self._sizes else ""
+
+    @property
+    def holders(self) -> Sequence[Collection[int]]:
+        """The indices of the members that hold each parameter's optimizer state, as agreed by all members."""
+        return () if self._holdings is None else self._holdings.holders
+
+    # ---------------------------------------------------------------- views
+
+    def enter(self, plan: Plan, choose: Callable[[Sequence[Collection[int]]], Sequence[Collection[int]]]) -> None:
+        """Plan the ownership of parameters for a new view.
+
+        `choose` maps the current holders of each parameter to its wanted owners. A leaving member keeps its state until
+        it is gone, because another member may die first.
+        """
+        reported = [unpack(text) if text else frozenset[int]() for text in plan.owned]
+        at_once = plan.step == 0
+        everybody = range(len(reported))
+        held = [
+            frozenset(everybody if at_once else (member for member in everybody if index in reported[member]))
+            for index in range(len(self._sizes))
+        ]
+        leaving = {member for member, worker in enumerate(plan.view.workers) if worker in plan.view.leaving}
+        wanted = [{*owners, *holders & leaving} for owners, holders in zip(choose(held), held, strict=True)]
+        self._plan, self._holdings = plan, Holdings(held, wanted, self._sizes, at_once=at_once)
+
+    def begin_step(self, step: Step, machine: Stepper) -> tuple[Routes, Routes] | None:
+        """Return the optimizer state that this member sends and receives before `step`, as parameters by peer.
+
+        Returns None if the holders do not change in this step.
+        """
+        plan, holdings = self._plan, self._holdings
+        if plan is None or holdings is None or holdings.settled or step <= max(plan.step, self._begun):
+            return None  # some members may have begun the view's first step in an earlier view
+        sends: Routes = {}
+        receives: Routes = {}
+        for transfer in holdings.begin_step():
+            if transfer.source == plan.index:
+                sends.setdefault(transfer.target, []).append(transfer.parameter)
+            if transfer.target == plan.index:
+                receives.setdefault(transfer.source, []).append(transfer.parameter)
+        if sends or receives:
+            machine.exchange(step)
+        return sends, receives
+
+    def moved(self, step: Step) -> None:
+        """Record that the transfers before `step` have been sent and received.
+
+        Call this and :meth:`keep` before installing the received state, so that the next hello lists it if the view
+        ends meanwhile.
+        """
+        assert self._holdings is not None
+        self._begun = step
+        self._holdings.moved()
+
+    def keep(self, machine: Stepper) -> Collection[int]:
+        """Update the stepper with the optimizer state that this member holds, and return the parameters to drop.
+
+        Nothing is dropped after the view has ended, because a hello may already list that state.
+        """
+        assert self._plan is not None
+        assert self._holdings is not None
+        held = self._holdings.held_by(self._plan.index)
+        machine.settle(settled=self._holdings.settled)
+        text = pack(held, len(self._sizes))
+        if held >= self.held:
+            machine.owned = text
+        elif not machine.disown(text):
+            return ()
+        dropped, self.held = self.held - held, held
+        return dropped
+
+    def have(self, step: Step, *, everything: bool) -> None:
+        """Record that the state for `step` has arrived, with the optimizer state of all parameters or of none."""
+        if step > 0:  # before the first step there is none
+            self.held = frozenset(range(len(self._sizes)) if everything else ())
+
+    # ---------------------------------------------------------------- what this member sends
+
+    def routes(self, touched: Iterable[int]) -> tuple[Routes, Routes]:
+        """Return the updated parameters among `touched` that this member sends and receives, each grouped by peer."""
+        assert self._plan is not None
+        assert self._holdings is not None
+        me, holders = self._plan.index, self._holdings.holders
+        sends: Routes = {}
+        receives: Routes = {}
+        for index, sender in value_senders(holders, self._sizes, touched).items():
+            if sender == me:
+                for member in {*range(len(self._plan.view.members))} - holders[index]:
+                    sends.setdefault(member, []).append(index)
+            elif me not in holders[index]:
+                receives.setdefault(sender, []).append(index)
+        return sends, receives
+
+    def to_write(self) -> list[int]:
+        """Return the parameters whose optimizer state this member writes to a checkpoint.
+
+        Among the members that share a store, the lowest holder of each parameter writes it.
+        """
+        plan, holdings = self._plan, self._holdings
+        if plan is None or holdings is None:
+            return sorted(self.held)
+        stores = plan.stores or (1,) * len(plan.view.members)
+        mine = {member for member, store in enumerate(stores) if store == stores[plan.index]}
+        writers = [min(members & mine, default=-1) for members in holdings.holders]
+        return [index for index, writer in enumerate(writers) if writer == plan.index]

@@ -1,0 +1,48 @@
+"""The choice of the workers that a joiner must reach before it is admitted. The joiner and the leader both apply it.
+
+A joiner probes only its future neighbours in the member tree, and its host's, so that probes stay
+few in a large job. Which other workers will join with it is not known yet, so it also probes the first few that wait.
+In a job that is small enough to be fully connected, that makes everybody.
+"""
+
+from itertools import islice
+
+from orch_core.contracts.address import host_of
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, ViewMember
+from orch_core.contracts.ids import WorkerId
+from orch_runtime.protocol.sharding.member_tree import RADIX, member_tree, together
+
+
+class ProbeTargets:
+    """The workers that joiners probe while `cluster_state` holds. It must have a view."""
+
+    def __init__(self, cluster_state: ClusterState) -> None:
+        view = cluster_state.view
+        assert view is not None
+        self._members, self._hosts, present = view.members, view.hosts, {*view.workers}
+        self._known_hosts = frozenset(self._hosts)
+        self._neighbours: dict[str | None, dict[WorkerId, str]] = {}  # by the joiner's host; None: any new host
+        waiting = (
+            (slot.worker, slot.address)
+            for slot in cluster_state.places
+            if slot.state is not IncarnationState.GONE and slot.address and slot.worker not in present
+        )
+        self._waiting = dict(islice(waiting, RADIX))
+
+    def of(self, joiner: ViewMember) -> dict[WorkerId, str]:
+        """Return the workers that `joiner` probes, each with its address."""
+        host = host_of(joiner.address)
+        key = host if host in self._known_hosts else None
+        if key not in self._neighbours:
+            self._neighbours[key] = {member.worker: member.address for member in self._future_neighbours(host)}
+        targets = self._waiting | self._neighbours[key]
+        targets.pop(joiner.worker, None)
+        return targets
+
+    def _future_neighbours(self, host: str) -> tuple[ViewMember, ...]:
+        if len(self._members) <= RADIX:
+            return self._members  # the next view is fully connected if a member dies meanwhile
+        hosts, joiner = (*self._hosts, host), len(self._members)
+        tree = member_tree(together(hosts))
+        of_host = (index for index in tree.neighbours(hosts.index(host)) if hosts[index] != host)
+        return tuple(self._members[index] for index in (*tree.neighbours(joiner), *of_host))

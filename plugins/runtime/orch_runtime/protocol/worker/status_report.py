@@ -1,0 +1,84 @@
+"""Construction of a worker's status from its two state machines, :class:`Member` and :class:`Stepper`."""
+
+from collections.abc import Collection
+from typing import Protocol
+
+from orch_core.contracts.ids import Step, WorkerId, worker_order
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.catch_up import Joiner
+from orch_runtime.protocol.worker.member import Member
+
+
+class Script(Protocol):
+    """The attributes of a `Stepper`, or of a snapshot of one, that a worker's status needs."""
+
+    @property
+    def position(self) -> Position: ...
+    @property
+    def begun(self) -> Step | None: ...
+    @property
+    def exchanges(self) -> bool: ...
+    @property
+    def has_shard_state(self) -> bool: ...
+    @property
+    def settled(self) -> bool: ...
+    @property
+    def level(self) -> bool: ...
+
+
+def phase_of(member: Member, script: Script, joiner: Joiner | None, *, ready: bool, done: bool) -> Phase:
+    """Return the phase that a worker reports to the leader.
+
+    `joiner` is set if the worker is or was catching up. `ready` and `done` are true once the script has reached and
+    left its loops, respectively.
+    """
+    if done or not ready:
+        return Phase.DONE if done else Phase.STARTING
+    if member.view is not None:
+        return Phase.TRAINING
+    waits = joiner is not None and joiner.needs_feeding(level=script.level)
+    return Phase.FOLLOWING if waits else Phase.READY
+
+
+def status_of(
+    member: Member,
+    script: Script,
+    phase: Phase,
+    *,
+    reached: Collection[WorkerId],
+    sequence: int,
+    pid: int,
+    host: str,
+    address: str,
+) -> WorkerStatus:
+    """Build the protocol fields of a worker's status, without those that the script itself reports.
+
+    `reached` lists the workers that have answered a joiner's probes.
+    """
+    position = script.position
+    return WorkerStatus(
+        worker=member.me,
+        sequence=sequence,
+        pid=pid,
+        host=host,
+        address=address,
+        phase=phase,
+        view=None if member.view is None else member.view.number,
+        opened=member.opened,
+        opened_step=member.opened_step,
+        broken=member.broken,
+        broken_peers=member.broken_peers,
+        unreachable=member.unreachable,
+        reached=tuple(sorted(reached, key=worker_order)) if member.view is None else (),
+        leaving=member.leaving,
+        applied=position.applied,
+        computing=position.computing,
+        owned=position.owned,
+        entered=script.begun,
+        exchanges=script.exchanges,
+        has_shard_state=script.has_shard_state,
+        settled=script.settled,
+        fingerprint=member.fingerprint,
+        fallback=position.fallback,
+    )

@@ -1,0 +1,992 @@
+"""The state machine that takes a worker through training steps. It performs no I/O.
+
+The thread that runs the user's script asks :meth:`Stepper.next` for a task, performs it, and reports the result.
+Tensors, links and the script belong to the machine's *driver*: the worker or the simulator. State(s) is the training
+state at the start of step s.
+
+::
+
+              Open(s)                  Pass, Pass, Reduce             apply(s)
+    between ───────────► the inner loop of s ───────────────────────────────────► post-backward code
+       ▲                                                                               │ begin()
+       ├───────────────────────────────────────────────────────────────────────────────┘
+       └── leave_loops() ──► done: serves State(s) until the end of training is committed ──► End
+
+A view can end during any task. The driver then calls :meth:`lose`, asks again, waits for the next view and repeats what
+is still missing. The shards' contributions are kept meanwhile, so a repeated reduction gives the same bits.
+
+Invariants:
+
+* **A hello stays true.** :meth:`close` reads and freezes the position atomically. Until the next plan is adopted, no
+  step is applied, no state is accepted, and only the passes that the hello promises may begin. A running pass may
+  finish, because the hello names its shard.
+* **A step handed to the post-backward code counts as applied**, because the script cannot be stopped there.
+* **State is transferred only between two steps.**
+* **A member that takes part in a barrier has all sums of the step** (:meth:`summed`). So a member that is one step
+  behind needs only the barrier's result, and sums are not kept once the script has them.
+* **Catch-up data comes first.** A joiner applies everything that it has received before it adopts its first plan. Its
+  position includes everything received, because it can apply that without help.
+* **A step is computed with the plan's shard count, or not at all.** A member that has another one, or whose script has
+  run out of memory, *falls back*: it only serves its state from then on. See ``leader.recutting``.
+
+In names here, *beside* refers to the data that a joiner receives outside any view, before it is a member.
+"""
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from typing import Any, TypeAlias
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
+from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
+from orch_runtime.protocol.sharding.optimizer_holders import nothing
+from orch_runtime.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
+from orch_runtime.protocol.sharding.summation_tree import maximal
+from orch_runtime.protocol.worker.view_plan import Plan
+
+PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
+FORMING_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
+APPROACH_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
+REHEARSED = Shard(0)
+
+Payload: TypeAlias = Any  # opaque here: the driver's links, states and results
+
+
+class Stage(Enum):
+    """The part of the training loop that the script is in."""
+
+    BETWEEN = "between two steps"
+    INNER = "in the inner loop"
+    OUTER = "in the outer body"
+    DONE = "after the loops"
+
+
+# ---------------------------------------------------------------- what to do next
+
+
+@dataclass(frozen=True, slots=True)
+class EnterView:
+    """The task of starting a view: close the previous view's links and use `links`.
+
+    `lost` lists the shards whose strategy state died with its holder. Sums that include them change as a result, so
+    every member restarts the open step's rounds from the gradients that it has.
+    """
+
+    plan: Plan
+    links: Payload
+    lost: tuple[Shard, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Give:
+    """The task of sending other members what they lack to start `step`. Members are indices in the view.
+
+    Those `behind` get the barrier result of the previous step, those `lagging` also get its sums, and those `without`
+    state get State(`step`).
+    """
+
+    step: Step
+    behind: tuple[int, ...]
+    without: tuple[int, ...]
+    lagging: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Take:
+    """The task of receiving State(`step`) from the member `donor` and then calling :meth:`Stepper.take`."""
+
+    step: Step
+    donor: int
+
+
+@dataclass(frozen=True, slots=True)
+class TakeBeside:
+    """The task of loading a state that arrived during catch-up and then calling :meth:`Stepper.go_on_from`."""
+
+    step: Step
+    state: Payload
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """The task of loading the last readable checkpoint in `names`, because no live worker holds the state.
+
+    Afterwards call :meth:`Stepper.restored`, or set `Stepper.restore` to () if none was readable.
+    """
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class SaveAlone:
+    """The task of writing State(`step`) to a checkpoint and exiting, because no other worker can take it over.
+
+    If saving fails, continue, and retry the next time `must_go` is set. See
+    :mod:`orch_runtime.protocol.worker.save_before_exit`.
+    """
+
+    step: Step
+
+
+@dataclass(frozen=True, slots=True)
+class LookBack:
+    """The task of checking for a checkpoint newer than State(`step`), which members that have since died may have
+    saved.
+
+    If there is one, exit so that a new incarnation resumes from it. Otherwise call :meth:`Stepper.looked_back`.
+    """
+
+    step: Step
+
+
+@dataclass(frozen=True, slots=True)
+class FallBack:
+    """The task of changing the shard count in State(`step`) to `Stepper.shards`, with which others repeat the step.
+
+    The script may have begun the step with other shards, so it gets no further step or pass.
+    """
+
+    step: Step
+
+
+@dataclass(frozen=True, slots=True)
+class MoveState:
+    """The task of exchanging the strategy state of reassigned shards and then calling :meth:`Stepper.exchanged`."""
+
+    step: Step
+    moves: tuple[Move, ...]  # those that concern this member
+
+
+@dataclass(frozen=True, slots=True)
+class Open:
+    """The task of starting the script's iteration for `step`, whose starting state is complete.
+
+    Call :meth:`Stepper.enter` when the inner loop begins. The script may first move to another point in its loops and
+    ask again. `results` holds the step's results if they arrived during catch-up; they show where the members were.
+    """
+
+    step: Step
+    results: Payload = None
+
+
+@dataclass(frozen=True, slots=True)
+class Pass:
+    """The task of running the script's forward and backward pass over a shard, then calling :meth:`Stepper.passed`.
+
+    A rehearsal is a joiner's warm-up pass, whose gradient is discarded. A process's first pass takes several times as
+    long as later ones, and a worker that cannot run one (for lack of memory, for example) should die before members
+    wait for it.
+    """
+
+    shard: Shard
+    rehearsal: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Fetch:
+    """The task of receiving from `donor`, and applying, the barrier result of a step that others have applied.
+
+    If `whole` is true, the step's sums are received too. The result and the sums must first be forwarded to the members
+    in `on_to`, and the result alone to those in `informs`.
+    """
+
+    step: Step
+    donor: int
+    whole: bool = False
+    on_to: tuple[int, ...] = ()
+    informs: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ApplyBeside:
+    """The task of applying step results that arrived during catch-up, then calling :meth:`Stepper.apply_beside`."""
+
+    step: Step
+    results: Payload
+
+
+@dataclass(frozen=True, slots=True)
+class Reduce:
+    """The task of running the step's sync rounds and barrier and applying the results, after this member's passes."""
+
+    step: Step
+    deal: ShardAssignment
+    index: int  # this member's index in `deal`, the shard assignment
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """The task of waiting until something changes. `paused` is true if the view has fewer than `min_workers`."""
+
+    paused: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Over:
+    """The task of leaving the training loops, because there are no more steps."""
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """The final task: the end of training is committed, so the worker no longer needs to serve its state."""
+
+
+Received: TypeAlias = Take | TakeBeside | Restore  # tasks that load a state
+Task: TypeAlias = (
+    EnterView
+    | Give
+    | Received
+    | SaveAlone
+    | LookBack
+    | FallBack
+    | MoveState
+    | Open
+    | Pass
+    | Fetch
+    | ApplyBeside
+    | Reduce
+    | Wait
+    | Over
+    | End
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Instructions:
+    """The parts of the cluster state that control a worker's script: stop, reshard, save and restore requests.
+
+    `restore` lists the checkpoints to resume from, and is empty while any member is alive.
+    """
+
+    stop: bool = False
+    end_at: int | None = None
+    cut: Resharding | None = None
+    save: int = 0
+    restore: tuple[str, ...] = ()
+    full_shards: int = 0  # with `--recut-after`, the shard count while no worker is missing
+
+    @classmethod
+    def of(cls, cluster_state: ClusterState) -> "Instructions":
+        restore = () if cluster_state.living_members else cluster_state.checkpoints
+        full = 0 if cluster_state.recutting is None else cluster_state.recutting.shards
+        return cls(bool(cluster_state.stop), cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full)
+
+
+@dataclass(frozen=True, slots=True)
+class _Arrived:
+    """Data received during catch-up: either State(`step`) or the results of `step`."""
+
+    step: Step
+    state: Payload = None
+    results: Payload = None
+
+
+@dataclass(slots=True)
+class Stepper:
+    """One worker's step state machine, which tells the script's thread what to do next.
+
+    The public attributes may be read at any time. Methods must be called under one lock.
+    """
+
+    shards: int  # the shard count of the open or next step
+    costs_count: bool = True  # False: assign shards evenly, regardless of pass durations
+
+    stage: Stage = Stage.BETWEEN
+    applied: Step | None = None  # by the script; BEFORE_FIRST_STEP with State(0), None without a state
+    over: str = ""  # "" | "steps" | "stop" | "left": why there are no more steps
+    plan: Plan | None = None  # the newest plan adopted
+    holds: ViewNumber | None = None  # the newest view whose State(step) it holds
+    ended_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended the step that was applied last
+    keeps: bool = False  # the driver keeps that step's sums for a joiner
+    stateful: bool = False  # the strategy keeps state for each shard
+    reassigned: bool = False  # the last applied step changed the shard assignment
+    level: bool = False  # as a joiner, it has caught up with the members at least once
+    held_back: bool = False  # as a joiner, it must not join yet
+    stop_asked: bool = False  # the members are to end at one step
+    ordered: Resharding = NO_RESHARDING  # the newest resharding request received
+    save: int = 0  # the newest checkpoint request received
+    restore: tuple[str, ...] = ()  # checkpoints to resume from
+    looked: str = ""  # the newest checkpoint at the time it tried to restore one
+    cut: int = 0  # the number of the resharding request in effect
+    owned: str = ""  # of which parameters the optimizer state is here: see `Position`
+    settled: bool = True  # the present view's members have the optimizer state that they should have
+    end_at: int | None = None  # the step count at which to end: agreed by all, or to redo a lost end
+    must_go: bool = False  # this process ends soon, and no other worker can take over its state
+    gives_up: bool = False  # it ends for lack of a leader, so `must_go` also applies after the loops
+    ended: bool = False
+    full_shards: int = 0  # see `Instructions`
+    fallback: Fallback | None = None  # set once the script can compute nothing more
+
+    _applied_shards: int = 0  # see `Position`
+    _held: set[Shard] = field(default_factory=set)  # shards whose contributions to the open step are here
+    _summed_in: ViewNumber = ViewNumber(0)  # the newest view in which it has all sums of the open step
+    _computing: Shard | None = None
+    _ahead: tuple[Shard, ...] = ()  # its shards in the open step that come after the most recently started pass
+    _shard_state: tuple[Shard, ...] = ()  # shards whose strategy state is here, as of State(applied + 1)
+    _took: deque[int] = field(default_factory=lambda: deque(maxlen=PASSES_KEPT))  # microseconds
+    _deals: ShardAssignments | None = None
+    _offered: tuple[Plan, Payload] | None = None
+    _open: bool = False  # the newest plan's group is open, whether adopted or only offered
+    _given: bool = False  # it has sent all that other members need from it in the current view
+    _exchanged: tuple[ViewNumber, Step] | None = None
+    _exchanges: Step | None = None
+    _arrived: deque[_Arrived] = field(default_factory=deque)
+    _received: Step | None = None  # during catch-up: the newest step whose results have arrived
+    _received_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended that step
+    _received_cut: Resharding = NO_RESHARDING  # the resharding that will be in effect after that step
+    _expected: Step = BEFORE_FIRST_STEP  # the newest one whose results are on their way
+    _frozen: bool = False  # a hello has reported the position, so no more catch-up data is accepted
+    _catching_up_since: float | None = None  # when it applied its first step as a joiner
+    _rehearsed: bool = False
+    _learns: bool = True  # the open step has gradients: else it is an evaluation or an update
+    _may_pause: bool = True
+    _may_end: bool = True
+    _stops: bool = False
+    _looks_back: bool = False
+
+    # ---------------------------------------------------------------- what may be read at any time
+
+    @property
+    def next_step(self) -> Step:
+        return Step((BEFORE_FIRST_STEP if self.applied is None else self.applied) + 1)
+
+    @property
+    def entered(self) -> Step | None:
+        """The step whose inner loop the script is in, or None."""
+        return self.next_step if self.stage is Stage.INNER else None
+
+    @property
+    def begun(self) -> Step | None:
+        """The step that the worker has entered, or for which it is already exchanging state with others; else None.
+
+        A member that has called run.stop() takes part in such an exchange only once the leader has set the final step.
+        """
+        if self.fallback is not None:
+            return None  # it waits for no member
+        return self._exchanges if self.entered is None else self.entered
+
+    @property
+    def exchanges(self) -> bool:
+        """Whether the worker is exchanging state for a step that its script has not entered, and may never enter."""
+        return self.entered is None and self._exchanges is not None
+
+    @property
+    def follows(self) -> bool:
+        """Whether the worker received its state by catching up as a joiner."""
+        return self._received is not None
+
+    @property
+    def takes_more(self) -> bool:
+        """Whether the worker still accepts catch-up data from outside a view."""
+        return not (self._frozen or self.ended)
+
+    def is_outdated(self, checkpoints: Sequence[str]) -> bool:
+        """Return whether a worker that is not a member has tried to restore from checkpoints that are now outdated.
+
+        That is so if a newer checkpoint exists and no member has sent it a state. If all members then died, a new
+        incarnation would resume from a newer state than this worker.
+        """
+        return bool(self.looked) and not self.follows and self.looked not in checkpoints[-1:]
+
+    @property
+    def has_to_catch_up(self) -> bool:
+        """Whether any catch-up data has arrived that is not applied yet."""
+        return bool(self._arrived)
+
+    @property
+    def has_offer(self) -> bool:
+        """Whether the plan of a new view is waiting to be adopted."""
+        return self._offered is not None
+
+    @property
+    def pass_us(self) -> int:
+        """The lower median duration of recent passes in microseconds, or 0 before the second pass."""
+        if len(self._took) < 2:
+            return 0
+        return sorted(self._took)[(len(self._took) - 1) // 2]
+
+    @property
+    def cost(self) -> int:
+        """The pass duration in microseconds that is used to assign shards, or 0 if unknown or not to be used."""
+        return self.pass_us if self.costs_count else 0
+
+    @property
+    def position(self) -> Position:
+        if self._received is not None and (self.applied is None or self._received > self.applied):
+            shards = self._received_cut.shards
+            return Position(self._received, cost=self.cost, shards=shards, ended_in=self._received_in, owned=self.owned)
+        subtrees = maximal(self._held, self.shards)
+        partials = tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
+        state, ahead = self._shard_state, self._ahead
+        return Position(
+            applied=self.applied,
+            partials=partials,
+            computing=self._computing,
+            shard_state=state,
+            cost=self.cost,
+            promised=ahead,
+            shards=self.shards,
+            ended_in=self.ended_in,
+            summed_in=self._summed_in,
+            keeps=self.keeps,
+            owned=self.owned,
+            learns=self._learns,
+            fallback=self.fallback,
+            applied_shards=self._applied_shards,
+        )
+
+    @property
+    def has_shard_state(self) -> bool:
+        """Whether this member holds strategy state for some shards, possibly the only copy.
+
+        This becomes false after a step in which the member had no shards, because their new members received the state
+        before that step.
+        """
+        return self.stateful and self.applied not in (None, BEFORE_FIRST_STEP) and bool(self._shard_state)
+
+    def dealt(self, step: Step) -> tuple[Shard, ...]:
+        """Return this member's shards in the open step or a later one, according to the current plan."""
+        if self.plan is None or self._deals is None or step < max(self.plan.step, self.next_step):
+            return ()
+        return self._deals.dealt(step)[self.plan.index]
+
+    def reduce_after(self, shard: Shard) -> Reduce | None:
+        """Return the Reduce task that follows the pass over `shard`, or None if that is not this member's last pass.
+
+        The result holds only if the view lasts until then.
+        """
+        step = self.next_step
+        if self.plan is None or self._deals is None or self.missing(step) != (shard,):
+            return None
+        return Reduce(step, self._deals.dealt(step), self.plan.index)
+
+    def missing(self, step: Step) -> tuple[Shard, ...]:
+        """Return this member's shards in `step` that it has not computed yet."""
+        mine = self.dealt(step)
+        if not self._held or step != self.next_step:
+            return mine
+        return tuple(shard for shard in mine if shard not in self._held)
+
+    def ends(self, *, wanted: bool) -> bool:
+        """Return this member's vote, for the open step's barrier, on whether training ends with that step.
+
+        `wanted` is the script's preference. If training has ended before, it ends at the same step again regardless.
+        Some members may not know that step yet, so the barrier carries the decision, like everything that a step
+        decides.
+        """
+        last = wanted if self.end_at is None else self.next_step + 1 >= self.end_at
+        return last or self.stop_asked
+
+    @property
+    def _all(self) -> tuple[Shard, ...]:
+        return tuple(Shard(shard) for shard in range(self.shards))
+
+    # ---------------------------------------------------------------- what the script's thread does
+
+    def next(self, now: float) -> Task:
+        """Return the next task for the script's thread."""
+        self._exchanges = None
+        if self.ended:
+            return End()
+        if self.stage is Stage.BETWEEN and self._may_end and self.fallback is None and self._is_over():
+            return Over()
+        if self._arrived:
+            return self._go_on_beside()
+        if self.must_go and (self._may_be_saved or (self.gives_up and self.stage is Stage.DONE)):
+            self.must_go = False
+            return SaveAlone(self.next_step)
+        self._check_caught_up(now)
+        if self._offered is not None:
+            return self._enter_view()
+        if self._open and self.plan is not None:
+            # otherwise no worker could resume from there
+            is_through = self.plan.alone and self._may_be_saved and self._may_pause
+            return Wait() if is_through else self._next_in_view(self.plan)
+        if self.stage is Stage.INNER and self._ahead:
+            return self._begin_pass(self._ahead)
+        if self.applied is None and self.restore and self.takes_more:
+            self.looked = self.restore[-1]
+            return Restore(self.restore)
+        return Wait()
+
+    def adopt(self, task: Task) -> Task:
+        """Do what :meth:`next` did on local rank 0 when it returned `task`, and return the task for this process.
+
+        This is for the steppers of a worker's other processes, on which :meth:`next` and :meth:`close` are never
+        called. They compute the shard assignments themselves, so a :class:`Reduce` need not carry one.
+        """
+        match task:
+            case EnterView(plan, links):
+                self.offer(plan, links)
+                return self._enter_view()
+            case Reduce(step, _, index):
+                assert self._deals is not None
+                return Reduce(step, self._deals.dealt(step), index)
+            case TakeBeside(step):
+                self._received = Step(step - 1)
+            case Over():
+                self.over = self.over or "stop"
+        return task
+
+    @property
+    def _may_be_saved(self) -> bool:
+        """Whether the state can be checkpointed now.
+
+        A checkpoint holds the state at the start of a batch. Passes do not change that state, but code between two
+        iterations over the same batch does.
+        """
+        return self.applied is not None and self._may_end and self.stage in (Stage.BETWEEN, Stage.INNER)
+
+    @property
+    def is_held_up(self) -> bool:
+        """Whether the worker must exit but cannot save its state until work that needs missing members is done."""
+        waits = self.must_go and not self._open and self.stage in (Stage.BETWEEN, Stage.INNER)
+        return waits and self.applied is not None and not self._may_end
+
+    def _is_over(self) -> bool:
+        if self.end_at is not None and self.applied is not None and self.next_step >= self.end_at:
+            self.over = self.over or "stop"
+        return bool(self.over)
+
+    def _go_on_beside(self) -> Task:
+        arrived = self._arrived[0]
+        if arrived.state is not None:
+            return TakeBeside(arrived.step, self._arrived.popleft().state)
+        if self.stage is Stage.BETWEEN:
+            return Open(arrived.step, arrived.results)
+        if self._learns and not self._rehearsed:
+            self._rehearsed = True
+            return Pass(REHEARSED, rehearsal=True)
+        return ApplyBeside(arrived.step, self._arrived.popleft().results)
+
+    def _enter_view(self) -> Task:
+        assert self._offered is not None
+        (plan, links), self._offered = self._offered, None
+        self._looks_back = plan.returns
+        self.plan, self._deals, self._given = plan, plan.shard_assignments(), False
+        mine = self.missing(self.next_step)
+        self._ahead = tuple(shard for shard in self._ahead if shard in mine)  # their strategy state is here
+        if self.applied is None and plan.me not in plan.without_state:  # the script's own State(0)
+            self.applied, self.shards = Step(plan.step - 1), plan.shards
+            self._shard_state = self._all
+        self._hold_if_complete()
+        lost = plan.lost if self.stateful and self.next_step == plan.step else ()
+        if lost:
+            self._summed_in = ViewNumber(0)
+            self._shard_state = tuple(shard for shard in self._shard_state if shard not in lost)  # it came too late
+        return EnterView(plan, links, lost)
+
+    def _next_in_view(self, plan: Plan) -> Task:
+        """Return the next task in an open view: first serve other members, then catch up, then run the step."""
+        step = self.next_step
+        if self._looks_back:
+            return LookBack(step)
+        if self._has_other_shards(plan):
+            return Open(step) if self._stops else self._fall_back(plan)  # a state is complete only at the next batch
+        if self._owes(plan):
+            without = plan.without_state if plan.me == plan.donor else ()
+            lagging = plan.lagging if plan.me == plan.feeder else ()
+            return Give(plan.step, plan.indices_of(plan.informs), plan.indices_of(without), plan.indices_of(lagging))
+        if self.applied is None:
+            return Take(plan.step, plan.index_of(plan.donor))
+        if self.stage is Stage.DONE or self.fallback is not None:
+            return Wait()
+        if step < plan.step:
+            return Open(step) if self.stage is Stage.BETWEEN else self._fetch(plan, step)
+        is_paused = plan.paused and (step > plan.step or plan.falls_back)
+        if self.stage is Stage.BETWEEN and is_paused and self._may_pause and not self.stop_asked:
+            return Wait(paused=True)
+        if self.stage is Stage.BETWEEN and self._stops and self.end_at is None and not self.stop_asked:
+            return Wait()
+        if moves := self._moves(plan, step):
+            self._exchanges = step
+            return MoveState(step, moves)
+        if self.stage is Stage.BETWEEN:
+            return Open(step)
+        if missing := self.missing(step):
+            return self._begin_pass(missing)
+        assert self._deals is not None
+        return Reduce(step, self._deals.dealt(step), plan.index)
+
+    def _has_other_shards(self, plan: Plan) -> bool:
+        is_there = self.applied is not None and self.next_step == plan.step
+        return is_there and self.shards != plan.shards and self.stage is not Stage.DONE and not self.over
+
+    def _fall_back(self, plan: Plan) -> Task:
+        """Adopt the plan's shard count for the open step, and compute nothing more."""
+        too_few = 0 if self.fallback is None else self.fallback.too_few
+        self._abandon(Fallback(plan.shards, too_few, is_adopted=True))
+        self._reshard(Step(plan.step - 1), plan.shards)
+        self._hold_if_complete()
+        return FallBack(plan.step)
+
+    def _abandon(self, fallback: Fallback) -> None:
+        """Drop the work on the open step, and all catch-up data."""
+        self.fallback, self._held, self._computing, self._ahead = fallback, set(), None, ()
+        self._summed_in, self._frozen = ViewNumber(0), True
+        self._arrived.clear()
+        self._received = None if self._received is None else self.applied
+
+    def _owes(self, plan: Plan) -> bool:
+        if self._given or plan.me in plan.behind:
+            return False  # a member that was behind has passed on everything before it applied the step
+        return bool(plan.informs) or (plan.me == plan.donor and bool(plan.without_state)) or plan.me == plan.feeder
+
+    def _fetch(self, plan: Plan, step: Step) -> Fetch:
+        if plan.me in plan.lagging:
+            return Fetch(step, plan.index_of(plan.feeder), whole=True)
+        on_to = plan.indices_of(plan.lagging) if plan.me == plan.feeder else ()
+        return Fetch(step, plan.index_of(plan.informer), on_to=on_to, informs=plan.indices_of(plan.informs))
+
+    def _moves(self, plan: Plan, step: Step) -> tuple[Move, ...]:
+        """Return the transfers of strategy state that this member must send or receive before `step`."""
+        if not self.stateful or self._exchanged == (plan.view.number, step) or len(plan.view.members) == 1:
+            return ()
+        assert self._deals is not None
+        mine = [m for m in self._deals.moves(step) if plan.me in (m.source, m.target)]
+        return tuple(m for m in mine if m.source is not None and m.source != m.target)
+
+    def _begin_pass(self, missing: Sequence[Shard]) -> Pass:
+        self._computing, self._ahead = missing[0], tuple(missing[1:])
+        return Pass(missing[0])
+
+    # ---------------------------------------------------------------- results of tasks
+
+    def looked_back(self) -> None:
+        """Record that no checkpoint is newer than this worker's state, completing a :class:`LookBack` task."""
+        self._looks_back = False
+        self._hold_if_complete()
+
+    def given(self) -> None:
+        """Record that everything that the :class:`Give` task asked for has been sent."""
+        self._given = True
+        self._hold_if_complete()
+
+    def take(
+        self,
+        step: Step,
+        *,
+        stateful: bool,
+        over: str,
+        cut: Resharding | None = None,
+        ended_in: ViewNumber = ViewNumber(0),
+    ) -> bool:
+        """Adopt State(`step`), received from a member. Return False if the view has ended; then discard that state.
+
+        Args:
+            step: The step that begins with the received state.
+            stateful: Whether the strategy keeps per-shard state, which moves with the shards.
+            over: Why there are no more steps, if this is the final state.
+            cut: The resharding request in effect, with the shard count of `step`.
+            ended_in: The view whose barrier ended the previous step.
+        """
+        if not self._is_open():
+            return False
+        self.go_on_from(step, stateful=stateful, over=over, cut=cut, ended_in=ended_in)
+        self._hold_if_complete()
+        return True
+
+    def go_on_from(
+        self,
+        step: Step,
+        *,
+        stateful: bool,
+        over: str,
+        cut: Resharding | None = None,
+        ended_in: ViewNumber = ViewNumber(0),
+        shard_state: tuple[Shard, ...] = (),
+        owned: str = "",
+    ) -> None:
+        """Adopt State(`step`) unconditionally, for example after receiving it during catch-up.
+
+        `shard_state` lists the shards whose strategy state came with it, and `owned` the parameters whose optimizer
+        state did. The other arguments are as for :meth:`take`.
+        """
+        if cut is not None:
+            self.cut, self.shards = cut.number, cut.shards
+        self.applied, self.stateful, self.over = Step(step - 1), stateful, over
+        self.ended_in, self.keeps, self._summed_in, self._applied_shards = ended_in, False, ViewNumber(0), 0
+        self._shard_state = shard_state if stateful else self._all
+        self._held, self._ahead = set(), ()
+        if step > 0:  # before the first step no optimizer has a state
+            self.owned = owned or nothing(self.owned)
+
+    def restored(
+        self, step: Step, *, stateful: bool, cut: Resharding, shard_state: tuple[Shard, ...], owned: str = ""
+    ) -> bool:
+        """Adopt a state read from a checkpoint, as :meth:`go_on_from` does. Return False if it must be discarded.
+
+        That happens if, during the read, a hello reported that this worker has no state, or a newer state arrived.
+        """
+        if not self.takes_more or self.follows:
+            return False
+        self.go_on_from(step, stateful=stateful, over="", cut=cut, shard_state=shard_state, owned=owned)
+        return True
+
+    def exchange(self, step: Step) -> None:
+        """Record that the driver is exchanging other state, such as optimizer state, before `step`.
+
+        See :attr:`begun`.
+        """
+        self._exchanges = step
+
+    def exchanged(self, step: Step, shard_state: tuple[Shard, ...]) -> None:
+        """Record that this member now holds the strategy state of the shards in `shard_state`.
+
+        This is allowed even after the view has ended, because a worker may hold more than its hello reports.
+        """
+        assert self.plan is not None
+        self._shard_state, self._exchanged = shard_state, (self.plan.view.number, step)
+
+    def enter(self, *, learns: bool = True) -> None:
+        """Record that the script has entered the inner loop of the open step.
+
+        `learns` is false for a step without gradients, such as an evaluation or an update. Such a step has no rehearsal
+        and leaves strategy state unchanged.
+        """
+        self.stage, self._learns = Stage.INNER, learns
+
+    def passed(self, shard: Shard, took_us: int | None = None) -> None:
+        """Record that the pass over `shard` has finished, taking `took_us` microseconds (None for an empty shard).
+
+        This is allowed even after the view has ended, because the hello reports the shard as being computed.
+        """
+        self._computing = None
+        self._held.add(shard)
+        if took_us is not None:
+            self._took.append(max(1, took_us))
+
+    @property
+    def can_fall_back(self) -> bool:
+        """Whether the open step has fewer shards than the job has while no worker is missing."""
+        return self.shards < self.full_shards
+
+    def run_out_of_memory(self) -> None:
+        """Record that a lack of memory has ended the script in a pass. Call this only if :attr:`can_fall_back`.
+
+        The worker's hello may promise passes that it will never finish. Its status makes the leader end that view.
+        """
+        self._abandon(Fallback(self.full_shards, too_few=self.shards))
+
+    def summed(self) -> bool:
+        """Record that the open step's rounds are done, before joining its barrier.
+
+        Return False if the view has ended.
+        """
+        if not self._is_open():
+            return False
+        assert self.plan is not None
+        self._summed_in = self.plan.view.number
+        return True
+
+    def apply(
+        self,
+        step: Step,
+        shard_state: tuple[Shard, ...],
+        costs: Sequence[int],
+        *,
+        stop: bool,
+        cut: Resharding | None = None,
+        ended_in: ViewNumber = ViewNumber(0),
+        keeps: bool = False,
+    ) -> bool:
+        """Mark `step` as applied before its results go to the post-backward code.
+
+        Args:
+            step: The open step.
+            shard_state: The shards whose strategy state this member holds after the step.
+            costs: Each member's pass duration, from the barrier.
+            stop: Whether the members end training with this step.
+            cut: The newest resharding request that all members have received. A new one applies from the next step.
+            ended_in: The view of the step's barrier.
+            keeps: Whether the driver keeps the step's sums until the next step is applied.
+
+        Returns:
+            False if the view has ended, in which case the next view finishes the step.
+        """
+        if not self._is_open():
+            return False
+        self._shard_state, self.ended_in, self.keeps = shard_state, ended_in, keeps
+        self._leave_inner(step, costs, stop=stop, cut=cut)
+        self._hold_if_complete()
+        return True
+
+    def apply_beside(
+        self,
+        step: Step,
+        costs: Sequence[int],
+        *,
+        stop: bool,
+        now: float,
+        cut: Resharding | None = None,
+        ended_in: ViewNumber = ViewNumber(0),
+    ) -> None:
+        """Mark `step` as applied from results that arrived during catch-up. The arguments are as for :meth:`apply`.
+
+        This is always allowed, because the position already includes those results.
+        """
+        if self._catching_up_since is None:
+            self._catching_up_since = now
+        self._shard_state, self.ended_in, self.keeps = (), ended_in, False
+        self._leave_inner(step, costs, stop=stop, cut=cut)
+
+    def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, cut: Resharding | None) -> None:
+        assert step == self.next_step, f"step {step} was applied after {self.applied}"
+        self.stage, self.applied, self._applied_shards = Stage.OUTER, step, self.shards
+        self._held, self._ahead, self._summed_in = set(), (), ViewNumber(0)
+        if stop:
+            self.over = "stop"
+        self.reassigned = self._deals is not None and self._deals.applied(step, costs)
+        cut = self._cut_after(Resharding(self.cut, self.shards), cut, learns=self._learns)
+        self.cut = cut.number
+        if cut.shards != self.shards:
+            self._reshard(step, cut.shards)
+
+    def _cut_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
+        """Return the resharding in effect after a step that has `present`, and whose barrier has chosen `wanted`."""
+        if self.full_shards and not learns:
+            return present  # `--shards` can repeat only a change that directly follows a training step
+        return wanted if wanted is not None and wanted.number > present.number else present
+
+    def _reshard(self, step: Step, shards: int) -> None:
+        """Change the shard count after `step`, discarding the strategy state and pass durations of the old shards."""
+        self.shards, self.stateful, self.reassigned = shards, False, True
+        self._shard_state = self._all
+        self._took.clear()
+        if self._deals is not None:
+            self._deals.cut(step, shards)
+
+    def begin(self, *, entrance: bool = True, may_end: bool = True, stops: bool = False) -> None:
+        """Record that the post-backward code has finished, so that the state for the next step is complete.
+
+        Args:
+            entrance: Whether another worker's script could start here. The job pauses for missing members only at such
+                points, because that is where they receive their state.
+            may_end: Whether training may end here, because the script has begun nothing that needs another step.
+            stops: Whether the script wants no more steps, and waits to learn whether all other members agree.
+        """
+        self.stage, self._may_pause, self._may_end, self._stops = Stage.BETWEEN, entrance, may_end, stops
+
+    def serve(self) -> None:
+        """Record that the script begins no step for now and only serves its state to other members."""
+        self.stage = Stage.DONE
+
+    def leave_loops(self, why: str) -> None:
+        """Record that the script has finished or left its loops, for the reason `why`, and runs no more steps."""
+        self.over, self.stage = self.over or why, Stage.DONE
+
+    def lose(self) -> bool:
+        """Mark the view as ended because the driver found a broken link. Return True if it was open until now."""
+        first = self._is_open()
+        if first:
+            self._open = False
+        return first
+
+    def settle(self, *, settled: bool) -> None:
+        """Record whether all members hold the optimizer state that they should.
+
+        This counts only while the view is open; otherwise the leader might let an owner leave too early.
+        """
+        self.settled = settled and self._is_open()
+
+    def disown(self, owned: str) -> bool:
+        """Reduce this member's optimizer state to the packed set `owned`, before the driver drops the rest.
+
+        Returns False if the view has ended. The driver must then drop nothing, because a hello may list that state.
+        """
+        if not self._is_open():
+            return False
+        self.owned = owned
+        return True
+
+    def _is_open(self) -> bool:
+        return self._open and self._offered is None
+
+    def _hold_if_complete(self) -> None:
+        plan = self.plan
+        if plan is None or self.applied is None or self._looks_back or self._has_other_shards(plan):
+            return
+        if self.next_step == plan.step and not self._owes(plan):
+            self.holds = plan.view.number
+
+    # ---------------------------------------------------------------- views
+
+    def hear(self, orders: Instructions) -> None:
+        """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
+        self.stop_asked = self.stop_asked or orders.stop
+        self.end_at, self.save, self.restore = orders.end_at, orders.save, orders.restore
+        self.ordered, self.full_shards = orders.cut or self.ordered, orders.full_shards
+
+    def offer(self, plan: Plan, links: Payload = None) -> None:
+        """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""
+        self._offered, self._open = (plan, links), True
+
+    def close(self) -> Position:
+        """End the current view, and return the frozen position for the next hello. See the module's invariants."""
+        promised = max(1, FORMING_US // self.pass_us) if self.pass_us else 1
+        self._ahead = self._ahead[:promised]
+        self._open, self._frozen, self._offered = False, True, None
+        self.settled = not self.owned  # known when the next view has begun
+        return self.position
+
+    # ---------------------------------------------------------------- outside the view
+
+    def arrive_state(
+        self, step: Step, state: Payload, ended_in: ViewNumber = ViewNumber(0), cut: Resharding = NO_RESHARDING
+    ) -> bool:
+        """Queue a complete State(`step`) received during catch-up. Return False if it is too late to accept it.
+
+        `ended_in` and `cut` are as for :meth:`take`.
+        """
+        if not self.takes_more:
+            return False
+        self._received, self._received_in, self._received_cut = Step(step - 1), ended_in, cut
+        if step > 0:
+            self.owned = nothing(self.owned)
+        self._arrived.append(_Arrived(step, state=state))
+        return True
+
+    @property
+    def received_cut(self) -> Resharding:
+        """The resharding that will be in effect once all catch-up data is applied."""
+        return self._received_cut
+
+    def arrive_results(
+        self,
+        step: Step,
+        results: Payload,
+        ended_in: ViewNumber = ViewNumber(0),
+        cut: Resharding | None = None,
+        *,
+        learns: bool = True,
+    ) -> bool:
+        """Queue the next step's results, received during catch-up. Return False if it is too late to accept them.
+
+        `ended_in` and `cut` are as for :meth:`apply`, and `learns` as for :meth:`enter`.
+        """
+        if not self.takes_more:
+            return False
+        assert self._received is not None
+        assert step == self._received + 1, f"results of step {step} arrived after those of {self._received}"
+        self._received, self._received_in = step, ended_in
+        self._received_cut = self._cut_after(self._received_cut, cut, learns=learns)
+        self._arrived.append(_Arrived(step, results=results))
+        return True
+
+    def expect(self, step: Step) -> None:
+        """Record that the results of all steps up to `step` are in transit to this joiner."""
+        self._expected = max(self._expected, step)
+
+    def _check_caught_up(self, now: float) -> None:
+        """Set `level` if this joiner has caught up with the members.
+
+        It must have applied at least one step and everything received, with nothing in transit for which the members
+        would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
+        APPROACH_S one step's results are tolerated.
+        """
+        if self.level or self.held_back or self._catching_up_since is None or self._received is None:
+            return
+        missing = self._expected - self._received
+        self.level = missing <= 0 or (missing == 1 and now >= self._catching_up_since + APPROACH_S)

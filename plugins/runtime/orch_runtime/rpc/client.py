@@ -1,0 +1,248 @@
+"""Blocking status queries and commands that the command line sends to a job's coordinators."""
+
+import json
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any, Self
+
+import grpc
+from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed, wait_random
+
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
+from orch_core.network.calls import channel
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.v1 import control_pb2 as pb
+from orch_runtime.rpc.v1 import control_pb2_grpc
+
+INSPECT_S = 1.0
+COMMAND_S = 5.0
+WHO = "cli"
+
+StatusJson = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class CommandDone:
+    """The result of a successful command: the revision of the committed cluster state that includes it."""
+
+    revision: int
+
+
+class Inspector:
+    """A client that queries one job's status repeatedly and keeps its connections, which halves the cost.
+
+    All gRPC calls run in a separate thread, out of reach of asynchronous exceptions such as KeyboardInterrupt. A
+    channel that is interrupted may wait forever for a call that was never started.
+    """
+
+    def __init__(self, addresses: Sequence[str], token: str, tls_token: str = "") -> None:
+        """Prepare to query the coordinators at `addresses`. For `token` and `tls_token`, see `JobFile`."""
+        self._addresses, self._token, self._tls_token = addresses, token, tls_token
+        self._connections: dict[str, tuple[ExitStack, Any]] = {}
+        self._thread: ThreadPoolExecutor | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        thread, self._thread = self._thread, None
+        if thread is not None:
+            thread.submit(self._hang_up_everywhere)
+            thread.shutdown()
+
+    def inspect(self, timeout_s: float = INSPECT_S) -> StatusJson:
+        """Return the job's status, with the same result and errors as the module-level :func:`inspect`."""
+        if self._thread is None:
+            self._thread = ThreadPoolExecutor(1, thread_name_prefix="orch-inspector")
+        return self._thread.submit(self._inspect, timeout_s).result()
+
+    def _inspect(self, timeout_s: float) -> StatusJson:
+        answers, refusals = self._ask(self._addresses, timeout_s)
+        if not answers:
+            raise _no_answer_error(self._addresses, refusals)
+        moved = [row["address"] for row in merge(answers).get("coordinators", ()) if row.get("host")]
+        if moved:
+            answers += self._ask([address for address in moved if address not in self._addresses], timeout_s)[0]
+            self._addresses = [*{*moved, *self._addresses}] if merge(answers)["stale"] else moved
+            for address in self._connections.keys() - {*self._addresses}:
+                self._hang_up(address)
+        return merge(answers)
+
+    def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], int]:
+        """Query coordinators at the same time, and return their answers and how many have refused the token."""
+        answers, refusals = [], 0
+        calls = {
+            address: self._stub(address).Inspect.future(
+                pb.InspectRequest(version=wire.VERSION), metadata=wire.metadata(self._token, WHO), timeout=timeout_s
+            )
+            for address in addresses
+        }
+        for address, call in calls.items():
+            try:
+                answers.append(_status(call.result().status))
+            except grpc.RpcError as error:
+                refusals += _code(error) is grpc.StatusCode.UNAUTHENTICATED
+                self._hang_up(address)  # a new connection does not inherit the back-off of this one
+            except MalformedMessage:
+                continue
+        return answers, refusals
+
+    def _stub(self, address: str) -> Any:
+        if address not in self._connections:
+            stack = ExitStack()
+            self._connections[address] = stack, _stub(stack, address, self._tls_token)
+        return self._connections[address][1]
+
+    def _hang_up(self, address: str) -> None:
+        self._connections.pop(address)[0].close()
+
+    def _hang_up_everywhere(self) -> None:
+        for address in list(self._connections):
+            self._hang_up(address)
+
+
+class Watcher:
+    """A client for repeated status queries that keeps its connections until the addresses or tokens change."""
+
+    def __init__(self) -> None:
+        self._asked: tuple[Sequence[str], str, str] | None = None
+        self._inspector: Inspector | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        if self._inspector is not None:
+            self._inspector.close()
+
+    def inspect(self, addresses: Sequence[str], token: str, tls_token: str = "") -> StatusJson:
+        asked = addresses, token, tls_token
+        if self._inspector is None or self._asked != asked:
+            self.close()
+            self._asked, self._inspector = asked, Inspector(*asked)
+        return self._inspector.inspect()
+
+
+def inspect(addresses: Sequence[str], token: str, tls_token: str = "", *, timeout_s: float = INSPECT_S) -> StatusJson:
+    """Return the job's status as `orch status --json` prints it.
+
+    All replicas are queried at once. The result is the leader's answer if there is one, and otherwise the newest
+    answer, marked stale. Replicas that do not answer within `timeout_s` show as unreachable. Raises Unreachable if none
+    answers, and ConfigurationError if the token is refused.
+    """
+    with Inspector(addresses, token, tls_token) as inspector:
+        return inspector.inspect(timeout_s)
+
+
+def merge(answers: Sequence[StatusJson]) -> StatusJson:
+    """Merge several replicas' statuses: take the most current one, with each coordinator's row from its own answer."""
+
+    def rank(answer: StatusJson) -> tuple[bool, int, int]:
+        return not answer.get("stale", True), answer.get("term", 0), answer.get("revision", 0)
+
+    newest = max(answers, key=rank)
+    itself = {
+        row["id"]: row for answer in answers for row in answer.get("coordinators", ()) if row["id"] == answer.get("by")
+    }
+    rows = [
+        itself.get(row["id"], {**row, "pid": None, "role": "unreachable"}) for row in newest.get("coordinators", ())
+    ]
+    return {**newest, "coordinators": rows}
+
+
+def command(
+    addresses: Sequence[str],
+    token: str,
+    name: str,
+    args: Mapping[str, str],
+    timeout_s: float = COMMAND_S,
+    tls_token: str = "",
+) -> CommandDone:
+    """Send a command to the leader and wait until its effect on the cluster state is committed.
+
+    Redirects and elections cause retries for up to `timeout_s`, so a command may be executed twice; all but
+    "checkpoint" are idempotent. Raises Unreachable if no leader is found, and ConfigurationError if the command or the
+    token is refused.
+    """
+    request = pb.CommandRequest(version=wire.VERSION, name=name, args=json.dumps(dict(args)).encode())
+    with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # see Inspector for the reason
+        for attempt in _retry_policy(timeout_s):
+            with attempt:
+                return thread.submit(_ask_leader, addresses, token, tls_token, request, timeout_s).result()
+    raise AssertionError("unreachable: the last attempt raises")
+
+
+def _retry_policy(timeout_s: float) -> Retrying:
+    """Return a policy that retries on Unreachable every 50 to 100 ms, for up to `timeout_s`."""
+    return Retrying(
+        retry=retry_if_exception_type(Unreachable),
+        wait=wait_fixed(0.05) + wait_random(0, 0.05),
+        stop=stop_after_delay(timeout_s),
+        reraise=True,
+    )
+
+
+def _ask_leader(
+    addresses: Sequence[str], token: str, tls_token: str, request: pb.CommandRequest, timeout_s: float
+) -> CommandDone:
+    """Try each coordinator once, following redirects, until the leader executes or refuses the request."""
+    todo, asked, refusals = list(addresses), set[str](), 0
+    with ExitStack() as stack:
+        while todo:
+            address = todo.pop(0)
+            if address in asked:
+                continue
+            asked.add(address)
+            try:
+                reply = _stub(stack, address, tls_token).Command(
+                    request, metadata=wire.metadata(token, WHO), timeout=max(0.2, timeout_s / len(addresses))
+                )
+            except grpc.RpcError as error:
+                refusals += _code(error) is grpc.StatusCode.UNAUTHENTICATED
+                continue
+            if reply.error:
+                raise ConfigurationError(reply.error)
+            if not reply.redirect:
+                return CommandDone(reply.revision)
+            if reply.leader:
+                todo.insert(0, reply.leader)
+    raise _no_answer_error(addresses, refusals, leads=True)
+
+
+def _stub(stack: ExitStack, address: str, tls_token: str) -> Any:  # the generated stubs are untyped
+    return control_pb2_grpc.CoordinatorStub(stack.enter_context(channel(address, tls_token)))
+
+
+def _status(data: bytes) -> StatusJson:
+    try:
+        status = json.loads(data)
+    except ValueError as error:
+        raise MalformedMessage(f"a coordinator's status is not JSON: {error}") from error
+    if not isinstance(status, dict) or status.get("version") != 1:
+        raise MalformedMessage("a coordinator's status has a version that this program does not speak")
+    return status
+
+
+def _code(error: grpc.RpcError) -> grpc.StatusCode | None:
+    code = getattr(error, "code", None)  # gRPC's errors are also Call objects, although their types do not declare it
+    return code() if callable(code) else None
+
+
+def _no_answer_error(
+    addresses: Sequence[str], refusals: int, *, leads: bool = False
+) -> ConfigurationError | Unreachable:
+    """Return the error to raise when no coordinator answered or, with `leads`, when no leader was found."""
+    if refusals:
+        return ConfigurationError("the coordinators refuse the token: use the job.json of the job that runs there")
+    where = ", ".join(addresses)
+    if leads:
+        return Unreachable(f"no leader could be found at {where}: look at `orch status`, and try again")
+    return Unreachable(f"no coordinator answers at {where}: the job is over, or its host cannot be reached")

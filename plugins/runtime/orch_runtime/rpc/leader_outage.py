@@ -1,0 +1,63 @@
+"""Detection of periods in which a process can reach no leader.
+
+An outage is reported once it has lasted for a while, and again, with its duration, when it is over.
+
+The side of a network partition without a quorum can commit nothing, so the cluster state cannot record the outage.
+Instead, a coordinator writes it to its own log, and an agent to its terminal and its copy of the events. On that side,
+`orch status` also shows `quorum: false` and the gauge `orch.raft.quorum` is 0. Workers there do what they can in their
+current view, and then wait.
+
+An agent also reports coordinators that lead although they have lost their logs. Their cluster state starts again from
+the beginning, and processes that hold a newer state ignore it. Only a job's sole coordinator recovers the state from
+those processes; see :mod:`orch_runtime.protocol.leader.log_recovery`.
+"""
+
+from dataclasses import dataclass
+
+PATIENCE_S = 0.8  # longer than a normal election
+
+WITHOUT = "no leading coordinator can be reached: training continues, but dead workers cannot be replaced"
+AGAIN = "a leader answers again"
+
+FORGOTTEN_S = 3.0  # a leader that was just deposed also lacks the newest cluster state, but only briefly
+FORGOTTEN = (
+    "the coordinators have lost their logs, so they do not know the workers that train: end all processes of this job "
+    "on all hosts, and start it again with --resume, from the newest checkpoint"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Missed:
+    """A notification that no leader has been reachable for PATIENCE_S."""
+
+
+@dataclass(frozen=True, slots=True)
+class Back:
+    """A notification that a leader is reachable again, after an outage of `took_s` seconds."""
+
+    took_s: float
+
+
+class Absence:
+    """A detector of leader outages, driven by regular calls of :meth:`look`.
+
+    Nothing is reported before the first leader has been seen.
+    """
+
+    def __init__(self) -> None:
+        self._seen_at: float | None = None
+        self._reported = False
+
+    def look(self, leads: bool, now: float) -> Missed | Back | None:
+        """Record whether a leader is reachable (`leads`), and return a notification if an outage has begun or ended.
+
+        `now` is monotonic time in seconds.
+        """
+        if not leads:
+            if self._reported or self._seen_at is None or now - self._seen_at < PATIENCE_S:
+                return None
+            self._reported = True
+            return Missed()
+        since, said = self._seen_at, self._reported
+        self._seen_at, self._reported = now, False
+        return Back(round(now - since, 3)) if said and since is not None else None

@@ -1,0 +1,380 @@
+"""The gRPC stream to the current leader, which is a worker's or agent's only connection to the coordinators.
+
+The client sends complete statuses and receives cluster states and progress. Each direction buffers only the newest
+value, so neither a slow leader nor a slow reader makes memory grow. An unreachable coordinator is not an error: the
+stream redials forever, and its user is not notified.
+
+The stream finds the leader by asking. A follower answers with the leader's address. A reset connection means that a
+replica is gone, so the others are asked at once. A replica that does not answer (stopped, or starved of CPU) blocks
+nothing: after a short delay the next one is asked in parallel.
+
+Slowness is not absence. A leader that a thousand clients call at once answers late, and calling again would make that
+worse. So the stream keeps waiting for a replica whose connection is alive, and asks the others ever less often. It also
+does not blame the leader for a silence during which this process itself was kept from running.
+
+Coordinators may move. The leader sends their current addresses with each cluster state. If the stream has missed that,
+and none of the known ones leads, it looks the addresses up again.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass, replace
+from functools import partial
+from types import TracebackType
+from typing import Any, Self, TypeAlias
+
+import grpc
+import grpc.aio
+from tenacity import AsyncRetrying, retry_if_exception_type, stop_never, wait_exponential, wait_random
+
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError
+from orch_core.contracts.status import Status
+from orch_core.network.calls import aio_channel
+from orch_core.network.hosts import read_list
+from orch_runtime.protocol.leader.failure_detector import LARGE_JOB_SILENCE_S
+from orch_runtime.protocol.leader.log_recovery import Mark, knows, mark
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.v1 import control_pb2_grpc
+from orch_runtime.rpc.wire import Redirect, Update
+
+FIRST_WAIT_S, LONGEST_WAIT_S = 0.02, 0.5
+STAGGER_S = 0.1  # after this long without an answer, the next replica is asked in parallel
+ANSWER_S = 3.0  # after this long without an answer, the addresses are looked up again
+AGAIN_S = 0.25  # while one replica does not answer, those that have answered are asked again this often at first
+SILENCE_S = 1.5  # a leader sends a message at least every 500 ms
+BUSY_S = 30.0  # ... and after this long it is given up; gRPC notices much sooner if it is stopped or unreachable
+LATE_S = 0.05  # a timer that is later than this shows that this process lacks CPU time
+LATE_LIMIT_S = 10.0  # by how much that can extend a silence
+STEADY_S = 0.1  # a stream that ends earlier than this counts as a failed attempt
+
+Whereabouts: TypeAlias = str | Callable[[], Sequence[str]]
+
+logger = logging.getLogger(__name__)
+
+
+class NoLeader(OrchError):
+    """An internal signal that there is no leader or that no coordinator can be reached. It never leaves this module."""
+
+
+def redial() -> AsyncRetrying:
+    """Return a policy that retries on NoLeader forever, with exponential back-off capped at about LONGEST_WAIT_S."""
+    return AsyncRetrying(
+        retry=retry_if_exception_type(NoLeader),
+        wait=wait_exponential(multiplier=FIRST_WAIT_S, max=LONGEST_WAIT_S) + wait_random(0, FIRST_WAIT_S),
+        stop=stop_never,
+        reraise=True,
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class _Connection:
+    """An open stream to the leader."""
+
+    address: str
+    call: Any  # grpc.aio.StreamStreamCall of untyped stubs
+    first: Update
+    close: AsyncExitStack
+
+
+class _Silence:
+    """A timer that ends `timeout` if the leader is silent, or later while this process lacks CPU time."""
+
+    def __init__(self, timeout: asyncio.Timeout, first: Update) -> None:
+        self._timeout, self._loop = timeout, asyncio.get_running_loop()
+        self.hear(first)
+        self._timer = self._loop.call_at(self._due_at, self._check)
+
+    def hear(self, update: Update) -> None:
+        self._due_at = self._loop.time() + (LARGE_JOB_SILENCE_S if update.large else SILENCE_S)
+
+    def close(self) -> None:
+        self._timer.cancel()
+
+    def _check(self) -> None:
+        now = self._loop.time()
+        if now < self._due_at:
+            self._timer = self._loop.call_at(self._due_at, self._check)
+        elif now - self._timer.when() > LATE_S and now < self._due_at + LATE_LIMIT_S:
+            self._timer = self._loop.call_later(AGAIN_S, self._check)
+        else:
+            self._timeout.reschedule(now)
+
+
+class LeaderStream:
+    """A connection to the current leader that finds the leader and reconnects by itself.
+
+    ``async with LeaderStream(addresses, token, who) as stream:`` starts one background task, and leaving the block ends
+    it. All methods must be called on the event loop that entered the block.
+
+    Args:
+        addresses: The coordinators' addresses, as ``host:port``.
+        token: The job's token.
+        who: This process's id, for the leader's log. A worker id selects the short form of the cluster state.
+        tls_token: The token from which TLS certificates are derived, or "" for no encryption.
+        whereabouts: The path of a file that lists the coordinators' current addresses, a function that returns
+            them and may block, or "".
+    """
+
+    def __init__(
+        self, addresses: Sequence[str], token: str, who: str, tls_token: str = "", whereabouts: Whereabouts = ""
+    ) -> None:
+        self.leader: str | None = None  # address of the connected leader
+        self.has_forgotten = False  # the leader lacks a cluster state that this stream received earlier
+        self._order = deque(addresses)  # in which they are asked
+        self._metadata = wire.metadata(token, who)
+        self._tls_token = tls_token
+        self._look = whereabouts if callable(whereabouts) else partial(read_list, whereabouts) if whereabouts else None
+        self._reading: asyncio.Future[Sequence[str]] | None = None  # a pending call of `_look`, in a thread
+        self._looked_up = {*addresses}  # its last result, which may be older than what the leader has sent since
+        self._who = who
+        self._is_large = False  # according to the last update
+        self._status: Status | None = None
+        self._status_changed = asyncio.Event()
+        self._pending_update: Update | None = None
+        self._update_arrived = asyncio.Event()
+        self._newest: bytes | None = None  # the newest cluster state received
+        self._mark: Mark = (("", -1),)  # the lineage and revision of `_newest`
+        self._reminds = False  # `_newest` must be sent back to the leader
+        self._task: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        self._task = asyncio.create_task(self._run(), name="leader-stream")
+        self._task.add_done_callback(lambda _: self._update_arrived.set())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        task = self._task
+        if task is None:
+            return
+        task.cancel()
+        await asyncio.wait([task])
+        if not task.cancelled() and (failure := task.exception()) is not None and error is None:
+            raise failure
+
+    def send(self, status: Status) -> None:
+        """Set the status to send, replacing any unsent one. Never blocks. The status is resent to each new leader."""
+        self._status = status
+        self._status_changed.set()
+
+    async def updates(self) -> AsyncIterator[Update]:
+        """Yield the newest cluster state and progress as they arrive, until the stream ends.
+
+        Only one reader is supported. No cluster state is yielded twice, and a slow reader skips intermediate ones.
+        """
+        while True:
+            await self._update_arrived.wait()
+            self._update_arrived.clear()
+            if (news := self._pending_update) is not None:
+                self._pending_update = None
+                yield news
+            elif self._task is None or self._task.done():
+                return
+
+    # ------------------------------------------------------------------------------------------------ the task
+
+    async def _run(self) -> None:
+        order = self._order
+        while True:  # each iteration finds a leader and reads from it until it is lost
+            async for attempt in redial():
+                with attempt:
+                    line = await self._find(order)
+                    try:
+                        successor = await self._follow(line)
+                    finally:
+                        self.leader = None
+                        await line.close.aclose()
+                        _move(order, line.address, to_front=False)  # the others first
+                    _move(order, successor, to_front=True)
+
+    async def _find(self, order: deque[str]) -> _Connection:
+        """Return a stream to the leader. If there is none, look up the coordinators' addresses and raise NoLeader."""
+        try:
+            return await self._search(tuple(order))
+        except NoLeader:
+            if self._look is not None:
+                await self._look_up(self._look)
+            raise
+
+    async def _look_up(self, look: Callable[[], Sequence[str]]) -> None:
+        """Adopt the addresses that `look` returns, if they have changed.
+
+        A hanging file system blocks at most one thread, and delays this task by at most ANSWER_S.
+        """
+        reading = self._reading or asyncio.ensure_future(asyncio.to_thread(look))
+        done, _ = await asyncio.wait([reading], timeout=ANSWER_S)
+        self._reading = None if done else reading
+        if not done:
+            return
+        try:
+            found = reading.result()
+        except ConfigurationError as error:  # the file is being written
+            logger.debug("event=whereabouts-unreadable who=%s why=%r", self._who, str(error))
+            return
+        if {*found} != self._looked_up:
+            self._looked_up = {*found}
+            self._adopt(found)
+
+    def _adopt(self, addresses: Sequence[str]) -> None:
+        if addresses and {*addresses} != {*self._order}:
+            logger.info("event=coordinators-moved who=%s to=%s", self._who, ",".join(addresses))
+            self._order.clear()
+            self._order.extend(addresses)
+
+    async def _search(self, order: Sequence[str]) -> _Connection:
+        """Ask the coordinators in order, overlapping slow ones, and return a stream to the leader. Raises NoLeader."""
+        todo, asked = deque(order), set[str]()
+        tasks: dict[asyncio.Task[_Connection | Redirect], str] = {}
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        try:
+            while todo or tasks:
+                if todo:
+                    address = todo.popleft()
+                    if address in asked:
+                        continue
+                    asked.add(address)
+                    tasks[asyncio.create_task(self._ask(address), name=f"ask {address}")] = address
+                again_s = min(max(AGAIN_S, (loop.time() - began) / 2), ANSWER_S if self._is_large else LONGEST_WAIT_S)
+                done, _ = await asyncio.wait(
+                    tasks, timeout=STAGGER_S if todo else again_s, return_when=asyncio.FIRST_COMPLETED
+                )
+                tasks = {task: address for task, address in tasks.items() if task not in done}
+                found = [task.result() for task in done]
+                lines = [line for line in found if isinstance(line, _Connection)]
+                for spare in lines[1:]:
+                    await spare.close.aclose()
+                if lines:
+                    return lines[0]
+                todo.extendleft(answer.leader for answer in found if isinstance(answer, Redirect) and answer.leader)
+                if not (done or todo):  # an election may be over by now
+                    if self._look is not None and loop.time() > began + ANSWER_S:
+                        await self._look_up(self._look)
+                    asked = {*tasks.values()}
+                    todo.extend(self._order)
+        finally:
+            await _cancel({*tasks})
+        raise NoLeader("no coordinator leads")
+
+    async def _ask(self, address: str) -> _Connection | Redirect:
+        async with AsyncExitStack() as stack:
+            channel = aio_channel(address, self._tls_token)
+            stack.push_async_callback(channel.close, None)
+            stub = control_pb2_grpc.CoordinatorStub(channel)
+            try:
+                async with asyncio.timeout(BUSY_S):
+                    call = stub.Report(metadata=self._metadata)
+                    answer = await _read(call)
+            except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
+                logger.debug("event=coordinator-failed who=%s address=%s error=%r", self._who, address, _cause(error))
+                return Redirect("")
+            if isinstance(answer, Redirect):
+                return answer
+            return _Connection(address, call, answer, stack.pop_all())
+
+    async def _follow(self, line: _Connection) -> str:
+        """Exchange messages with the leader until it is lost, and return its successor's address, or "" if unknown.
+
+        Raises NoLeader if the stream lasted less than STEADY_S, so that the next attempt backs off.
+        """
+        loop = asyncio.get_running_loop()
+        began, successor = loop.time(), ""
+        self.leader = line.address
+        logger.info("event=leader-found who=%s leader=%s term=%d", self._who, line.address, line.first.term)
+        if self._status is not None:
+            self._status_changed.set()
+        writer = asyncio.create_task(self._write(line.call), name="leader-stream-writer")
+        try:
+            self._take(line.first)
+            async with asyncio.timeout(None) as timeout:
+                with closing(_Silence(timeout, line.first)) as silence:
+                    while isinstance(answer := await _read(line.call), Update):
+                        self._take(answer)
+                        silence.hear(answer)
+            successor = answer.leader
+            cause = f"it leads no more; its successor: {successor or 'unknown'}"
+        except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
+            cause = _cause(error)
+        finally:
+            await _cancel({writer})
+        logger.info("event=leader-lost who=%s leader=%s cause=%r", self._who, line.address, cause)
+        if loop.time() - began < STEADY_S:
+            raise NoLeader(cause)
+        return successor
+
+    async def _write(self, call: Any) -> None:
+        try:
+            while True:
+                await self._status_changed.wait()
+                self._status_changed.clear()
+                if self._reminds and self._newest is not None:
+                    self._reminds = False
+                    await call.write(wire.pack_cluster_state(self._newest))
+                if self._status is not None:
+                    await call.write(wire.pack_status(self._status))
+        except (grpc.RpcError, asyncio.InvalidStateError) as error:
+            # the reader gets the error, too
+            logger.debug("event=status-unsent who=%s cause=%r", self._who, _cause(error))
+
+    def _take(self, update: Update) -> None:
+        """Merge `update` into the pending update for the reader, dropping a cluster state that is stale or repeated."""
+        self._is_large = update.large
+        if update.cluster_state is not None:
+            new = mark(update)
+            self.has_forgotten = self._reminds = not knows(new, self._mark)
+            if self.has_forgotten:
+                newest = self._mark[-1][1]
+                logger.info("event=stale-document who=%s revision=%d newest=%d", self._who, update.revision, newest)
+                self._status_changed.set()
+            if self.has_forgotten or new == self._mark:
+                update = replace(update, cluster_state=None)
+            else:
+                self._newest, self._mark = update.cluster_state, new
+                self._adopt(update.coordinators)
+        waiting = self._pending_update
+        if waiting is not None:
+            update = Update(
+                update.cluster_state or waiting.cluster_state,
+                update.progress or waiting.progress,
+                update.term,
+                update.revision if update.cluster_state else waiting.revision,
+                update.lineage if update.cluster_state else waiting.lineage,
+            )
+        if update.cluster_state or update.progress:
+            self._pending_update = update
+            self._update_arrived.set()
+
+
+async def _read(call: Any) -> Update | Redirect:
+    """Read the next message. The end of the stream counts as a redirect to an unknown leader."""
+    message = await call.read()
+    if message is grpc.aio.EOF:  # type: ignore[attr-defined]
+        return Redirect("")
+    return wire.unpack_update(message)
+
+
+def _move(order: deque[str], address: str, *, to_front: bool) -> None:
+    if address in order:
+        order.remove(address)
+        order.insert(0 if to_front else len(order), address)
+
+
+async def _cancel(tasks: set[asyncio.Task[Any]]) -> None:
+    """Cancel `tasks`, wait for them, and close any stream that one of them has already opened."""
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)
+    for task in tasks:
+        if not task.cancelled() and task.exception() is None and isinstance(line := task.result(), _Connection):
+            await line.close.aclose()
+
+
+def _cause(error: BaseException) -> str:
+    if isinstance(error, grpc.aio.AioRpcError):
+        return f"{error.code().name}: {error.details()}"
+    return str(error) or type(error).__name__

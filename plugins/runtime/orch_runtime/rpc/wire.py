@@ -1,0 +1,112 @@
+"""Conversion between protobuf messages and contract types, and the metadata of every control plane call."""
+
+import hmac
+from dataclasses import dataclass
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import Term
+from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_runtime.rpc.v1 import control_pb2 as pb
+
+VERSION = 1
+TOKEN_KEY, WHO_KEY = "orch-token", "orch-who"
+MAIN_AGENT = "agent"  # the name under which the agent of `orch run` calls
+MISFIT_KEY = "orch-misfit"  # the caller only reports that it disagrees about --insecure: see `tls_mismatch`
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """A message from the leader with a new cluster state, new progress, or both.
+
+    The payloads stay encoded, so that only readers that need their content pay for decoding.
+    """
+
+    cluster_state: bytes | None  # an encoded, committed ClusterState
+    progress: bytes | None  # an encoded Progress
+    term: Term
+    revision: int = 0  # of `cluster_state`
+    lineage: tuple[tuple[str, int], ...] = ()  # of `cluster_state`
+    coordinators: tuple[str, ...] = ()  # their addresses according to `cluster_state`, if they move
+    large: bool = False  # see `ClusterState.is_large`
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect:
+    """The answer of a replica that is not the leader, with the leader's address if it is known."""
+
+    leader: str  # host:port, or empty if the replica knows no leader
+
+
+def metadata(token: str, who: str) -> tuple[tuple[str, str], ...]:
+    return ((TOKEN_KEY, token), (WHO_KEY, who))
+
+
+def knows(token: str, given: str | bytes) -> bool:
+    """Return whether `given` equals the job's token, using a constant-time comparison."""
+    return hmac.compare_digest(token.encode(), given if isinstance(given, bytes) else given.encode())
+
+
+def pack_status(status: Status) -> pb.StatusUp:
+    match status:
+        case WorkerStatus():
+            return pb.StatusUp(version=VERSION, worker=codec.encode(status))
+        case AgentStatus():
+            return pb.StatusUp(version=VERSION, agent=codec.encode(status))
+
+
+def pack_cluster_state(cluster_state: bytes) -> pb.StatusUp:
+    """Wrap a client's newest encoded cluster state, to send it to a leader that does not know it."""
+    return pb.StatusUp(version=VERSION, document=cluster_state)
+
+
+def unpack_status(message: pb.StatusUp) -> Status | ClusterState:
+    """Decode a client's message into a status or a cluster state. Raises MalformedMessage."""
+    _check(message.version)
+    match message.WhichOneof("status"):
+        case "worker":
+            return codec.decode(WorkerStatus, message.worker)
+        case "agent":
+            return codec.decode(AgentStatus, message.agent)
+        case "document":
+            return codec.decode(ClusterState, message.document)
+    raise MalformedMessage("a status is neither a worker's nor an agent's")
+
+
+def pack_update(update: Update) -> pb.Update:
+    return pb.Update(
+        version=VERSION,
+        document=update.cluster_state or b"",
+        revision=update.revision,
+        progress=update.progress or b"",
+        term=update.term,
+        lineage=[pb.Start(name=name, revision=revision) for name, revision in update.lineage],
+        coordinators=update.coordinators,
+        large=update.large,
+    )
+
+
+def pack_redirect(leader: str) -> pb.Update:
+    return pb.Update(version=VERSION, redirect=True, leader=leader)
+
+
+def unpack_update(message: pb.Update) -> Update | Redirect:
+    """Decode a coordinator's message. Raises MalformedMessage if it has another protocol version."""
+    _check(message.version)
+    if message.redirect:
+        return Redirect(message.leader)
+    return Update(
+        message.document or None,
+        message.progress or None,
+        Term(message.term),
+        message.revision,
+        tuple((start.name, start.revision) for start in message.lineage),
+        tuple(message.coordinators),
+        message.large,
+    )
+
+
+def _check(version: int) -> None:
+    if version != VERSION:
+        raise MalformedMessage(f"a message has version {version}; this program speaks version {VERSION}")

@@ -1,0 +1,139 @@
+"""Access to this worker's accelerator, whether it is CUDA, ROCm, XPU or an out-of-tree backend.
+
+PyTorch has a module for each kind (``torch.cuda``, ``torch.xpu``), with the same functions in each.
+"""
+
+import inspect
+from collections.abc import Iterable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_runtime.worker.internals import torch_private
+
+#: Whether `torch.accelerator` can report the kind. Before PyTorch 2.7 it raises if there is no accelerator.
+_HAS_ACCELERATOR_API = hasattr(torch, "accelerator") and bool(
+    inspect.signature(torch.accelerator.current_accelerator).parameters
+)
+
+
+def own(slot: int) -> torch.device:
+    """Select and return the device of the worker with local index `slot`, or the CPU if there is no accelerator."""
+    name = kind()
+    if name is None or not (module := getattr(torch, name)).is_available():
+        return torch.device("cpu")
+    device = torch.device(name, slot % module.device_count())
+    if device.index:
+        module.set_device(device)
+    return device
+
+
+def present() -> torch.device:
+    """Return the default accelerator device, without an index, or the CPU if there is no accelerator."""
+    name = kind()
+    return torch.device("cpu" if name is None or not getattr(torch, name).is_available() else name)
+
+
+# ---------------------------------------------------------------- random numbers
+
+
+def seed(value: int, *, early: bool = False) -> None:
+    """Seed the accelerator's generators if the accelerator is in use.
+
+    With `early`, an accelerator that is not in use yet gets the seed when it is initialized.
+    """
+    if (module := _module(early=early)) is not None:
+        module.manual_seed_all(value)
+
+
+def generator_state() -> Tensor | None:
+    module = _module()
+    state: Tensor | None = None if module is None else module.get_rng_state()
+    return state
+
+
+def set_generator_state(state: Tensor | None) -> None:
+    if state is not None and (module := _module()) is not None:
+        module.set_rng_state(state)
+
+
+# ---------------------------------------------------------------- streams
+
+
+class Streams:
+    """A record of the device streams in which the script has run its backward passes.
+
+    A script may run backward in a stream of its own. A stream that reads the gradients must wait for that stream, or it
+    may read them before they are written.
+    """
+
+    def __init__(self, devices: Iterable[torch.device]) -> None:
+        """Track streams on `devices`, the devices of the model's parameters."""
+        self._devices = [device for device in devices if device.type != "cpu"]
+        self._follows = False
+        self._used: list[tuple[torch.device, Any]] = []
+
+    def follow(self) -> None:
+        """Record the caller's streams when the running backward pass ends. Call this from an autograd hook."""
+        if self._devices and not self._follows:
+            self._follows = True
+            torch_private.call_after_backward(self._remember)
+
+    def _remember(self) -> None:
+        """Record the current streams. Autograd calls this in the streams in which the script called backward()."""
+        self._follows = False
+        self._used += [(device, getattr(torch, device.type).current_stream(device)) for device in self._devices]
+
+    def join(self) -> None:
+        """Make the current streams wait for the recorded backward passes."""
+        used, self._used, self._follows = self._used, [], False
+        for device, stream in used:
+            if (present := getattr(torch, device.type).current_stream(device)) != stream:
+                present.wait_stream(stream)
+
+
+# ---------------------------------------------------------------- exactness
+
+
+def is_exact(parameters: Iterable[Tensor]) -> bool:
+    """Return whether passes over these parameters give bit-identical results on every worker.
+
+    On an accelerator this needs deterministic algorithms. With `warn_only`, fused attention stays nondeterministic, and
+    with cuDNN's benchmark mode each process may choose different convolutions.
+    """
+    if all(parameter.is_cpu for parameter in parameters):
+        return True
+    warns_only = torch.is_deterministic_algorithms_warn_only_enabled()
+    return torch.are_deterministic_algorithms_enabled() and not (warns_only or torch.backends.cudnn.benchmark)
+
+
+def kernels(device: torch.device) -> list[str]:
+    """Return the device, library and precision settings that determine the exact results of the device's kernels."""
+    if device.type != "cuda":
+        return [] if device.type == "cpu" else [device.type]
+    platform = f"cuda {torch.version.cuda}" if torch.version.hip is None else f"hip {torch.version.hip}"
+    return [f"{torch.cuda.get_device_name(device)} {platform}", f"cudnn {torch.backends.cudnn.version()}", _precision()]
+
+
+def _precision() -> str:
+    """Describe the precision that float32 matrix products and convolutions use."""
+    try:
+        return f"float32 {torch.get_float32_matmul_precision()} {'tf32' if torch.backends.cudnn.allow_tf32 else 'ieee'}"
+    except RuntimeError:  # the old settings cannot be read once the script has used PyTorch's newer ones
+        return "float32 as set"
+
+
+def kind() -> str | None:
+    """Return the accelerator type that PyTorch was built for, even if this machine has no such device."""
+    if not _HAS_ACCELERATOR_API:
+        return "cuda" if torch.version.cuda or torch.version.hip else None
+    found = torch.accelerator.current_accelerator()
+    return None if found is None else found.type
+
+
+def _module(*, early: bool = False) -> Any:
+    """Return the accelerator's module, such as ``torch.cuda``, if it is initialized or `early` is set, else None."""
+    name = kind()
+    module = None if name is None else getattr(torch, name)
+    return module if module is not None and (early or module.is_initialized()) else None

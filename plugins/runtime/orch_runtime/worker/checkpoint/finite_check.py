@@ -1,0 +1,43 @@
+"""Detection of NaN and infinity in a model's weights.
+
+Losses are not a reliable sign: one may be infinite in a single step that the script skips, and others are never logged.
+Neither are optimizer state and most buffers: a mask is full of infinities. So only parameters and running averages are
+checked. A frozen parameter may be a mask, too, so it may be infinite but not NaN.
+"""
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from orch_runtime.dataplane.tensors.dtypes import OPAQUE
+from orch_runtime.dataplane.tensors.model_buffers import AVERAGED
+from orch_runtime.worker.state import tensor_pieces
+
+
+def weights(names: Sequence[str], requires_grad: Sequence[bool]) -> dict[str, bool]:
+    """Return the names of the tensors to check, each mapped to whether it may contain infinities.
+
+    `names` lists all parameters and then all buffers. `requires_grad` has one entry per parameter.
+    """
+    frozen = {name: not requires for name, requires in zip(names, requires_grad, strict=False)}
+    return frozen | {name: False for name in names[len(frozen) :] if name.rpartition(".")[2] in AVERAGED}
+
+
+def is_non_finite(tensor: Tensor, *, may_be_infinite: bool = False) -> bool:
+    """Return whether `tensor` contains NaN or, unless `may_be_infinite`, an infinity.
+
+    This scans the memory once, on the host. `torch.isfinite` takes ten times as long and allocates a mask.
+    """
+    if not tensor.numel() or tensor.dtype in OPAQUE or not (tensor.is_floating_point() or tensor.is_complex()):
+        return False
+    is_plain = tensor.is_cpu and tensor.is_contiguous() and tensor.itemsize > 1  # so the scan allocates nothing
+    return any(
+        _is_non_finite(one, may_be_infinite) for one in ([tensor] if is_plain else tensor_pieces.on_host(tensor))
+    )
+
+
+def _is_non_finite(tensor: Tensor, may_be_infinite: bool) -> bool:
+    plain = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    low, high = torch.aminmax(plain.float() if plain.dtype.itemsize == 1 else plain)  # both are NaN if any value is
+    return bool(low.isnan() if may_be_infinite else not (low.isfinite() and high.isfinite()))

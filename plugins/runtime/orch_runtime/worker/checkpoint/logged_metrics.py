@@ -1,0 +1,80 @@
+"""Tracking of the logged values by which ``--keep-best`` chooses the best checkpoint.
+
+A value from an evaluation or from post-backward code measures the current weights, so it triggers a checkpoint that
+records it, unless the previous step's post-backward code logged it, too. A value logged in a pass is different: the
+loss of one batch is mostly noise. Its mean over recent steps goes into the next checkpoint, and is used only if there
+is no better measurement.
+"""
+
+import math
+from collections import deque
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from orch_runtime.protocol.keep_best import Metric
+
+STEPS = 100
+
+
+class LoggedMetrics:
+    """The recently logged values that go into a checkpoint's manifest. One per worker, used by the script's thread.
+
+    `metric` is the ``--keep-best`` metric, or None.
+    """
+
+    def __init__(self, metric: Metric | None = None) -> None:
+        self._name = None if metric is None else metric.name
+        self._logged: deque[Mapping[str, float]] = deque(maxlen=STEPS)  # means logged by the passes of recent steps
+        self._steps = 0  # global steps done
+        self._not_finite_since: dict[str, int] = {}  # logged name -> the step since which its value has not been finite
+        self._measured: dict[str, float] = {}  # measurements of the current weights
+        self._names: Collection[str] = ()  # names logged by this step's post-backward code; `_before`: the last step's
+        self._before: Collection[str] = ()
+        self.waits = False  # a value of the metric is not in any checkpoint yet
+        self.after_epochs = False  # the metric was last logged between two epochs, and is expected there again
+
+    def decides(self, values: Mapping[str, float]) -> bool:
+        """Return whether `values` contains the ``--keep-best`` metric."""
+        return self._name in values
+
+    def step(self, number: int, means: Mapping[str, float]) -> None:
+        """Record the means that the passes of global step `number` logged, before its post-backward code runs."""
+        self._logged.append(means)
+        self._steps = number + 1
+        self._not_finite_since = {
+            name: self._not_finite_since.get(name, number) for name, value in means.items() if not math.isfinite(value)
+        }
+        if not self.waits:
+            self._measured = {}
+        self._before, self._names = self._names, ()
+
+    def say(self, values: Mapping[str, float], *, after_loop: bool = False) -> None:
+        """Record values logged by post-backward code, or after the loop over batches if `after_loop` is set.
+
+        The metric triggers a checkpoint unless it was also logged in the previous step.
+        """
+        self._measured |= values
+        if self.decides(values):
+            self.after_epochs = after_loop
+        self._names = {*self._names, *values}
+        self.waits = self.waits or (self.decides(values) and self._name not in self._before)
+
+    def evaluate(self, means: Mapping[str, float]) -> None:
+        """Record the results of an evaluation, which trigger a checkpoint if they contain the metric."""
+        self._measured |= means
+        self.waits = self.waits or self.decides(means)
+
+    def take(self) -> dict[str, Any]:
+        """Return the manifest entries with the metrics of the current weights, and mark the metric as saved."""
+        self.waits = False
+        found: dict[str, list[float]] = {}
+        if len(self._logged) >= min(self._steps, STEPS):  # otherwise this worker joined late and saw too few steps
+            for means in self._logged:
+                for name, value in means.items():
+                    found.setdefault(name, []).append(value)
+        logged = {name: sum(values) / len(values) for name, values in found.items()}
+        return {"logged": _finite(logged), "measured": _finite(self._measured), "lost": self._not_finite_since}
+
+
+def _finite(values: Mapping[str, float]) -> dict[str, float]:
+    return {name: value for name, value in values.items() if math.isfinite(value)}

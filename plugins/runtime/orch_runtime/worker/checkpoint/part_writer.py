@@ -1,0 +1,296 @@
+"""Writing one member's part of a checkpoint, and completing the checkpoint once all parts are in the store.
+
+In a worker with several processes, each runs this for its own files. They meet only in the store, like members.
+"""
+
+import itertools
+import logging
+import time
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.ids import WorkerId
+from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.protocol.checkpoint.part_writers import News, are_gone, left_to, why_given_up
+from orch_runtime.worker.checkpoint import cost_metrics
+from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
+from orch_runtime.worker.checkpoint.pool_writer import PoolWriter, TensorChanged
+from orch_runtime.worker.checkpoint.reporter import CheckpointReporter
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
+from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
+from orch_runtime.worker.checkpoint.storage_format import Part, complete, decline, missing, write
+from orch_runtime.worker.checkpoint.store_connection import StoreConnection
+from orch_runtime.worker.checkpoint.user_warnings import warnings
+from orch_runtime.worker.checkpoint.write_queue import JOINED_PER_S, Amendment, QueuedPart, WriteQueue
+
+PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more
+ROOM_S = 10.0  # the wait for the first member to delete older checkpoints from a full disk
+POLL_S = 0.1
+LIST_EVERY = 30  # polls. NFS remembers that a file is missing until its folder is listed
+POLLS_PER_S = 500  # of all members together that wait for another one to complete the final checkpoint
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+class Abandoned(Exception):
+    """The exception that stops the writing of a checkpoint that is no longer needed or cannot be completed."""
+
+
+class PartWriter:
+    """The store operations of the writer thread. `origins` returns the checkpoints that this job was resumed from."""
+
+    def __init__(
+        self,
+        connection: StoreConnection,
+        queue: WriteQueue,
+        schedule: SaveSchedule,
+        reporter: CheckpointReporter,
+        policy: RetentionPolicy,
+        news: Callable[[], News],
+        origins: Callable[[], Sequence[str]],
+        pool: PoolWriter,
+    ) -> None:
+        self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
+        self._policy, self._news, self._origins, self._pool = policy, news, origins, pool
+        self._cleanup: CheckpointCleanup | None = None
+        self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
+        self._is_written = False  # this process's file of the current part
+
+    def write(self, queued: QueuedPart) -> None:
+        """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
+        (part, size, costs), self._is_written = queued, False
+        try:
+            self._write(part, size, costs)
+        except Abandoned as why_not:
+            logger.warning("event=checkpoint-given-up name=%s why=%r", part.name, str(why_not))
+            if part.last:
+                self._reporter.failed(part, str(why_not), is_written=self._is_written)
+            costs.failed(cost_metrics.GIVEN_UP)
+        except Exception as error:  # noqa: BLE001 - training continues whatever a store plugin raises
+            self._reporter.failed(part, str(error) or type(error).__name__, is_written=self._is_written)
+            costs.failed(cost_metrics.reason_of(error))
+        costs.end()
+
+    def amend(self, amendment: Amendment) -> None:
+        """Add metric values to the manifest of an existing checkpoint. Errors are only logged."""
+        assert self._cleanup is not None
+        name, values = amendment
+        try:
+            self._cleanup.amend(name, values)
+        except Exception as error:  # noqa: BLE001 - a store error, or the checkpoint was never completed
+            logger.warning("event=checkpoint-not-amended name=%s why=%r", name, str(error) or type(error).__name__)
+
+    def _write(self, part: Part, state_size: int, costs: cost_metrics.CostMetrics) -> None:
+        store, queue, began = self._connection.store, self._queue, time.monotonic()
+        assert store is not None
+        if queue.alone is not None and (existing := manifests.at_least_as_new(store, part.name, last=queue.has_ended)):
+            self._completed(existing, part)  # members that had to exit at the same time have saved the state
+            costs.is_spare = True
+            return
+        if queue.heir_of is not None and not self._inherits(store, part, *queue.heir_of):
+            costs.is_spare = True
+            return
+        cleanup = self._cleanup = self._cleanup or CheckpointCleanup(
+            store, self._policy.keep, self._policy.run_id, self._origins
+        )
+        if part.is_first:
+            cleanup.tidy(part.name, begins=True)
+        replaced = self._replaced_by(part)
+        if part.writers.has_part:
+            self._find_room(cleanup, part, state_size)
+            self._retry_if_full(lambda: self._write_own(store, cleanup, part), cleanup, part, state_size)
+            costs.written()
+            self._is_written = True
+        took = time.monotonic() - began
+        queue.written(took)
+        self._schedule.written(began, took)
+        patience_s = max(PATIENCE_S + queue.joining_s, 10 * took)
+        if not part.writers.has_part:  # it has not measured the store's speed
+            patience_s += state_size / JOINED_PER_S
+        if self._await_parts(store, part, patience_s):
+            if not part.last and manifests.exists(store, part.name, last=True):
+                raise Abandoned("other members have saved the final state of this step")
+            manifest = self._retry_if_full(lambda: complete(store, part), cleanup, part, state_size)
+            cleanup.add(part.name, manifest)
+            costs.whole(manifests.own_bytes(manifest) + manifests.added_bytes(manifest))
+            self._completed(part.name, part)
+            for text in warnings(cleanup.there, manifest, self._policy.keep.best):
+                self._reporter.warn(text)
+            _delete(store, part.name, replaced)
+            cleanup.tidy(part.name)
+
+    def _write_own(self, store: CheckpointStore, cleanup: CheckpointCleanup, part: Part) -> None:
+        def check() -> None:
+            self._check(part, self._news())
+
+        try:
+            pooled = self._pool.write(store, part, check, lambda size: self._await_room(cleanup, part, size))
+        except TensorChanged as error:
+            if not part.last:  # for the final checkpoint, another member may yet write this part
+                decline(store, part, str(error))
+            raise
+        write(store, part, check, pooled)
+
+    def _replaced_by(self, part: Part) -> list[str]:
+        """Record a new save, and return the keys of earlier ones under its name, to be deleted once it is complete.
+
+        Only the first member deletes them. A member that takes over from it must not: the first may have been frozen,
+        and may yet put a manifest that names those files.
+        """
+        if not part.is_first or part.alone:
+            return []
+        earlier = [key for key in self._keys if key.startswith(f"{part.name}/")]
+        self._keys = [*earlier, *part.all_keys]
+        return earlier
+
+    def _inherits(self, store: CheckpointStore, part: Part, name: str, before: Sequence[WorkerId]) -> bool:
+        """Wait to see whether this late joiner must write the final checkpoint because the members `before` are gone.
+
+        Returns False if the final state is already saved, or if one of those members is still alive after `PATIENCE_S`.
+        """
+        until = time.monotonic() + PATIENCE_S
+        while time.monotonic() < until:
+            news = self._news()  # before listing the store, as in `_await_parts`
+            if manifests.at_least_as_new(store, name, last=True):
+                return False
+            self._check(part, news)
+            if are_gone(before, news):
+                return True
+            time.sleep(POLL_S)
+        return False
+
+    def _completed(self, name: str, part: Part) -> None:
+        self._queue.completed(name, part)
+        if part.rank == 0:
+            self._reporter.saved(name, part.save_order)
+
+    def _retry_if_full(self, act: Callable[[], T], cleanup: CheckpointCleanup, part: Part, state_size: int) -> T:
+        """Call `act`. If the disk has filled up since the last check, make room and call it once more."""
+        try:
+            return act()
+        except OSError as error:
+            if cost_metrics.reason_of(error) != cost_metrics.FULL:
+                raise
+        self._find_room(cleanup, part, state_size, full=True)
+        return act()
+
+    def _find_room(self, cleanup: CheckpointCleanup, part: Part, state_size: int, *, full: bool = False) -> None:
+        """Ensure that the store has room for the checkpoint, or raise NoRoom.
+
+        The first member deletes checkpoints that are not needed, and the others wait for that. This runs in the writer
+        thread, because even a query for free space blocks on a hung disk.
+        """
+        if part.is_first:
+            cleanup.make_room(state_size - min(part.pooled_size, cleanup.reusable), full=full)
+        else:
+            self._await_room(cleanup, part, 0)
+
+    def _await_room(self, cleanup: CheckpointCleanup, part: Part, uploads: int) -> None:
+        """Ensure that the store has room for this process's file and `uploads` more bytes, or raise NoRoom."""
+        size, until = uploads + sum(tensor.nbytes for tensor in part.inline.values()), time.monotonic() + ROOM_S
+        if part.is_first:
+            cleanup.make_room(size)
+            return
+        while cleanup.lacks(size):
+            if time.monotonic() > until:
+                raise NoRoom(cleanup.why_not(size))
+            self._check(part, self._news())
+            time.sleep(POLL_S)
+
+    def _check(self, part: Part, news: News, missing: Sequence[WorkerId] = ()) -> None:
+        """Record that the store has made progress, and raise Abandoned if the checkpoint should be given up."""
+        self._queue.made_progress()
+        if why := self._queue.why_abandoned(part) or why_given_up(part.save_order, missing, news, last=part.last):
+            raise Abandoned(why)
+
+    def _await_parts(self, store: CheckpointStore, part: Part, patience_s: float) -> bool:
+        """Return True once all parts are in the store, or False if another process is responsible for the manifest.
+
+        For the final checkpoint, the first living member also writes the parts of dead members.
+        """
+        until, polls = time.monotonic() + patience_s, itertools.count(1)
+        while True:
+            news = self._news()  # before listing the store: a member that is gone by now writes nothing afterwards
+            holds = part.last and self._queue.make_final_part is not None
+            if not (part.is_first or holds):
+                return False
+            follows = holds and left_to(part.writers, (), news) is None
+            is_late = time.monotonic() > until
+            listing = is_late or next(polls) % LIST_EVERY == 0
+            if follows and manifests.exists(store, part.name, listing=listing, last=True):
+                return False
+            if follows and is_late and not part.writers.has_part:  # only those that write know what is too slow
+                return False
+            absent = [] if follows and not is_late else missing(store, part, own_rank=part.rank > 0)
+            mine = left_to(part.writers, absent, news) if holds else ()
+            if mine:
+                for index in sorted({*mine} & {*missing(store, part, own_rank=True)}):
+                    self._write_for_dead_member(store, part, index)
+                absent = missing(store, part, own_rank=part.rank > 0)  # the other local ranks write their own files
+            if mine is not None and not absent:
+                return part.rank == 0
+            if self._is_saved_by_others(store, part):
+                return False
+            if why := self._why_incomplete(store, part, absent):
+                raise Abandoned(why)
+            left = [part.writers.workers[index] for index in absent]
+            self._check(
+                part, news, () if holds else [part.writers.workers[i] for i in absent if i != part.writers.index]
+            )
+            if self._queue.alone is not None and self._queue.alone is not part:
+                raise Abandoned("this worker must exit, and saves the whole state instead")
+            if is_late:
+                what = f"{left[0]} has not written its part" if left else "nobody has written the manifest"
+                raise TimeoutError(f"{what} within {patience_s:.0f} s")
+            time.sleep(max(POLL_S, len(part.writers.workers) / POLLS_PER_S) if follows else POLL_S)
+
+    def _why_incomplete(self, store: CheckpointStore, part: Part, absent: Sequence[int]) -> str:
+        """Return why one of the parts that are `absent` will never be written, or "" if all of them still may be."""
+        if part.writers.index in absent and (why := self._reporter.why_unwritten(part)):
+            return why
+        final = None if part.last else self._queue.final_part()
+        if final is None or (final.name, final.writers) != (part.name, part.writers):
+            return ""
+        ahead = {*absent} - {*missing(store, final)}  # members write in order, so look again at what they had before
+        is_skipped = ahead and ahead & {*missing(store, part)}
+        return "a member has written its part of the final checkpoint instead" if is_skipped else ""
+
+    def _is_saved_by_others(self, store: CheckpointStore, part: Part) -> bool:
+        """Return whether others have saved the state that this worker writes alone, so that a local rank may not."""
+        queue = self._queue
+        if part is not queue.alone and queue.heir_of is None:
+            return False
+        name = part.name if queue.heir_of is None else queue.heir_of[0]
+        if existing := manifests.at_least_as_new(store, name, last=queue.has_ended):
+            self._completed(existing, part)
+        return bool(existing)
+
+    def _write_for_dead_member(self, store: CheckpointStore, part: Part, index: int) -> None:
+        """Write part `index` of the final checkpoint. Raise Abandoned if the script releases the state meanwhile."""
+        make = self._queue.make_final_part
+
+        def check() -> None:
+            self._check(part, self._news())
+            if self._queue.make_final_part is None:
+                raise Abandoned(f"{part.writers.workers[index]} is gone, and its part is missing")
+
+        if make is not None:
+            logger.info("event=part-taken-over name=%s of=%s", part.name, part.writers.workers[index])
+            other = make(index)
+            write(store, other, check, self._pool.write(store, other, check, lambda _: None))
+        check()
+
+
+def _delete(store: CheckpointStore, name: str, keys: Sequence[str]) -> None:
+    """Delete files of the checkpoint `name` that its manifest does not name any more, with their reference files.
+
+    An error is only logged, because the checkpoint is complete.
+    """
+    try:
+        files = [key for key in store.list(f"{name}/") if key.endswith(tensor_pool.REFERENCES)] if keys else []
+        manifests.delete_keys(store, [*keys, *(key for key in files if f"{key.rsplit('.', 2)[0]}.json" in keys)])
+    except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
+        logger.warning("event=replaced-files-kept why=%r", str(error) or type(error).__name__)

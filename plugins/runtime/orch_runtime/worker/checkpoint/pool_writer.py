@@ -1,0 +1,230 @@
+"""A process's side of the tensor pool (:mod:`orch_runtime.checkpoints.tensor_pool`): it stores what is not there yet.
+
+While training pauses, the script's thread takes the fingerprint of each pooled tensor. That defines the content at the
+checkpoint's step. A tensor is then copied only if it is new and may change soon. The others stay *live*: the writer
+thread reads them, if it has to at all, while training continues. It compares what it has read with the fingerprint, so
+a tensor that changes meanwhile costs that checkpoint, and never gives a wrong one.
+"""
+
+import hashlib
+import logging
+import zlib
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from itertools import accumulate
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints import tensor_pool, tensors
+from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.checkpoints.tensor_pool import Reference
+from orch_runtime.dataplane.tensors.side_stream import SideStream
+from orch_runtime.worker.checkpoint import finite_check
+from orch_runtime.worker.checkpoint.storage_format import Part, Pooled
+from orch_runtime.worker.state import tensor_pieces
+from orch_runtime.worker.state.fingerprints import Fingerprints
+from orch_runtime.worker.state.tensorfile import stored_as
+
+COPIED_BYTES = 64 << 20  # new tensors up to this total are copied, even if they are not expected to change
+REREAD_BYTES = 64 << 20  # of the pool, on average, with each checkpoint, to find damage
+AT_ONCE = 4  # tensors that are hashed, written or read at the same time
+
+Check = Callable[[], None]
+
+logger = logging.getLogger(__name__)
+
+
+class TensorChanged(Exception):
+    """The error for a live tensor that has changed before the writer thread could read it."""
+
+    def __init__(self, key: str) -> None:
+        super().__init__(
+            f"{key} is not trained, but has changed while it was being stored; the next checkpoint copies it first"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Content:
+    """What a checkpoint records about the bytes of a pooled tensor."""
+
+    sha256: str
+    crc32: int
+    has_nan: bool
+    is_finite: bool
+
+
+class PoolWriter:
+    """The pooled tensors that one process knows. `warn` reports damage to the user."""
+
+    def __init__(self, warn: Callable[[str], None]) -> None:
+        self._warn = warn
+        self._fingerprints = Fingerprints()
+        self._initial: Collection[bytes] = ()  # the fingerprints at this process's first step
+        self._stored: Mapping[bytes, Content] = {}  # of the newest part that was written, by fingerprint
+        self._intact: dict[str, None] = {}  # store keys that this process has written or read, least recently first
+        self._reread_credit = 0  # bytes
+        self._previous_file = ""  # the newest reference file
+
+    # ---------------------------------------------------------------- the script's thread
+
+    def observe(self, pooled: Collection[Tensor]) -> None:
+        """Record the contents at the first step. A tensor that still has one later is not expected to change."""
+        if sum(tensor.nbytes for tensor in pooled) > COPIED_BYTES:
+            self._initial = {*map(self._fingerprints.of, pooled)}
+
+    def fingerprinted(self, part: Part, *, may_fail: bool) -> Part:
+        """Return `part` with the fingerprints of its pooled tensors, and with the keys of those that need no copy.
+
+        Without `may_fail`, which says that another checkpoint can make up for this one, all new tensors need a copy.
+        """
+        found = {key: self._fingerprints.of(part.tensors[key]) for key in part.pooled}
+        live = {key for key, fingerprint in found.items() if fingerprint in self._stored}
+        steady = [key for key in found if may_fail and key not in live and found[key] in self._initial]
+        steady.sort(key=lambda key: part.tensors[key].nbytes)  # small ones are cheap to copy, and as likely to change
+        totals = accumulate(part.tensors[key].nbytes for key in steady)
+        live |= {key for key, total in zip(steady, totals, strict=True) if total > COPIED_BYTES}
+        return replace(part, fingerprints=found, live=live)
+
+    # ---------------------------------------------------------------- the writer thread
+
+    def write(self, store: CheckpointStore, part: Part, check: Check, find_room: Callable[[int], None]) -> Pooled:
+        """Make the pool hold the pooled tensors of `part`, and write the part's reference file.
+
+        `check` is called for each piece, and may raise to abort. `find_room` gets the bytes that will be uploaded.
+        Raises TensorChanged, MalformedMessage if the checkpoint has been deleted meanwhile, and the store's errors.
+        """
+        try:
+            return self._write(store, part, check, find_room) if part.pooled else Pooled()
+        except TensorChanged:
+            self._initial, self._stored = (), {}
+            raise
+
+    def _write(self, store: CheckpointStore, part: Part, check: Check, find_room: Callable[[int], None]) -> Pooled:
+        identified = for_each(lambda key: self._identify(part, key, check), part.pooled, AT_ONCE)
+        contents = {key: content for key, (_, content) in zip(part.pooled, identified, strict=True)}
+        holders = {content.sha256: key for key, content in contents.items()}
+        sizes = {sha256: part.tensors[key].nbytes for sha256, key in holders.items()}
+
+        def entries(keys: Mapping[str, str]) -> dict[str, Reference]:
+            return {k: Reference(keys[c.sha256], c.crc32, *stored_as(part.tensors[k])) for k, c in contents.items()}
+
+        def upload(sha256: str) -> None:
+            store.put(referred.keys[sha256], _verified_pieces(part, holders[sha256], sha256, check))
+
+        def repair(sha256: str) -> None:
+            row = {"key": referred.keys[sha256], "bytes": sizes[sha256], "crc32": contents[holders[sha256]].crc32}
+            if _is_damaged(store, row, check):
+                _check_exists(store, part, referred.file["key"])  # otherwise a sweeper may have deleted the tensor
+                upload(sha256)  # under the same key, which repairs the earlier checkpoints, too
+                self._warn(f"the stored copy of {holders[sha256]} was damaged, and is repaired: check the disk")
+
+        referred = tensor_pool.refer(store, part.stem, sizes, entries)
+        if added := sum(sizes[sha256] for sha256 in referred.new):
+            self._report_lost(store, referred.new, holders)
+            find_room(added)
+        for_each(upload, sorted(referred.new), AT_ONCE)
+        due = self._due_for_reading(part, [key for sha256, key in referred.keys.items() if sha256 not in referred.new])
+        for_each(repair, [*map(tensor_pool.sha256_of, due)], AT_ONCE)
+        _check_exists(store, part, referred.file["key"])
+
+        fresh, used = [*due, *(referred.keys[sha256] for sha256 in referred.new)], {*referred.keys.values()}
+        self._intact = dict.fromkeys([*filter((used - {*fresh}).__contains__, self._intact), *fresh])
+        self._stored, self._previous_file = dict(identified), referred.file["key"]
+        total = sum(part.tensors[key].nbytes for key in part.pooled)
+        return Pooled(
+            {**referred.file, "pooled_bytes": total, "added_bytes": added}, _non_finite_weight(part, contents)
+        )
+
+    def _identify(self, part: Part, key: str, check: Check) -> tuple[bytes, Content]:
+        """Return the fingerprint and the content of a pooled tensor, which is read only if it is new."""
+        tensor = part.tensors[key]
+        SideStream(tensor.device).after(None if tensor.is_cpu else part.ready)
+        fingerprint = part.fingerprints.get(key) or self._fingerprints.of(tensor)
+        check()
+        if (known := self._stored.get(fingerprint)) is not None:
+            return fingerprint, known
+        sha256, crc32, has_nan, is_finite = hashlib.sha256(), 0, False, True
+
+        def measured() -> Iterator[Tensor]:
+            nonlocal crc32, has_nan, is_finite
+            for piece in _private_pieces(tensor, check):
+                sha256.update(data := tensor_pieces.as_bytes(piece).numpy().data)
+                crc32 = zlib.crc32(data, crc32)
+                if finite_check.is_non_finite(piece):
+                    has_nan, is_finite = has_nan or finite_check.is_non_finite(piece, may_be_infinite=True), False
+                yield piece
+
+        if key not in part.live:
+            for _ in measured():
+                pass
+        elif self._fingerprints.of_pieces(tensor, measured()) != fingerprint:
+            raise TensorChanged(key)
+        return fingerprint, Content(sha256.hexdigest(), crc32, has_nan, is_finite)
+
+    def _due_for_reading(self, part: Part, reused: Collection[str]) -> list[str]:
+        """Return which of the `reused` store keys to read back with this checkpoint.
+
+        These are all that others have written, and some of the rest in turn. At the end of training all are read. A
+        process that has been told to exit has time for the usual share only.
+        """
+        if part.ends_training:
+            return [*reused]
+        unread = [key for key in reused if key not in self._intact]
+        due, waiting = ([], unread) if part.last else (unread, [])
+        self._reread_credit = min(self._reread_credit, 0) + REREAD_BYTES
+        for key in (*waiting, *filter({*reused}.__contains__, self._intact)):
+            if self._reread_credit > 0:
+                due.append(key)
+                self._reread_credit -= tensor_pool.size_of(key)
+        return due
+
+    def _report_lost(self, store: CheckpointStore, new: Collection[str], holders: Mapping[str, str]) -> None:
+        """Warn if the pool lacks a tensor to which this process's previous checkpoint still refers."""
+        again = [key for key in self._intact if tensor_pool.sha256_of(key) in new]
+        if again and (lost := {*again} - {*store.list(tensor_pool.POOL)}) and self._previous_file in store.list(""):
+            name = holders[tensor_pool.sha256_of(min(lost))]
+            self._warn(f"the stored copy of {name} has been deleted: it is stored anew, but older checkpoints lack it")
+
+
+def _private_pieces(tensor: Tensor, check: Check) -> Iterator[Tensor]:
+    """Yield copies of a tensor's pieces on the CPU, which the script cannot change any more."""
+    for piece in tensor_pieces.split(tensor):
+        check()
+        yield piece.to("cpu", copy=True).contiguous()
+
+
+def _verified_pieces(part: Part, key: str, sha256: str, check: Check) -> Iterator[bytes]:
+    """Yield a tensor's bytes. If they do not have the hash `sha256`, raise at the end, which cancels their upload."""
+    found, tensor = hashlib.sha256(), part.tensors[key]
+    SideStream(tensor.device).after(None if tensor.is_cpu else part.ready)
+    for piece in _private_pieces(tensor, check):
+        found.update(data := tensor_pieces.as_bytes(piece).numpy().data)
+        yield data  # type: ignore[misc]  # a memoryview works like bytes
+    if found.hexdigest() != sha256:
+        raise TensorChanged(key)
+
+
+def _check_exists(store: CheckpointStore, part: Part, file: str) -> None:
+    if file not in store.list(f"{part.name}/"):
+        raise MalformedMessage(f"{file} was deleted while the checkpoint was being written")
+
+
+def _is_damaged(store: CheckpointStore, row: Mapping[str, Any], check: Check) -> bool:
+    try:
+        for _ in tensors.pieces(store, row):
+            check()
+    except MalformedMessage as error:
+        logger.warning("event=pooled-tensor-damaged why=%r", str(error))
+        return True
+    return False
+
+
+def _non_finite_weight(part: Part, contents: Mapping[str, Content]) -> str:
+    """Return the name of a pooled weight that is not finite, or "" if there is none."""
+    for key, (name, may_be_infinite) in part.checked_weights.items():
+        if key in contents and (contents[key].has_nan if may_be_infinite else not contents[key].is_finite):
+            return name
+    return ""

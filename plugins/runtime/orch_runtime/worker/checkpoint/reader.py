@@ -1,0 +1,173 @@
+"""Choosing and loading the checkpoint to resume from when no worker has the training state."""
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import GlobalStep, ViewNumber
+from orch_core.contracts.job import NEWEST
+from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.protocol.checkpoint.part_writers import News
+from orch_runtime.worker.checkpoint import cost_metrics
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
+from orch_runtime.worker.checkpoint.storage_format import OtherModel, Stored, described, load
+from orch_runtime.worker.checkpoint.store_connection import StoreConnection
+
+STORE_WAIT_S = 300.0  # how long to wait for the store: after a power cut it may come back later than the workers
+AGAIN_S = 5.0  # between two attempts to list the store
+
+#: A `storage_format.Sharder` whose third argument is whether another run wrote the checkpoint.
+ScriptSharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]], bool], Mapping[str, Tensor]]
+
+logger = logging.getLogger(__name__)
+
+
+class CheckpointReader:
+    """The reading side of a worker's checkpoints. Used by the script's thread."""
+
+    def __init__(
+        self, connection: StoreConnection, policy: RetentionPolicy, news: Callable[[], News], ranks: LocalRanks
+    ) -> None:
+        self._connection, self._policy, self._news, self._ranks = connection, policy, news, ranks
+        self.error = ""  # why :meth:`read` found nothing although a checkpoint may exist
+
+    def read(
+        self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
+    ) -> Stored | None:
+        """Load the newest usable checkpoint among `names` and this run's own checkpoints, or return None.
+
+        If `names` contains `NEWEST`, the candidates are those of the run that ``--resume`` would choose.
+        All processes of a worker must call this, and all get the same checkpoint. A sharded `model` needs a `sharder`.
+
+        Raises:
+            ConfigurationError: A checkpoint of this run does not fit `model`, or a checkpoint chosen by `NEWEST` was
+                written with another seed.
+        """
+        self.error = ""
+        store, present = self._list()
+        mine = [] if store is None else [*self._candidates(store, present, names)]
+        everybody = self._ranks.gather("listing checkpoints", (store is not None, mine, self.error))
+        self.error = next((error for *_, error in everybody if error), "")
+        if store is None or not all(is_open for is_open, *_ in everybody):
+            return None
+        for name in everybody[0][1]:
+            stored = self._load(store, name, model, sharder)
+            if stored is None or not manifests.is_beginning(stored.facts):
+                continue
+            if not self.is_foreign(stored):
+                _check_model(stored, model)
+            if NEWEST in names and stored.facts["seed"] != self._policy.facts["seed"]:
+                seed = stored.facts["seed"]
+                how = f"give --seed {seed}, or ORCH_SEED={seed} to plain Python"
+                raise ConfigurationError(f"checkpoint {name} was written with seed {seed}: {how}")
+            return stored
+        return None
+
+    def _load(
+        self, store: CheckpointStore, name: str, model: Mapping[str, Tensor], sharder: ScriptSharder | None
+    ) -> Stored | None:
+        """Load the checkpoint `name`, or return None if any process of this worker cannot read its share of it."""
+
+        def sharded(manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Mapping[str, Tensor]:
+            assert sharder is not None
+            return sharder(manifest, shapes, manifest["started_at"] != self._policy.started_at)
+
+        stored, why = None, ""
+        try:
+            stored = load(store, name, None if sharder is None else sharded, model)
+        except OtherModel as error:
+            raise ConfigurationError(f"your script cannot resume from checkpoint {name}: {error}") from error
+        except Exception as error:  # noqa: BLE001 - a store error or a damaged file: an older one may be good
+            why = str(error) or type(error).__name__
+        if why := next(filter(None, self._ranks.gather(f"reading checkpoint {name}", why)), ""):
+            self.error = why
+            logger.warning("event=checkpoint-unreadable name=%s why=%r", name, why)
+            cost_metrics.failed(cost_metrics.UNREADABLE)
+            return None
+        return stored
+
+    def first_step(self, names: Sequence[str]) -> GlobalStep:
+        """Return the global step of the first checkpoint that :meth:`read` would try, or 0 if there is none."""
+        store, present = self._list()
+        name = None if store is None else next(iter(self._candidates(store, present, names)), None)
+        return GlobalStep(0 if name is None else manifests.step_of(name) or 0)
+
+    def is_foreign(self, stored: Stored) -> bool:
+        """Return whether another run wrote the checkpoint, possibly with another script."""
+        return bool(stored.facts["started_at"] != self._policy.started_at)
+
+    def newer_than(self, steps: int, ended_in: ViewNumber) -> str:
+        """Return the name of a checkpoint of this run beyond global step `steps`, from view `ended_in` or later.
+
+        Returns "" if there is none, or if the store is not open or fails.
+        """
+        if (store := self._connection.store) is None:
+            return ""
+        try:
+            return manifests.at_least_as_new(store, manifests.name_of(self._policy.started_at, steps + 1, ended_in))
+        except Exception as error:  # noqa: BLE001 - a store error: then no newer state is known
+            logger.warning("event=checkpoints-unreadable why=%r", str(error) or type(error).__name__)
+            return ""
+
+    def _candidates(self, store: CheckpointStore, present: Sequence[str], names: Sequence[str]) -> Iterable[str]:
+        """Return the names of the checkpoints to try, best first.
+
+        A job whose workers have all died continues from its newest checkpoint even if the weights are not finite,
+        because failures must not change the result. A user who resumes a job wants finite weights.
+        """
+        if NEWEST not in names:
+            return reversed(self._of_this_job(present, names))
+        try:
+            found = runs.read(store)
+        except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
+            self.error = str(error) or type(error).__name__
+            return ()
+        self.error = found.damaged
+        if self._policy.of_command is not None:
+            found = found.of(self._policy.facts, strictly=self._policy.of_command)
+        return () if found.next is None else reversed(found.next.names)
+
+    def _list(self) -> tuple[CheckpointStore | None, Sequence[str]]:
+        """Return the store and the names of its complete checkpoints, or None and no names if that fails.
+
+        An unreachable store may still have checkpoints, so this retries for `STORE_WAIT_S`. It stops at once if other
+        members are training or the configuration is wrong.
+        """
+        until = time.monotonic() + STORE_WAIT_S
+        while True:
+            try:
+                store = self._connection.for_reading()
+                return store, manifests.found(store)
+            except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
+                self.error = str(error) or type(error).__name__
+                logger.warning("event=checkpoints-unreadable why=%r", self.error)
+                if isinstance(error, ConfigurationError) or self._news().living or time.monotonic() > until:
+                    return None, ()
+            time.sleep(AGAIN_S)
+
+    def _of_this_job(self, present: Sequence[str], names: Sequence[str]) -> list[str]:
+        """Return the checkpoints in `names` that earlier runs wrote, followed by all of this run's, oldest first.
+
+        This run's checkpoints are taken from the store, because the newest may never have been reported to a leader.
+        """
+        run_id = self._policy.run_id
+        inherited = [name for name in names if name in present and manifests.run_of(name) != run_id]
+        own = [name for name in present if manifests.run_of(name) == run_id]
+        return inherited + sorted(own, key=manifests.age_of)
+
+
+def _check_model(stored: Stored, model: Mapping[str, Tensor]) -> None:
+    """Raise ConfigurationError unless the checkpoint's tensors have the same names, dtypes and shapes as `model`."""
+    for name in [*model, *stored.model]:
+        here, there = (described(tensors.get(name)) for tensors in (model, stored.model))
+        if here != there:
+            raise ConfigurationError(
+                f"checkpoint {stored.name} is of another model: {name} is {there} in the checkpoint and "
+                f"{here} in your script; run the script that has written it, or begin anew without --resume"
+            )

@@ -1,0 +1,120 @@
+"""The implementation of ``run.save``, which writes a file atomically and once, even if workers are killed meanwhile.
+
+All members call it, and the first to get the lock writes. It then records the step and the ordinal of the call, so that
+the others skip it. If the writer is killed, the kernel releases its lock and the next member overwrites the unfinished
+file: all writers on a host use the same temporary name, so no file is left behind.
+
+The lock is per host. Members on several hosts that share a file system write the same contents once per host, each host
+through its own temporary file.
+
+Sharded tensors are gathered to local rank 0, and only in the worker that writes.
+"""
+
+import fcntl
+import hashlib
+import json
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.filesystem import write_atomically
+from orch_runtime.local import local_ranks
+from orch_runtime.worker.sharded import whole_tensors
+
+
+class FileSaver:
+    """A worker's writer for ``run.save``.
+
+    `folder` is the job folder, which holds the locks, or None for a lone worker.
+    """
+
+    def __init__(self, folder: Path | None) -> None:
+        self._folder = folder
+        self._calls: dict[str, tuple[int, int]] = {}  # per target: the step of the last call, and its ordinal there
+
+    def save(self, path: object, obj: Any, step: int) -> None:
+        """Write `obj` to `path` with `torch.save`, unless a member on this host has done this or a later call."""
+        if not isinstance(path, (str, os.PathLike)):  # probably the argument order of torch.save
+            name = os.fspath(obj) if isinstance(obj, (str, os.PathLike)) else "model.pt"
+            raise ConfigurationError(
+                f"run.save() takes the path first, and was given {type(path).__name__}: write run.save({name!r}, obj)"
+            )
+        target = Path(os.path.abspath(path))
+        if not target.parent.is_dir():
+            raise ConfigurationError(f"run.save({str(path)!r}): there is no folder {target.parent}; make it first")
+        last, ordinal = self._calls.get(str(target), (step, -1))
+        call = (step, ordinal + 1 if last == step else 0)
+        self._calls[str(target)] = call
+        ranks = local_ranks.current()
+        if sharded := whole_tensors.sharded_in(obj):
+            whole_tensors.meet(ranks, str(target), sharded)
+        with nullcontext() if sharded and ranks.rank else self._turn(target, call) as mark:
+            if sharded:
+                obj = whole_tensors.gathered(ranks, obj, sharded, is_wanted=mark is not None)
+            if mark is not None:
+                _write(target, obj, mark)
+
+    @contextmanager
+    def _turn(self, target: Path, call: tuple[int, int]) -> Iterator[str | None]:
+        """Lock `target`, and yield the mark for the temporary file, or None if another process has done this call."""
+        if self._folder is None:
+            yield ""
+            return
+        with _locked(self._folder / "saves", target) as record:
+            newest, mark = _last(record)
+            if newest >= call:
+                yield None
+                return
+            if not mark:
+                mark = secrets.token_hex(4)
+                _note(record, newest, mark)
+            yield f"{mark}."
+            _note(record, call, mark)
+
+
+@contextmanager
+def _locked(folder: Path, target: Path) -> Iterator[int]:
+    folder.mkdir(exist_ok=True)
+    name = hashlib.sha256(os.fsencode(target)).hexdigest()[:32]
+    record = os.open(folder / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(record, fcntl.LOCK_EX)
+        yield record
+    finally:
+        os.close(record)
+
+
+def _last(record: int) -> tuple[tuple[int, int], str]:
+    """Read the (step, ordinal) of the newest save and this host's mark for temporary files from a lock file.
+
+    A record that was truncated by a kill counts as no save.
+    """
+    try:
+        step, ordinal, *mark = json.loads(os.pread(record, 100, 0))
+        return (int(step), int(ordinal)), "".join(mark)
+    except (ValueError, TypeError):
+        return (-2, 0), ""
+
+
+def _note(record: int, call: tuple[int, int], mark: str) -> None:
+    os.pwrite(record, json.dumps([*call, mark]).encode().ljust(64), 0)
+
+
+def _write(target: Path, obj: Any, mark: str = "") -> None:
+    temporary = target.with_name(f".{target.name}.{mark}orch-tmp")
+    try:
+        write_atomically(target, lambda file: torch.save(obj, file, whole_tensors.pickle_module()), temporary=temporary)
+    except (OSError, RuntimeError) as error:  # torch wraps the file's error, and omits the file name
+        raise ConfigurationError(f"run.save({str(target)!r}) could not write the file: {_why(error)}") from error
+
+
+def _why(error: BaseException) -> str:
+    while error.__context__ is not None and not isinstance(error, OSError):
+        error = error.__context__
+    return (error.strerror if isinstance(error, OSError) else None) or str(error)

@@ -1,0 +1,53 @@
+"""A member's decision whether a checkpoint is due, and whether it can afford one now."""
+
+import time
+
+from orch_core.contracts.ids import ViewNumber
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
+
+COPY_SHARE = 0.01  # the fraction of training time that copying may take
+EPOCH_SHARE = 0.02  # the fraction of the time that background writing may take for checkpoints between epochs
+
+
+class SaveSchedule:
+    """The step counter and timers that determine when a member wants a checkpoint. Times are `time.monotonic()`."""
+
+    def __init__(self, policy: RetentionPolicy) -> None:
+        self._policy = policy
+        self.view = ViewNumber(0)  # this member's current view
+        self.saved_steps = 0  # the global step at which the members last accepted a save request, as far as is known
+        self._pending_view = ViewNumber(0)  # the view whose members write the next checkpoint; 0: none is pending
+        self._due_at = time.monotonic() + policy.every_s
+        self._next_copy_at = 0.0  # an earlier copy would exceed COPY_SHARE
+        self._next_epoch_at = 0.0  # an earlier checkpoint between epochs would exceed EPOCH_SHARE
+
+    def is_due(self, steps: int, *, ends_epoch: bool, awaits_epoch: bool) -> bool:
+        """Return whether this member wants a checkpoint after `steps` global steps without a request from the leader.
+
+        See `CheckpointWriter.willing` for the flags.
+        """
+        now = time.monotonic()
+        due = awaits_epoch and self._pending_view != self.view and now >= self._next_epoch_at
+        if every := self._policy.every_steps:
+            return due or steps // every > self.saved_steps // every
+        return due or (self._policy.every_s > 0 and now >= self._due_at) or (ends_epoch and now >= self._next_epoch_at)
+
+    def can_afford_copy(self) -> bool:
+        """Return whether another copy stays within `COPY_SHARE`. Always true for checkpoints scheduled by steps."""
+        return bool(self._policy.every_steps) or time.monotonic() >= self._next_copy_at
+
+    def accepted(self, steps: int, view: ViewNumber) -> None:
+        """Record that the members of `view` have agreed on a checkpoint after `steps` global steps."""
+        self.saved_steps, self._due_at, self._pending_view = steps, time.monotonic() + self._policy.every_s, view
+
+    def clear_pending(self) -> None:
+        """Record that training has reached a state that can be saved, so that no checkpoint is pending any more."""
+        self._pending_view = ViewNumber(0)
+
+    def copied(self, began: float, took_s: float) -> None:
+        """Postpone the next copy in proportion to the duration of the last one."""
+        self._next_copy_at = began + took_s / COPY_SHARE
+
+    def written(self, began: float, took_s: float) -> None:
+        """Postpone the next checkpoint between epochs in proportion to the duration of the last write."""
+        self._next_epoch_at = began + took_s / EPOCH_SHARE

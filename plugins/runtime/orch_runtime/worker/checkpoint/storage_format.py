@@ -1,0 +1,453 @@
+"""The storage format of a checkpoint: the training state, of which each member writes one part.
+
+::
+
+    NAME/part-0-of-3.safetensors    some of the state's tensors
+    NAME/part-0-of-3.json           the part's size and checksum; shows that the part is durable
+    NAME/manifest.json              everything else, written last
+
+A checkpoint counts only once it has a manifest. The first member writes the manifest when all parts are present.
+
+Tensors that no optimizer changes are not in the safetensors file. They are in the store's pool, and a third file of the
+part refers to them: see :mod:`orch_runtime.checkpoints.tensor_pool`.
+
+In a worker with several processes, each writes its own pair of files, with its local shards of the member's tensors::
+
+    NAME/part-0-of-3.save-7.rank-1.safetensors, NAME/part-0-of-3.save-7.rank-1.json
+
+A part is present when the files of all local ranks are.
+
+One step may be saved twice under one name, for example at the end of the last epoch and after the code that follows it.
+The two states must not share a file, so at most one save has the plain file names. The others have their number in
+them, as all saves with several processes do. The new manifest then replaces the old one atomically.
+"""
+
+import hashlib
+import json
+import logging
+import time
+import zlib
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import chain, product
+from math import prod
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import Shard, Step
+from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.checkpoints.tensors import contents, parts, read
+from orch_runtime.checkpoints.tensors import pieces as pieces_of
+from orch_runtime.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
+from orch_runtime.dataplane.tensors.side_stream import SideStream, moment
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.checkpoint.part_writers import Writers
+from orch_runtime.worker.checkpoint import finite_check, pooled_tensors
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.sharded.local_layout import LocalLayout, box_of, sharded_like
+from orch_runtime.worker.state import tensor_pieces
+from orch_runtime.worker.state.owned_optimizer_state import put_together
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.state.tensorfile import meant, parse, pieces
+
+PIECE = 4 << 20  # bytes passed to the store at a time, and covered by one checksum in the file of a local rank
+READ_AT_ONCE = 8  # parts, each of which has a few pieces in transit
+ORIGINS_KEPT = 100  # the limit for a job that is resumed many times; older runs' checkpoints are deleted by then
+
+#: Given a manifest and the whole shape of each key, returns the sharded parameter like which a key's tensor is wanted.
+Sharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]]], Mapping[str, Tensor]]
+
+logger = logging.getLogger(__name__)
+
+
+class OtherModel(ConfigurationError):
+    """The error for an intact checkpoint whose parameters do not fit the script's."""
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One member's share of a checkpoint: the tensors to write, and the metadata for the manifest."""
+
+    name: str  # of the checkpoint
+    save_order: int
+    writers: Writers
+    tensors: Mapping[str, Tensor]  # except for those in `live`, they must not change before they are written
+    shards: Sequence[tuple[Any, Sequence[str]]]  # per shard with strategy state: its header and tensor keys
+    manifest: Mapping[str, Any]  # without the list of parts
+    apart: Sequence[tuple[Any, Sequence[str]]] = ()  # like `shards`, for sharded optimizer state
+    names: Sequence[str] = ()  # of the models' tensors: parameters, then buffers
+    requires_grad: Sequence[bool] = ()  # of the parameters
+    last: bool = False  # this is the final checkpoint
+    ready: Any = None  # the device's event after which `tensors` may be read
+    rank: int = 0  # the local rank of the process that writes `tensors`
+    ranks: int = 1  # the processes of each member
+    offsets: Mapping[str, Sequence[int]] = field(default_factory=dict)  # of each local shard in its whole tensor
+    alone: int = 0  # counts a worker's attempts to save the state by itself before it exits; 0: this is not one
+    is_tagged: bool = False  # the plain file names are reserved for another save of the same step
+    pooled: Sequence[str] = ()  # the keys of the tensors that belong into the store's pool
+    pooled_size: int = 0  # the bytes of those tensors in all parts together
+    fingerprints: Mapping[str, bytes] = field(default_factory=dict)  # of pooled tensors, if the script continues
+    live: Collection[str] = ()  # the pooled tensors that are not copied, although the script continues
+    ends_training: bool = False  # the script's loops are over, and nothing urges the process to exit
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this is the first process of the first member, which makes room and deletes old checkpoints."""
+        return self.writers.index == 0 and self.rank == 0
+
+    @property
+    def save_number(self) -> int:
+        """The number of the save request. The final checkpoint was never requested, so it takes the next one."""
+        return self.save_order + self.last
+
+    @property
+    def tag(self) -> str:
+        """The label that distinguishes this save from the worker's other ones."""
+        return f"alone-{self.alone}" if self.alone else f"save-{self.save_number}"
+
+    @property
+    def all_keys(self) -> list[str]:
+        """The store keys of the files that all members and local ranks write for this save."""
+        files = product(range(self.writers.count), ("json", "safetensors"), range(self.ranks))
+        return [self.key(*file) for file in files]
+
+    def copied(self) -> "Part":
+        """Return a part with copies of all tensors that are not `live`, in host memory that is freed with the part."""
+        sources = {key: tensor for key, tensor in self.tensors.items() if key not in self.live}
+        each = [*sources.values()]
+        copies = dict(zip(sources, laid_out(each, empty_once(room_for(each), torch.uint8)), strict=True))
+        for key, copy in copies.items():
+            tensor_pieces.copy(sources[key], copy)
+        return replace(self, tensors={**self.tensors, **copies})
+
+    @property
+    def inline(self) -> dict[str, Tensor]:
+        """The tensors of the part's safetensors file."""
+        pooled = {*self.pooled}
+        return {key: tensor for key, tensor in self.tensors.items() if key not in pooled}
+
+    @property
+    def checked_weights(self) -> dict[str, tuple[str, bool]]:
+        """By key, the name of each weight that should be finite, and whether only NaN counts for it."""
+        weights = finite_check.weights(self.names, self.requires_grad)
+        return {f"{manifests.WEIGHTS}{name}": (name, may_be_infinite) for name, may_be_infinite in weights.items()}
+
+    @property
+    def stem(self) -> str:
+        """The store key of this process's files, without their extensions."""
+        return self.key(self.writers.index, "").removesuffix(".")
+
+    @property
+    def size(self) -> int:
+        """The total size of the part's tensors in bytes."""
+        return sum(tensor.nbytes for tensor in self.tensors.values())
+
+    def key(self, index: int, kind: str, rank: int | None = None) -> str:
+        """Return the store key of part `index` with the file extension `kind`, for local rank `rank` or this one."""
+        save = f".{self.tag}" if self.is_tagged or self.ranks > 1 else ""
+        process = f".rank-{self.rank if rank is None else rank}" if self.ranks > 1 else ""
+        return f"{self.name}/part-{index}-of-{self.writers.count}{save}{process}.{kind}"
+
+
+@dataclass(frozen=True, slots=True)
+class Pooled:
+    """The result of writing a part's pooled tensors."""
+
+    references: Mapping[str, Any] | None = None  # the manifest's entry for the reference file, if there is one
+    spoilt: str = ""  # the name of a pooled weight that is not finite
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """A checkpoint that has been loaded into memory."""
+
+    name: str
+    facts: Mapping[str, Any]  # the manifest
+    snapshot: Snapshot
+    model: Mapping[str, Tensor]  # the models' parameters and buffers, under their names
+    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # the sync strategy's state per shard
+    #: The tensors of `snapshot.state` that are local shards: by index, a parameter that is sharded in the same way.
+    like: Mapping[int, Tensor] = field(default_factory=dict)
+
+    @property
+    def origins(self) -> tuple[str, ...]:
+        """The `Snapshot.origins` of a run that resumes from this checkpoint."""
+        return (*manifests.origins(self.facts), self.name)[-ORIGINS_KEPT:]
+
+
+def part_of(
+    snapshot: Snapshot,
+    writers: Writers,
+    order: int,
+    facts: Mapping[str, Any],
+    names: Sequence[str],
+    layout: LocalLayout | None = None,
+) -> tuple[Part, int]:
+    """Return this member's part of `snapshot`, without copying tensors, and the size of the whole state in bytes.
+
+    `order` is the number of the save request, `facts` go into the manifest, and `names` are the names of the models'
+    tensors, which come first in a state. With a `layout`, the result has only what this process writes of the part.
+    """
+    blob = snapshot.pack()
+    keys = [f"{manifests.WEIGHTS}{name}" for name in names]
+    keys += [f"state/{index}" for index in range(len(keys), len(blob.tensors))]
+    regions = {} if layout is None else layout.regions
+    like = sharded_like(snapshot.state.header, names) if regions else {}
+    like_of = {keys[index]: name for index, name in like.items() if name in regions}
+    sizes = [
+        prod(regions[like_of[key]].whole) * tensor.itemsize if key in like_of else tensor.nbytes
+        for key, tensor in zip(keys, blob.tensors, strict=True)
+    ]
+    mine = share(sizes, writers.index, writers.count)
+    tensors = {keys[index]: blob.tensors[index] for index in mine}
+    shards = []
+    for shard, state in snapshot.shards.items():
+        inside = [f"shard/{shard}/{index}" for index in range(len(state.tensors))]
+        tensors |= dict(zip(inside, state.tensors, strict=True))
+        shards.append((state.header, inside))
+    apart = []
+    for state in snapshot.apart:
+        inside = [f"optimizer/{state.header[1]}/{index}" for index in range(len(state.tensors))]
+        tensors |= dict(zip(inside, state.tensors, strict=True))
+        apart.append((state.header, inside))
+    name = manifests.name_of(facts["started_at"], snapshot.made, writers.view)
+    owned = sorted(snapshot.owned)
+    about = {
+        "format": manifests.FORMAT,
+        "step": snapshot.step,
+        **facts,
+        "header": blob.header,
+        "tensors": keys,
+        "owned": owned,
+    }
+    part = Part(name, order, writers, tensors, shards, about, apart, names, snapshot.state.header["requires_grad"])
+    ready = moment(_device_of((*blob.tensors, *tensors.values())))
+    part = part if layout is None else _of_process(part, layout, like_of)
+    chosen = sorted(pooled_tensors.choose(snapshot.state.header, names, sizes, len(snapshot.state.tensors)))
+    pooled = [keys[index] for index in chosen if keys[index] in part.tensors and blob.tensors[index].numel()]
+    return replace(part, ready=ready, pooled=pooled, pooled_size=sum(sizes[index] for index in chosen)), sum(sizes)
+
+
+def _of_process(part: Part, layout: LocalLayout, like: Mapping[str, str]) -> Part:
+    """Return what one process writes of a member's part. `like` maps the key of each local shard to a parameter.
+
+    Rank 0 writes the tensors that are not sharded. They come first, because every reader needs them.
+    """
+    plain = {key: tensor for key, tensor in part.tensors.items() if key not in like and layout.rank == 0}
+    local = {key: tensor for key, tensor in part.tensors.items() if like.get(key) in layout.written}
+    manifest = {
+        **part.manifest,
+        "format": manifests.SHARDED_FORMAT,
+        "procs_per_worker": layout.size,
+        "shapes": {key: layout.regions[name].whole for key, name in like.items()},
+        "placements": layout.placements,
+    }
+    offsets = {key: layout.regions[like[key]].offsets for key in local}
+    return replace(part, tensors=plain | local, manifest=manifest, rank=layout.rank, ranks=layout.size, offsets=offsets)
+
+
+def _device_of(tensors: Iterable[Tensor]) -> torch.device:
+    """Return the accelerator that has any of `tensors`, or else the CPU."""
+    return next((tensor.device for tensor in tensors if not tensor.is_cpu), torch.device("cpu"))
+
+
+def share(sizes: Sequence[int], index: int, count: int) -> range:
+    """Return the indices of the tensors in part `index` of `count`: a consecutive range with about equal bytes per
+    part.
+    """
+    whole, before, starts = max(1, sum(sizes)), 0, []
+    for size in sizes:
+        starts.append(min(count - 1, before * count // whole))
+        before += size
+    mine = [at for at, part in enumerate(starts) if part == index]
+    return range(mine[0], mine[-1] + 1) if mine else range(0)
+
+
+def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled: Pooled | None = None) -> None:
+    """Write a part's safetensors file to `store`, followed by the JSON file that marks the part as durable.
+
+    `check` is called before each piece and after the last one. It may raise to abort the write. If the part has
+    tensors for the pool, they must have been written, with the result `pooled`.
+    """
+    crc, size, running, inline, pooled = 0, 0, list[int](), part.inline, pooled or Pooled()
+    if (device := _device_of(inline.values())).type != "cpu":
+        SideStream(device).after(part.ready)
+
+    content = pieces(inline)
+    header = next(content)
+
+    def measured() -> Iterator[bytes]:
+        nonlocal crc, size
+        for rest in chain([header], content):
+            while len(rest):
+                check()
+                piece = rest[: PIECE - size % PIECE]
+                crc, size, rest = zlib.crc32(piece, crc), size + len(piece), rest[len(piece) :]
+                if size % PIECE == 0:
+                    running.append(crc)
+                yield piece  # type: ignore[misc]  # a memoryview works like bytes
+
+    key = part.key(part.writers.index, "safetensors")
+    store.put(key, measured())
+    check()
+    row = {
+        "key": key,
+        "crc32": crc,
+        "bytes": size,
+        "shards": part.shards,
+        "apart": part.apart,
+        "spoilt": _non_finite_weight(part) or pooled.spoilt,
+    }
+    if pooled.references is not None:
+        row["references"] = pooled.references
+    if part.ranks > 1:
+        running += [crc] if size % PIECE else []
+        row |= {"offsets": part.offsets, "header_bytes": len(header), "block_bytes": PIECE, "running_crc32": running}
+    store.put(part.key(part.writers.index, "json"), json.dumps(row).encode())
+
+
+def _non_finite_weight(part: Part) -> str:
+    """Return the name of a weight in the safetensors file of `part` that is not finite, or "" if there is none."""
+    inline = part.inline
+    for key, (name, may_be_infinite) in part.checked_weights.items():
+        if key in inline and finite_check.is_non_finite(inline[key], may_be_infinite=may_be_infinite):
+            return name
+    return ""
+
+
+def decline(store: CheckpointStore, part: Part, why: str) -> None:
+    """Record that `part` will never be written, so that the first member does not wait for it."""
+    store.put(part.key(part.writers.index, "json"), json.dumps({"declined": why}).encode())
+
+
+def missing(store: CheckpointStore, part: Part, *, own_rank: bool = False) -> list[int]:
+    """Return the indices of the parts that lack the file of any local rank, or with `own_rank` that of this one."""
+    there, ranks = {*store.list(f"{part.name}/")}, [part.rank] if own_rank else range(part.ranks)
+    return [i for i in range(part.writers.count) if any(part.key(i, "json", rank) not in there for rank in ranks)]
+
+
+def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
+    """Write and return the manifest of a checkpoint whose parts are all in the store.
+
+    Raises MalformedMessage if a part was declined or deleted, or if the parts lack some of the sharded optimizer state.
+    """
+    keys = [part.key(index, "json", rank) for index in range(part.writers.count) for rank in range(part.ranks)]
+    rows = for_each(lambda key: json.loads(store.get(key)), keys)
+    if declined := [row["declined"] for row in rows if "declined" in row]:
+        raise MalformedMessage(declined[0])
+    written = {header[1] for row in rows for header, _ in row["apart"]}
+    if lost := [name for name in part.manifest["owned"] if name not in written]:
+        raise MalformedMessage(
+            f"no worker that writes to this store has the optimizer state of {lost[0]}: let all hosts write to one "
+            f"place, with --checkpoint s3://... or a folder that they share"
+        )
+    manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
+    if any("references" in row for row in rows):
+        manifest["format"] = manifests.POOLED_FORMAT
+    _check_references(store, part.name, rows)
+    store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
+    try:
+        _check_references(store, part.name, rows)  # older checkpoints are deleted in favour of this one
+    except MalformedMessage:
+        store.delete(f"{part.name}/{manifests.MANIFEST}")
+        raise
+    return manifest
+
+
+def _check_references(store: CheckpointStore, name: str, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Raise MalformedMessage if a part's reference file is gone, as when a slow writer was taken for a dead one."""
+    files = {row["references"]["key"] for row in rows if "references" in row}
+    if files and (gone := files - {*store.list(f"{name}/")}):
+        raise MalformedMessage(f"{min(gone)} was deleted while the checkpoint was being written")
+
+
+def load(
+    store: CheckpointStore, name: str, sharder: Sharder | None = None, model: Mapping[str, Tensor] | None = None
+) -> Stored:
+    """Read and verify the checkpoint `name`. Of the tensors that `sharder` selects, only the local shard is read.
+
+    Older checkpoints cannot make up for a damaged pooled tensor, because they refer to it, too. The script's tensor in
+    `model` does, if it has the same SHA-256.
+
+    Raises MalformedMessage if it is damaged, KeyError if it has no manifest, OtherModel, and the store's errors.
+    """
+    manifest = manifests.read(store, name)
+    rows, like = manifest["parts"], dict[int, Tensor]()
+    if sharder is None and manifest["format"] == manifests.FORMAT:
+        found = for_each(lambda row: _read(store, row), rows, READ_AT_ONCE)
+        tensors = {key: tensor for inside in found for key, tensor in inside.items()}
+    else:
+        tensors, like = _read_regions(store, manifest, sharder or (lambda *_: {}), model or {})
+    shards = {
+        Shard(int(header["shard"])): Blob(header, [tensors[key] for key in keys])
+        for row in rows
+        for header, keys in row.get("shards", ())
+    }
+    blob = Blob(manifest["header"], [tensors[key] for key in manifest["tensors"]])
+    model = {
+        key.removeprefix(manifests.WEIGHTS): tensors[key]
+        for key in manifest["tensors"]
+        if key.startswith(manifests.WEIGHTS)
+    }
+    snapshot = Snapshot.unpack(blob, Step(int(manifest["step"])))
+    snapshot = replace(snapshot, state=put_together(snapshot.state, manifest, tensors))
+    by_index = {index: like[id(tensor)] for index, tensor in enumerate(snapshot.state.tensors) if id(tensor) in like}
+    return Stored(name, manifest, snapshot, model, shards, by_index)
+
+
+def _read_regions(
+    store: CheckpointStore, manifest: Mapping[str, Any], sharder: Sharder, model: Mapping[str, Tensor]
+) -> tuple[dict[str, Tensor], dict[int, Tensor]]:
+    """Assemble each tensor or its local shard. Return them by key, and by its id each local shard's parameter."""
+    all_parts = parts(store, manifest)
+    inside = contents(all_parts)
+    like = sharder(manifest, {key: about.shape for key, about in inside.items()})
+    regions = {key: box_of(local_shards.region(parameter)) for key, parameter in like.items()}
+    tensors = {}
+    for key, about in inside.items():
+        dtype, shape = meant(about.stored, about.dims, about.missing)
+        tensors[key] = empty_once(regions[key].shape if key in regions else shape, dtype)
+    memory = {key: tensor.view(-1).view(torch.uint8).numpy().data for key, tensor in tensors.items() if tensor.numel()}
+
+    def fill(index: int) -> None:
+        try:
+            for about, at, piece in read(store, [all_parts[index]], inside.__contains__, regions=regions):
+                memory[about.key][at : at + len(piece)] = piece
+        except MalformedMessage as error:
+            row, files_tensors = all_parts[index]
+            if not any(_is_restored(row["key"], tensors[one.key], model.values()) for one in files_tensors[:1]):
+                raise
+            logger.warning("event=pooled-tensor-taken-from-script why=%r", str(error))
+
+    for_each(fill, range(len(all_parts)), READ_AT_ONCE)
+    return tensors, {id(tensors[key]): parameter for key, parameter in like.items()}
+
+
+def _is_restored(key: str, target: Tensor, candidates: Iterable[Tensor]) -> bool:
+    """Fill `target` from a candidate that has the content of the pooled tensor `key`. Return whether there is one."""
+    sha256 = tensor_pool.sha256_of(key)
+    for candidate in candidates if sha256 else ():
+        if (candidate.dtype, candidate.shape) == (target.dtype, target.shape):
+            tensor_pieces.copy(candidate, target)
+            if hashlib.sha256(tensor_pieces.as_bytes(target).numpy().data).hexdigest() == sha256:
+                return True
+    return False
+
+
+def _read(store: CheckpointStore, row: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Read the tensors of one part piece by piece into one buffer, so that the part is in memory only once."""
+    memory, at = empty_once(int(row["bytes"]), torch.uint8).numpy().data, 0
+    for piece in pieces_of(store, row):
+        memory[at : at + len(piece)] = piece
+        at += len(piece)
+    return parse(memory)
+
+
+def described(tensor: Tensor | None) -> str:
+    """Return a tensor's dtype and shape for an error message, or "missing" for None."""
+    return "missing" if tensor is None else f"{str(tensor.dtype).removeprefix('torch.')} {tuple(tensor.shape)}"

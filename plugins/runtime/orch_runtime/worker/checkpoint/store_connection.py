@@ -1,0 +1,108 @@
+"""Opening a worker's checkpoint store, and finding out which members share it."""
+
+import logging
+import secrets
+import threading
+import time
+from collections.abc import Callable
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.worker.checkpoint import cost_metrics
+
+OPENING_S = 10.0  # a store that takes longer to open is not written to
+SETTLED_S = 1.0  # concurrent writes to one key are assumed to finish within this time
+IDENTITY = "store"  # the key of a random number by which members find out whether they see the same store
+
+logger = logging.getLogger(__name__)
+
+
+class StoreConnection:
+    """A worker's checkpoint store, which the writer thread opens so that a hung store cannot block the script.
+
+    `open_store` is None if the job has no store. `changed` guards the result of opening.
+    """
+
+    def __init__(
+        self, open_store: Callable[[], CheckpointStore] | None, changed: threading.Condition, *, one_host: bool
+    ) -> None:
+        self._open_store, self._changed, self._one_host = open_store, changed, one_host
+        self._is_opening = False  # possibly for longer than OPENING_S
+        self.store: CheckpointStore | None = None
+        self.store_id: int | None = None  # equal for members that see the same store; 0: unusable; None: not known yet
+        self.error = ""  # why `store_id` is 0
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether the job has a checkpoint store."""
+        return self._open_store is not None
+
+    def open(self) -> None:
+        """Open the store and publish its id, unless :meth:`await_id` has timed out. Call from the writer thread."""
+        self._is_opening = True
+        store_id, error = self._try_open()
+        self._is_opening = False
+        with self._changed:
+            if self.store_id is None:
+                self.store_id, self.error = store_id, error
+            self._changed.notify_all()
+
+    def await_id(self) -> int:
+        """Wait up to `OPENING_S` for :meth:`open`, and return the store's id, or 0 if the store is unusable."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: self.store_id is not None, OPENING_S):
+                self.store_id, self.error = 0, f"the store has not answered for {OPENING_S:.0f} s"
+            return self.store_id or 0
+
+    def agreed_id(self, ranks: LocalRanks) -> int:
+        """Return :meth:`await_id`, or 0 if the store is unusable for any process of this worker. All must call this."""
+        for store_id, error in ranks.gather("opening the checkpoint store", (self.await_id(), self.error)):
+            if not store_id:
+                self.store_id, self.error = 0, error
+        return self.store_id or 0
+
+    def for_reading(self) -> CheckpointStore:
+        """Return the store, opening it in the calling thread if it is not open yet.
+
+        Raises:
+            ConfigurationError: The job has no store.
+            TimeoutError: The writer thread is still trying to open the store.
+        """
+        store = self.store = self.store or self._reopen()
+        return store
+
+    def _reopen(self) -> CheckpointStore:
+        if self._open_store is None:
+            raise ConfigurationError("this job has no store for checkpoints")
+        if self._is_opening:
+            raise TimeoutError(self.error)
+        return self._open_store()
+
+    def _try_open(self) -> tuple[int, str]:
+        """Open the store. Return its id and "", or 0 and the error message."""
+        assert self._open_store is not None
+        try:
+            store = self._open_store()
+            store_id = 1 if self._one_host else _identity(store)
+        except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
+            why = str(error) or type(error).__name__
+            logger.warning("event=no-checkpoints why=%r", why)
+            cost_metrics.failed(cost_metrics.reason_of(error))
+            return 0, why
+        self.store = store
+        return store_id, ""
+
+
+def _identity(store: CheckpointStore) -> int:
+    """Return the random non-zero number that identifies `store`, writing one if the store has none yet."""
+    mine = secrets.token_hex(6).encode()
+    try:
+        store.put_if_absent(IDENTITY, mine)
+    except ConfigurationError:  # the store has no conditional writes
+        try:
+            store.get(IDENTITY)
+        except KeyError:
+            store.put(IDENTITY, mine)
+            time.sleep(SETTLED_S)
+    return int(store.get(IDENTITY), 16) or 1

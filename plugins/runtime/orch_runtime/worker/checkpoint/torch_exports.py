@@ -1,0 +1,164 @@
+"""Export of a checkpoint to PyTorch's formats: a `torch.save` file, or a distributed checkpoint folder.
+
+Both contain `{"step": ..., "model": ..., "optimizer": ..., "others": ...}`, with the lists `models` and `optimizers`
+instead unless there is exactly one. `others` omits values that `torch.load(weights_only=True)` would refuse. The
+tensors are mapped from an unnamed temporary file next to the export, so the state may be larger than the memory.
+"""
+
+import mmap
+import os
+import shutil
+import tempfile
+import warnings
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed import checkpoint as dcp
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.filesystem import write_atomically
+from orch_runtime.checkpoints import tensors
+from orch_runtime.checkpoints.manifests import WEIGHTS
+from orch_runtime.checkpoints.verified_reads import OnProgress
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.local.parameter_names import exported
+from orch_runtime.worker.state.owned_optimizer_state import put_together
+from orch_runtime.worker.state.packing import unpack
+from orch_runtime.worker.state.tensorfile import meant
+
+ALIGNED = 64  # bytes
+
+
+def write_file(store: CheckpointStore, manifest: Mapping[str, Any], path: Path, on_progress: OnProgress) -> None:
+    """Export a checkpoint to a file for `torch.load(path, weights_only=True)`. Raises MalformedMessage, OSError."""
+    with _mapped(store, manifest, path.absolute().parent, on_progress) as found:
+        state = state_of(manifest, found)
+        write_atomically(path, lambda file: torch.save(state, file))
+
+
+def write_folder(store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, on_progress: OnProgress) -> None:
+    """Export a checkpoint to a folder for `torch.distributed.checkpoint.load`.
+
+    Optimizer state is keyed by parameter name, as in that package's `get_state_dict`. Raises ConfigurationError,
+    MalformedMessage and OSError.
+    """
+    if folder.exists() and any(folder.iterdir()):
+        raise ConfigurationError(f"{folder} is not empty: name another folder")
+    folder.absolute().parent.mkdir(parents=True, exist_ok=True)
+    scratch = folder.with_name(f".{folder.name}.{os.getpid()}.tmp")
+    try:
+        with _mapped(store, manifest, folder.absolute().parent, on_progress) as found:
+            state = state_of(manifest, found, by_name=True)
+            with warnings.catch_warnings():
+                warnings.simplefilter("ignore")  # torch warns that there is no process group, as intended
+                dcp.save(state, storage_writer=dcp.FileSystemWriter(scratch), no_dist=True)
+        os.replace(scratch, folder)
+    except dcp.CheckpointException as error:  # a BaseException that wraps the actual error
+        [(cause, _), *_] = error.failures.values()
+        if isinstance(cause, OSError):
+            raise cause from error
+        raise ConfigurationError(f"torch cannot write this state into {folder} ({cause}): use a .pt file") from error
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def state_of(manifest: Mapping[str, Any], found: Mapping[str, Tensor], *, by_name: bool = False) -> dict[str, Any]:
+    """Build the exported dictionary from a manifest and `found`, which maps store keys to tensors.
+
+    With `by_name`, optimizers identify parameters by name instead of by index.
+    """
+    own = manifest["header"]["own"]
+    inside = [found[key] for key in manifest["tensors"][:own]]
+    whole = put_together(Blob(manifest["header"]["state"], inside), manifest, found)
+    state, inside = whole.header, list(whole.tensors)
+    labels = _labels(manifest["models"]) if by_name else None
+    optimizers = [_optimizer(raw, inside, labels) for raw in state["optimizers"]]
+    others = {name: unpack(raw, inside[state["others_from"] :]) for name, raw in state["others"].items()}
+    models = [
+        {exported(name): found.get(f"{WEIGHTS}{stored}", others.get(stored)) for name, stored in model.items()}
+        for model in manifest["models"]
+    ]
+    return {
+        "step": manifest["step"],
+        **_one_or_all("model", models),
+        **_one_or_all("optimizer", optimizers),
+        "others": {name: value for name, value in others.items() if _is_plain(value)},
+    }
+
+
+def _one_or_all(name: str, found: Sequence[Any]) -> dict[str, Any]:
+    return {name: found[0]} if len(found) == 1 else {f"{name}s": list(found)}
+
+
+def _labels(models: Sequence[Mapping[str, str]]) -> dict[str, str]:
+    """Return a map from each parameter's name in the checkpoint to its name in the exported models."""
+    labels: dict[str, str] = {}
+    for index, model in enumerate(models):
+        for name, stored in model.items():
+            labels.setdefault(stored, f"{index}:{exported(name)}" if len(models) > 1 else exported(name))
+    return labels
+
+
+def _optimizer(raw: Mapping[str, Any], inside: list[Tensor], labels: Mapping[str, str] | None) -> dict[str, Any]:
+    """Convert a captured optimizer to the format of `Optimizer.state_dict()`.
+
+    Parameters are numbered in the order of the groups, or named if `labels` is given.
+    """
+    names = list(dict.fromkeys(name for members, _ in raw["groups"] for name in members))
+    label: Mapping[str, Any] = {name: i if labels is None else labels.get(name, name) for i, name in enumerate(names)}
+    groups = [{**unpack(options, inside), "params": [label[n] for n in members]} for members, options in raw["groups"]]
+    if "own" not in raw:
+        return {"state": {label[name]: unpack(values, inside) for name, values in raw["state"]}, "param_groups": groups}
+    state = dict(unpack(raw["own"], inside))  # the optimizer overrides state_dict()
+    if labels is not None:
+        held = state.get("state", {}).items()
+        state["state"] = {label[names[key]] if isinstance(key, int) else key: value for key, value in held}
+    return {**state, "param_groups": groups}
+
+
+def _is_plain(value: Any) -> bool:
+    """Return whether `torch.load(weights_only=True)` accepts `value` without any allow-listed class."""
+    match value:
+        case None | bool() | int() | float() | str() | bytes() | Tensor() | torch.dtype() | torch.device():
+            return type(value).__module__ != "numpy"
+        case dict():
+            return all(_is_plain(key) and _is_plain(item) for key, item in value.items())
+        case list() | tuple():
+            return all(_is_plain(item) for item in value)
+    return False
+
+
+@contextmanager
+def _mapped(
+    store: CheckpointStore, manifest: Mapping[str, Any], folder: Path, on_progress: OnProgress
+) -> Iterator[dict[str, Tensor]]:
+    """Copy all tensors of a checkpoint into an unnamed file in `folder`, and yield them memory-mapped, by key.
+
+    The kernel keeps as much of the file in memory as fits. A full disk raises an error here, not later when a page is
+    touched.
+    """
+    parts = tensors.parts(store, manifest)
+    inside, offsets, end = tensors.contents(parts), dict[str, int](), 0
+    for key, tensor in inside.items():
+        offsets[key] = end
+        end += -(-tensor.size // ALIGNED) * ALIGNED
+    with tempfile.TemporaryFile(dir=folder) as file:
+        for tensor, at, piece in tensors.read(store, parts, offsets.__contains__, on_progress):
+            file.seek(offsets[tensor.key] + at)
+            file.write(piece)
+        file.truncate(max(end, 1))
+        file.flush()
+        memory = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY)
+        yield {key: _tensor(memory, offsets[key], tensor) for key, tensor in inside.items()}
+
+
+def _tensor(memory: mmap.mmap, begin: int, about: tensors.Stored) -> Tensor:
+    dtype, shape = meant(about.stored, about.dims, about.missing)
+    if not about.size:
+        return torch.empty(shape, dtype=dtype)
+    return torch.frombuffer(memory, dtype=torch.uint8, count=about.size, offset=begin).view(dtype).reshape(shape)

@@ -1,0 +1,183 @@
+"""The queue of checkpoint parts between the script's thread and the writer thread, and its timeouts."""
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from orch_core.contracts.ids import WorkerId
+from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
+from orch_runtime.worker.checkpoint.storage_format import Part
+
+HANGS_S = 300.0  # a store that makes no progress on a part for this long counts as hung
+STALLED_S = 20.0  # how long an exiting process waits for a store that makes no progress
+JOINED_PER_S = 100e6  # the assumed minimum bytes per second at which a store silently assembles an uploaded object
+
+
+class QueuedPart(NamedTuple):
+    """A checkpoint part that is waiting to be written, or is being written."""
+
+    part: Part
+    state_size: int  # bytes of the whole state
+    costs: CostMetrics
+
+
+class Amendment(NamedTuple):
+    """Metric values to add to the manifest of a checkpoint that was copied before they were logged."""
+
+    name: str
+    values: Mapping[str, Any]
+
+
+class WriteQueue:
+    """The work for the writer thread, and the state that this thread shares with the script's thread.
+
+    A part stays in the queue until it is written or given up. `changed` guards the queues.
+    """
+
+    def __init__(self, changed: threading.Condition) -> None:
+        self._changed = changed
+        self._parts: deque[QueuedPart] = deque()
+        self._amendments: deque[Amendment] = deque()
+        self._closed = self._abandoned = False
+        self._outdated: list[Part] = []  # uncopied parts whose tensors the script has changed since
+        self._progress_at = 0.0  # time.monotonic() when the store last accepted data or answered
+        self._longest_s = 0.0  # the longest time that writing a part has taken
+        self.joining_s = 0.0  # how long a working store may be silent at the end of the newest part
+        #: Builds any member's part of the final checkpoint. None once the script may have changed that state.
+        self.make_final_part: Callable[[int], Part] | None = None
+        #: Set if this worker joined after the last barrier: the name of the final checkpoint, and the members that
+        #: take precedence in writing it.
+        self.heir_of: tuple[str, tuple[WorkerId, ...]] | None = None
+        self.has_ended = False  # the loops are over, so an earlier save of the last step may be out of date
+        self.alone: Part | None = None  # the whole state, while the script waits in :meth:`write_and_wait`
+        self._saved_as = ""  # the checkpoint that contains `alone`
+
+    def __len__(self) -> int:
+        return len(self._parts)
+
+    # ---------------------------------------------------------------- the script's thread
+
+    @property
+    def is_free(self) -> bool:
+        """Whether this member may agree to another checkpoint: the queue is empty, or the store has hung.
+
+        Members wait for a slow disk, but not for a hung one, because the disks of other hosts may work.
+        """
+        return not self._parts or time.monotonic() - self._progress_at > HANGS_S + self.joining_s
+
+    @property
+    def patience_s(self) -> float:
+        """The seconds without progress after which closing gives up on the store.
+
+        Data that a store has accepted may still be in transit, for as long as a whole part has taken before.
+        """
+        return STALLED_S + self.joining_s + self._longest_s
+
+    def stalls_at(self, since: float) -> float:
+        """Return the time that lies `patience_s` after `since` or after the store's last progress, if that is later."""
+        return max(since, self._progress_at) + self.patience_s
+
+    def current_name(self) -> str:
+        """Return the name of the checkpoint at the head of the queue, or "" if the queue is empty."""
+        with self._changed:
+            return self._parts[0].part.name if self._parts else ""
+
+    def add(self, queued: QueuedPart) -> None:
+        """Queue a part for the writer thread, and restart the timeouts."""
+        with self._changed:
+            self._progress_at, self.joining_s = time.monotonic(), queued.part.size / JOINED_PER_S
+            self._parts.append(queued)
+            self._changed.notify_all()
+
+    def amend(self, amendment: Amendment) -> None:
+        """Queue a change to a manifest, which the writer thread makes when no part is queued."""
+        with self._changed:
+            self._amendments.append(amendment)
+            self._changed.notify_all()
+
+    def write_and_wait(self, queued: QueuedPart) -> str:
+        """Queue an uncopied part that holds the whole state, and wait until it is written or the store stalls.
+
+        Returns the name of the checkpoint that contains the state, or "" if it was not saved.
+        """
+        self.alone, self._saved_as = queued.part, ""
+        self.add(queued)
+        with self._changed:
+            while any(waiting is queued for waiting in self._parts):
+                left_s = self._progress_at + STALLED_S + self._longest_s - time.monotonic()
+                if left_s <= 0:
+                    self._outdated.append(queued.part)
+                    break
+                self._changed.wait(left_s)
+            self.alone = None
+            return self._saved_as
+
+    def needs_state(self) -> bool:
+        """Return whether this member may yet have to write for others in the final checkpoint, and the store works."""
+        with self._changed:
+            is_open = any(part.last and (part.writers.count > 1 or self.heir_of) for part, *_ in self._parts)
+            return is_open and time.monotonic() < self._progress_at + STALLED_S + self._longest_s
+
+    def release_state(self) -> None:
+        """Stop the writer thread from building more parts from the script's tensors."""
+        with self._changed:
+            self.make_final_part = None
+
+    def close(self) -> None:
+        """Make the writer thread exit once the queue is empty."""
+        with self._changed:
+            self._closed = True
+            self._changed.notify_all()
+
+    def abandon(self, report: Callable[[Part], None]) -> None:
+        """Give up all queued parts, and call `report` with the newest one, if any, while holding the lock."""
+        self._abandoned = True
+        with self._changed:
+            if self._parts:
+                report(self._parts[-1].part)
+
+    # ---------------------------------------------------------------- the writer thread
+
+    def next(self) -> QueuedPart | Amendment | None:
+        """Wait for the next task, parts first. Return None once the queue is closed and empty."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._parts or self._amendments or self._closed)
+            if self._parts:
+                return self._parts[0]
+            return self._amendments.popleft() if self._amendments else None
+
+    def final_part(self) -> Part | None:
+        """Return this member's part of the final checkpoint, if that is in the queue."""
+        with self._changed:
+            return next((part for part, *_ in self._parts if part.last and not part.alone), None)
+
+    def part_done(self) -> None:
+        """Remove the part that :meth:`next` returned from the queue."""
+        with self._changed:
+            self._parts.popleft()
+            self._changed.notify_all()
+
+    def made_progress(self) -> None:
+        """Record that the store has just accepted data or answered."""
+        self._progress_at = time.monotonic()
+
+    def written(self, took_s: float) -> None:
+        """Record how long writing a part took, so that the timeouts allow for a slow store."""
+        self._longest_s = max(self._longest_s, took_s)
+
+    def completed(self, name: str, part: Part) -> None:
+        """Make `name` the result of :meth:`write_and_wait`, if that call is waiting for `part`."""
+        if part is self.alone:
+            self._saved_as = name
+
+    def why_abandoned(self, part: Part) -> str:
+        """Return why the script's thread has given up `part`, or "" if writing may continue."""
+        if self._abandoned:
+            return "the process ends"
+        if any(part is outdated for outdated in self._outdated):
+            return "the store hung, and training has changed the state since"
+        if self.heir_of is not None and self.make_final_part is None:
+            return "the script has continued and may have changed the state"
+        return ""

@@ -1,0 +1,422 @@
+"""A worker's entry point for checkpoints: it turns snapshots into parts, which are written while training continues.
+
+::
+
+    script's thread   open() ... start(names) ... willing(), decide(), begin(step) in every step ... end(), close()
+    writer thread     opens the store; writes one part after the other
+
+The script waits only while its part is copied. Frozen tensors that have not changed need no copy (`PoolWriter`). Store
+errors are reported to the leader, and training continues without the checkpoint. An `order` is the sequence number of a
+save request.
+
+The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `WriterThread` and
+`PartWriter` (writing), `CheckpointReader` (reading), `StoreConnection` and `CheckpointReporter`.
+
+In a worker with several processes, all of them make the same calls. They meet in `open`, `start` and `read`.
+"""
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.ids import GlobalStep, Step, ViewNumber, WorkerId
+from orch_runtime.checkpoints import manifests
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
+from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics
+from orch_runtime.worker.checkpoint.part_writer import POLL_S, PartWriter
+from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
+from orch_runtime.worker.checkpoint.reader import CheckpointReader, ScriptSharder
+from orch_runtime.worker.checkpoint.reporter import CheckpointReporter, ReadUnwritten, UpdateStatus
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
+from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
+from orch_runtime.worker.checkpoint.storage_format import Part, Stored, part_of
+from orch_runtime.worker.checkpoint.store_connection import StoreConnection
+from orch_runtime.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
+from orch_runtime.worker.checkpoint.writer_thread import WriterThread
+from orch_runtime.worker.sharded.local_layout import LocalLayout
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.state.snapshot import Snapshot
+
+__all__ = ["CheckpointWriter", "RetentionPolicy"]
+
+ANOTHER_S = 10.0  # the wait for another worker that fails at the same time and writes the same state
+CLAIM = "claim"  # the key that decides which of those workers writes
+
+logger = logging.getLogger(__name__)
+
+
+class CheckpointWriter:
+    """A worker's interface for saving and loading checkpoints, and a :class:`orch_runtime.worker.state.snapshot.Sink`.
+
+    All methods are called by the script's thread, and after an exception in a script by `FailureSave`'s.
+
+    Args:
+        open_store: Opens the checkpoint store. None if the job has none.
+        policy: When to write checkpoints, and which to keep.
+        tell: Updates the status that this worker sends to the leader.
+        news: Returns the latest information from the leader.
+        before_part: Called by the writer thread before it writes a part.
+        read_unwritten: Returns the newest save that another local rank has failed to write, and the reason.
+    """
+
+    wants_results = False
+
+    def __init__(
+        self,
+        open_store: Callable[[], CheckpointStore] | None = None,
+        policy: RetentionPolicy | None = None,
+        tell: UpdateStatus = lambda **_: None,
+        news: Callable[[], News] = News,
+        before_part: Callable[[], None] = lambda: None,
+        read_unwritten: ReadUnwritten = lambda: None,
+    ) -> None:
+        self._before_part = before_part
+        self._ranks = local_ranks.current()
+        self._layout: LocalLayout | None = None  # None with one process
+        self._policy = policy = policy or RetentionPolicy({}, Rule())
+        self.measures = LoggedMetrics(policy.keep.best)
+        self.origins: tuple[str, ...] = ()  # see Snapshot
+        changed = threading.Condition()
+        self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)
+        self._queue = WriteQueue(changed)
+        self._agreement = SaveAgreement()
+        self._schedule = SaveSchedule(policy)
+        self._reporter = CheckpointReporter(tell, read_unwritten)
+        self._reader = CheckpointReader(self._connection, policy, news, self._ranks)
+        self._pool = PoolWriter(self._reporter.warn)
+        self._writer = PartWriter(
+            self._connection,
+            self._queue,
+            self._schedule,
+            self._reporter,
+            policy,
+            news,
+            lambda: self.origins,
+            self._pool,
+        )
+        self._thread: WriterThread | None = None
+        self._names: Sequence[str] = ()
+        self._script: Mapping[str, Any] = {}
+        self._has_observed = False
+        self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
+        self._plain: tuple[ViewNumber, int] | None = None  # the view and step of the newest save with plain file names
+        self._stopped = False
+        self._is_mean = False
+        self.begun = 0  # saves during training for which this process has queued its part, if it has one
+        self.times_alone = 0  # calls of `save_alone` that have built a part
+
+    def open(self) -> int:
+        """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
+        if not self._connection.is_configured:
+            return 0
+        if self._thread is None:
+            self._thread = WriterThread(self._connection, self._queue, self._writer, self._reporter, self._before_part)
+            self._thread.start()
+        return self._connection.agreed_id(self._ranks)
+
+    def start(self, names: Sequence[str], prepared: Prepared | None = None, **script: Any) -> None:
+        """Set the names of the models' tensors, which come first in a state, and the script's entries in manifests.
+
+        `prepared` is needed if the model may be sharded. Raises ConfigurationError if its sharding cannot be stored.
+        """
+        self._names, self._script = names, script
+        if prepared is not None and self._ranks.size > 1 and self._connection.is_configured:
+            self._layout = LocalLayout.agreed(self._ranks, dict(zip(prepared.names, prepared.parameters, strict=True)))
+
+    def close(self, at_most_s: float = math.inf) -> None:
+        """Wait until all queued parts are written, unless the store stalls or `at_most_s` seconds pass."""
+        if self._thread is not None:
+            self._thread.close(at_most_s)
+
+    # ---------------------------------------------------------------- agreeing on a checkpoint
+
+    @property
+    def followed(self) -> int:
+        """The number of the newest save request that the members have accepted."""
+        return self._agreement.followed
+
+    def learn(self, followed: int, origins: tuple[str, ...] = (), steps: int = 0) -> None:
+        """Adopt the accepted save request and the origins from a state that was received at global step `steps`."""
+        self._agreement.followed, self.origins, self._schedule.saved_steps = followed, origins, steps
+
+    def enter_view(self, plan: Plan, *, is_mean: bool = False) -> None:
+        """Record which part this member writes of the checkpoints that are agreed on in a new view.
+
+        `is_mean` is true if the sync strategy computes a plain mean, and so keeps no state for shards.
+        """
+        self._is_mean = is_mean
+        self._schedule.view = plan.view.number
+        if self._connection.store_id:
+            self._agreement.enter(plan)
+
+    def willing(
+        self,
+        heard: int,
+        steps: int = 0,
+        *,
+        evaluates: bool = False,
+        ends_epoch: bool = False,
+        awaits_epoch: bool = False,
+    ) -> int:
+        """Return the number of the newest save request that this member would accept now, to be sent in the barrier.
+
+        Args:
+            heard: The number of the leader's newest request.
+            steps: The global steps that will be done after the barrier.
+            evaluates: The barrier ends an evaluation, so the weights may turn out to be the best.
+            ends_epoch: The script's code between two epochs runs next. An error there should not cost a minute of
+                training, so the state is saved first if that is cheap.
+            awaits_epoch: The next state that can be saved is the start of an epoch. A stopped job resumes there, so
+                such a state is saved, too, if that is cheap.
+        """
+        if self._ranks.rank:  # rank 0 decides, since it may be the only one that logs; the others can only refuse
+            return self._agreement.willing(heard, free=self._queue.is_free, wants=True)
+        measured = self.measures.waits or (ends_epoch and self.measures.after_epochs)
+        measured = measured or (evaluates and self._policy.keep.best is not None and self._part_at(steps) is None)
+        due = self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
+        free = self._queue.is_free and (self._schedule.can_afford_copy() or measured)
+        return self._agreement.willing(heard, free=free, wants=due or measured)
+
+    def decide(
+        self, order: int, ended_in: ViewNumber, steps: int = 0, evaluated: Mapping[str, float] | None = None
+    ) -> None:
+        """Record whether the barrier of the step that was just applied has agreed on a checkpoint.
+
+        Args:
+            order: The lowest request number that a member sent in the barrier.
+            ended_in: The view of the barrier.
+            steps: The global steps that are done.
+            evaluated: The results, if the step was an evaluation.
+        """
+        if evaluated is not None and self._policy.keep.best is not None and not self.measures.decides(evaluated):
+            order = self.followed  # all members offered to save, but the evaluation lacks the --keep-best metric
+        if order > self.followed:
+            self._schedule.accepted(steps, ended_in)
+            if self._connection.is_configured and not self._connection.store_id:
+                self._reporter.unsaved(order, self._connection.error)
+        self._agreement.decide(order, ended_in)
+
+    # ---------------------------------------------------------------- checkpoints during training
+
+    def begin(self, step: Step, snapshot: Callable[[], Snapshot] | None, results: Results | None) -> None:
+        """Copy and queue this member's part at the start of a step, if the members have agreed on a checkpoint."""
+        if snapshot is None:
+            return
+        self._schedule.clear_pending()
+        if (writers := self._agreement.take()) is not None:
+            self._copy_and_queue(writers, snapshot())
+            self.begun += 1
+        if not self._has_observed and self._connection.store_id:
+            self._has_observed = True
+            everything = alone(WorkerId(""), self._schedule.view)  # this member's part changes with the views
+            whole, _ = part_of(snapshot(), everything, 0, self._policy.facts, self._names, self._layout)
+            self._pool.observe([whole.tensors[key] for key in whole.pooled])
+
+    def push(self, results: Results) -> None:
+        pass
+
+    def measured(self, steps: int) -> None:
+        """Add newly logged metrics to the newest checkpoint, if it holds the state after `steps` global steps.
+
+        For example, the checkpoint at the end of an epoch is taken before that epoch's evaluation.
+        """
+        if (part := self._part_at(steps)) is None:
+            return
+        values = self.measures.take()
+        if part.is_first:
+            self._queue.amend(Amendment(part.name, values))
+
+    def _part_at(self, steps: int) -> Part | None:
+        """Return this worker's newest part if it belongs to the state after `steps` global steps."""
+        return self._newest[1] if self._newest is not None and self._newest[0] == steps else None
+
+    def _copy_and_queue(self, writers: Writers, snapshot: Snapshot) -> None:
+        began = time.monotonic()
+        part, size = self._part_of(writers, snapshot)
+        part = replace(part, is_tagged=not self._take_plain_names(writers.view, snapshot))
+        if not part.writers.has_part:
+            return
+        if earlier := self._queue.current_name():  # its copy still occupies memory
+            self._reporter.failed(part, f"its disk has hung since it began to write {earlier}")
+            return
+        part = self._pool.fingerprinted(part, may_fail=self._policy.keep.best is None).copied()
+        took = time.monotonic() - began
+        self._schedule.copied(began, took)
+        logger.info("event=checkpoint-copied name=%s ms=%.1f tensors=%d", part.name, 1000 * took, len(part.tensors))
+        self._queue.add(self._queued(part, size, took))
+
+    def _part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
+        """Return this member's uncopied part of `snapshot`, and the size of the whole state in bytes."""
+        facts = {**self._policy.facts, **self._script, **self.measures.take()}
+        if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack
+            writers = writers.limited()
+        part, size = part_of(snapshot, writers, self.followed, facts, self._names, self._layout)
+        self._newest = snapshot.made, replace(part, tensors={})
+        return part, size
+
+    def _take_plain_names(self, view: ViewNumber, snapshot: Snapshot, *, last: bool = False) -> bool:
+        """Reserve the plain file names of a checkpoint for a save, and return False if they belong to another one.
+
+        After the last planned step they are kept for the final checkpoint. All members of `view` get the same result.
+        """
+        training = snapshot.history.training
+        is_provisional = not last and training is not None and snapshot.made == training.steps
+        if is_provisional or self._plain == (view, snapshot.made):
+            return False
+        self._plain = view, snapshot.made
+        return True
+
+    def _queued(self, part: Part, state_size: int, copied_s: float = 0.0) -> QueuedPart:
+        return QueuedPart(part, state_size, CostMetrics(self._policy.facts, part, copied_s))
+
+    # ---------------------------------------------------------------- the final checkpoint
+
+    def stop(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
+        """Queue the final checkpoint of a job that stops early. `ended_in` is the view of the last barrier.
+
+        The script may still run other loops, but never returns to a point where a job can resume. It must not change
+        the state while :meth:`needs_state` is true. Call :meth:`let_go` afterwards.
+        """
+        if self._stopped:
+            return
+        self._stopped = True
+        self._queue_final(ended_in, snapshot, copies=True)
+
+    def needs_state(self) -> bool:
+        """Return whether the script must leave its state unchanged, so that this member can write for dead members.
+
+        That lasts until the final checkpoint is complete or the store stalls.
+        """
+        return self._queue.needs_state()
+
+    def let_go(self) -> None:
+        """Release the state so that the script may change it. Parts that were copied are still written."""
+        self._queue.release_state()
+
+    def end(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
+        """Queue the final checkpoint after the script's loops have ended, unless :meth:`stop` was called.
+
+        The state is not copied, because nothing changes it before :meth:`close`.
+        """
+        if not self._stopped:
+            self._queue_final(ended_in, snapshot, copies=False)
+
+    def save_alone(self, writers: Writers, snapshot: Callable[[], Snapshot], *, attempt: int = 0) -> str:
+        """Write the whole state and wait for it, when this process must exit and no other worker will keep the state.
+
+        Returns the checkpoint's name, or "" if it could not be written. With several processes, rank 0 has the result,
+        and all must use the same number for the `attempt`. By default it is the next one.
+        """
+        if not self._connection.store_id:
+            return ""
+        if self._stopped:  # the script has run on since, so only the checkpoint of that moment can be resumed
+            assert self._connection.store is not None
+            return "" if self._newest is None else _stored(self._connection.store, self._newest[1].name)
+        part, size = self._part_of(writers, snapshot())
+        self.times_alone += 1
+        part = replace(part, last=True, alone=attempt or self.times_alone, is_tagged=self._queue.has_ended)
+        return self._queue.write_and_wait(self._queued(part, size))
+
+    def claim(self, steps: int, view: ViewNumber) -> bool:
+        """Return whether this worker should save the state after `steps` global steps, which others may save, too."""
+        store = self._connection.store
+        if store is None or not self._connection.store_id or self._stopped:
+            return False
+        return not _is_written_by_another(store, manifests.name_of(self._policy.started_at, steps, view))
+
+    def _queue_final(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot], *, copies: bool) -> None:
+        due, self._queue.has_ended = self._agreement.take(), True
+        if (writers := self._agreement.last(ended_in)) is None:
+            self._inherit(ended_in, snapshot)
+            return
+        state = snapshot()
+        if due is not None:  # a member that has learned of the end later may have begun that save
+            self._take_plain_names(due.view, state)
+        part, size = self._final_part_of(writers, state)
+        part = self._pool.fingerprinted(part, may_fail=False).copied() if copies else replace(part, ends_training=True)
+        self._queue.add(self._queued(part, size))
+
+    def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
+        """Queue the whole final state as a fallback, if this worker joined after the last barrier and has all of it."""
+        if (heir := self._agreement.heir(ended_in)) is None or (state := snapshot()).owned:
+            return
+        writers, before = heir
+        self._queue.heir_of = manifests.name_of(self._policy.started_at, state.made, ended_in), before
+        self._queue.add(self._queued(*self._final_part_of(writers, state)))
+
+    def _final_part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
+        """Return this member's final part and the state's size, and enable writing other members' parts."""
+        part, size = self._part_of(writers, snapshot)
+        part = replace(part, last=True, is_tagged=not self._take_plain_names(writers.view, snapshot, last=True))
+        bare, facts = replace(snapshot, shards={}, apart=()), self._policy.facts
+
+        def make_part(index: int) -> Part:
+            """Build a dead member's part, without the strategy state of its shards, which was lost with it."""
+            dead = replace(part.writers, index=index)
+            other = part_of(bare, dead, part.save_order, facts, self._names, self._layout)[0]
+            # This thread's own event would not follow the script's work.
+            return replace(other, last=True, is_tagged=part.is_tagged, ready=part.ready)
+
+        self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
+        return part, size
+
+    # ---------------------------------------------------------------- reading
+
+    @property
+    def unread(self) -> str:
+        """The reason why :meth:`read` found nothing although a checkpoint may exist, or an empty string."""
+        return self._reader.error
+
+    def read(
+        self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
+    ) -> Stored | None:
+        """Load the newest usable checkpoint, or return None. See :meth:`CheckpointReader.read`."""
+        return self._reader.read(names, model, sharder)
+
+    def first_step(self, names: Sequence[str]) -> GlobalStep:
+        """Return the global step at which a job that resumes from the checkpoints `names` starts."""
+        return self._reader.first_step(names)
+
+    def is_foreign(self, stored: Stored) -> bool:
+        """Return whether another run wrote the checkpoint, possibly with another script."""
+        return self._reader.is_foreign(stored)
+
+    def newer_than(self, steps: int, ended_in: ViewNumber) -> str:
+        """Return the name of a checkpoint of this run beyond global step `steps`, or "" if none is found."""
+        return self._reader.newer_than(steps, ended_in)
+
+
+def _stored(store: CheckpointStore, name: str) -> str:
+    """Return the name of a complete checkpoint that is at least as new as `name`, or "" if none is found."""
+    try:
+        return manifests.at_least_as_new(store, name)
+    except Exception as error:  # noqa: BLE001 - a store error, which the writer thread has reported
+        logger.warning("event=checkpoints-not-listed why=%r", str(error) or type(error).__name__)
+        return ""
+
+
+def _is_written_by_another(store: CheckpointStore, name: str) -> bool:
+    """Try to claim the checkpoint `name`. Return True if another worker has the claim and saves the state in time."""
+    until = time.monotonic() + ANOTHER_S
+    try:
+        if store.put_if_absent(f"{name}/{CLAIM}", b"1"):
+            return False
+        while time.monotonic() < until:
+            if manifests.at_least_as_new(store, name):
+                return True
+            time.sleep(POLL_S)
+    except Exception as error:  # noqa: BLE001 - a store error, which is reported if it recurs while writing
+        logger.warning("event=checkpoint-unclaimed name=%s why=%r", name, str(error) or type(error).__name__)
+    return False

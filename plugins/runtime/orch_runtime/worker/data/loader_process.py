@@ -1,0 +1,233 @@
+"""A data-loading process. It is forked from the script's process, so the data set need not be picklable.
+
+The process answers requests that arrive over a socket pair. It exits when its parent ends for any reason, and holds
+none of its parent's connections.
+"""
+
+import io
+import os
+import pickle
+import signal
+import socket
+import struct
+import sys
+import time
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+
+import numpy as np
+import torch
+
+from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.worker import close_on_fork
+from orch_runtime.worker.internals import split_by_rank
+
+_COUNT = struct.Struct("<I")
+_SIZE = struct.Struct("<Q")
+ENDS_WITHIN_S = 2.0
+
+
+class LoaderDied(RuntimeError):
+    """A loader process has exited while it was still needed."""
+
+
+class Process:
+    """The parent's handle to a loader process."""
+
+    def __init__(self, number: int, pid: int, sock: socket.socket) -> None:
+        self.number = number
+        self.pid = pid
+        self.sock = sock
+        self.doing = "waited"  # for the error message if the process dies
+
+    def send(self, request: Any) -> None:
+        try:
+            _send(self.sock, request)
+        except OSError as error:
+            raise self._died() from error
+
+    def receive(self) -> Any:
+        try:
+            return _receive(self.sock)
+        except (EOFError, OSError) as error:
+            raise self._died() from error
+
+    def reap(self, deadline: float) -> None:
+        while time.monotonic() < deadline:
+            try:
+                if os.waitpid(self.pid, os.WNOHANG)[0]:
+                    return
+            except ChildProcessError:
+                return
+            time.sleep(0.01)
+        os.kill(self.pid, signal.SIGKILL)
+        os.waitpid(self.pid, 0)
+
+    def _died(self) -> LoaderDied:
+        how = "ended"
+        try:
+            how = how_it_ended(os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]))
+        except ChildProcessError:
+            pass
+        return LoaderDied(
+            f"data-loader process {self.number} {how} while it {self.doing}; it may have run out of memory: use fewer "
+            f"num_workers"
+        )
+
+
+class Failed:
+    """An exception from a loader process, in a form that can be sent to the parent and raised there."""
+
+    def __init__(self, error: bytes, text: str, trace: str, number: int) -> None:
+        self._error = error
+        self._text = text
+        self._trace = trace
+        self._number = number
+
+    @classmethod
+    def of(cls, error: Exception, number: int) -> "Failed":
+        try:
+            pickled = pickle.dumps(error)
+        except Exception:  # noqa: BLE001 - exceptions often cannot be pickled
+            pickled = b""
+        text = f"{type(error).__name__}: {error}"
+        return cls(pickled, text, "".join(traceback.format_exception(error)).rstrip(), number)
+
+    def reraise(self) -> NoReturn:
+        try:
+            error = pickle.loads(self._error)  # from our own child
+        except Exception:  # noqa: BLE001 - exceptions often cannot be unpickled
+            error = None
+        if not isinstance(error, Exception):
+            error = RuntimeError(self._text)
+        error.add_note(f"in data-loader process {self._number}:\n{self._trace}")
+        raise error
+
+
+# ---------------------------------------------------------------- the child
+
+
+def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
+    ours, theirs = socket.socketpair()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    parent = os.getpid()
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, which the child never uses
+        pid = os.fork()
+    if pid:
+        theirs.close()
+        close_on_fork.watch(ours)  # a later child must not keep this one's end open
+        return Process(number, pid, ours)
+    try:
+        ours.close()
+        close_on_fork.follow_parent(parent)
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles the terminal's Ctrl-C
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        torch.set_num_threads(1)
+        with split_by_rank.as_zero():
+            serve(theirs)
+    except BaseException:  # noqa: BLE001 - whatever it is, this process must not run the script's code
+        traceback.print_exc()
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(0)
+
+
+def requests(sock: socket.socket) -> Iterator[Any]:
+    """Yield the parent's requests until the parent closes the connection."""
+    while True:
+        try:
+            yield _receive(sock)
+        except (EOFError, OSError):
+            return
+
+
+def reply(sock: socket.socket, answer: Any, number: int) -> None:
+    try:
+        _send(sock, answer)
+    except OSError:
+        return  # no further request comes
+    except Exception as error:  # noqa: BLE001 - a sample that cannot be pickled
+        _send(sock, Failed.of(error, number))
+    sys.stdout.flush()
+    sys.stderr.flush()
+
+
+# ---------------------------------------------------------------- messages between parent and child
+
+
+class _Pickler(pickle.Pickler):
+    """A pickler that sends CPU tensors as raw buffers, which is faster than torch's pickling and needs no /dev/shm."""
+
+    def reducer_override(self, obj: Any) -> Any:
+        if (
+            type(obj) is torch.Tensor
+            and obj.device.type == "cpu"
+            and obj.layout == torch.strided
+            and not obj.requires_grad
+        ):
+            plain = obj.resolve_conj().resolve_neg()
+            stride = (
+                plain.stride()
+                if not plain.is_contiguous() and torch.empty_like(plain).stride() == plain.stride()
+                else None
+            )
+            plain = plain.contiguous()
+            raw = (torch.view_as_real(plain) if plain.is_complex() else plain).reshape(-1).view(torch.uint8)
+            return _tensor, (pickle.PickleBuffer(raw.numpy()), obj.dtype, tuple(obj.shape), stride)  # type: ignore[arg-type]
+        return NotImplemented
+
+
+def _tensor(raw: Any, dtype: torch.dtype, shape: tuple[int, ...], stride: tuple[int, ...] | None) -> torch.Tensor:
+    """Rebuild a tensor from its raw buffer, with its original strides if given: kernel results can depend on them."""
+    flat = torch.from_numpy(np.asarray(raw))
+    if not flat.numel():
+        return torch.empty(shape, dtype=dtype, device="cpu")
+    if dtype.is_complex:
+        real = flat.view(torch.float64 if dtype == torch.complex128 else torch.float32)
+        made = torch.view_as_complex(real.view(*shape, 2))
+    else:
+        made = flat.view(dtype).view(shape)
+    return made if stride is None else torch.empty_strided(shape, stride, dtype=dtype, device="cpu").copy_(made)
+
+
+def _send(sock: socket.socket, value: Any) -> None:
+    buffers: list[pickle.PickleBuffer] = []
+    out = io.BytesIO()
+    _Pickler(out, protocol=5, buffer_callback=buffers.append).dump(value)
+    views = [out.getbuffer(), *(buffer.raw() for buffer in buffers)]
+    head = _COUNT.pack(len(views)) + b"".join(_SIZE.pack(view.nbytes) for view in views)
+    sock.sendall(head)
+    for view in views:
+        sock.sendall(view)
+
+
+def _receive(sock: socket.socket) -> Any:
+    (count,) = _COUNT.unpack(_exactly(sock, _COUNT.size))
+    sizes = [_SIZE.unpack(_exactly(sock, _SIZE.size))[0] for _ in range(count)]
+    body = _exactly(sock, sizes[0])
+    memories = []
+    for size in sizes[1:]:
+        memory = torch.empty(size, dtype=torch.uint8, device="cpu")  # aligned as torch aligns: bits may depend on it
+        if size:
+            _fill(sock, memoryview(memory.numpy()))  # type: ignore[arg-type]
+        memories.append(memory)
+    return pickle.loads(body, buffers=[memory.numpy() for memory in memories])
+
+
+def _exactly(sock: socket.socket, size: int) -> bytearray:
+    data = bytearray(size)
+    _fill(sock, memoryview(data))
+    return data
+
+
+def _fill(sock: socket.socket, view: memoryview) -> None:
+    while view:
+        count = sock.recv_into(view)
+        if count == 0:
+            raise EOFError("the other end is gone")
+        view = view[count:]

@@ -1,0 +1,89 @@
+"""Reading and collating of one shard's samples, each under its own seed, in the script's or a loader process."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from orch_core.contracts.ids import Shard
+from orch_runtime.worker.internals import split_by_rank
+from orch_runtime.worker.seeds import sample_seed, seed_of, seed_sample, slice_seed
+from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
+
+FEW = 2  # samples in an iteration that does not count: BatchNorm needs more than one
+NO_SHARD = Shard(-1)
+
+Key = tuple[int, int, Shard, tuple[range, ...], Slice]  # epoch, batch, shard, pieces and slice
+
+
+@dataclass(frozen=True, slots=True)
+class ShardSamples:
+    """The samples that make up one shard of a batch. A repeated pass over the shard reads the same samples."""
+
+    epoch: int
+    batch: int
+    shard: Shard
+    samples: Sequence[Any]
+    start: int = 0  # the batch's position in the epoch's order
+    pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
+    slice: Slice = UNSLICED  # the part of `samples` that is this process's
+
+    @property
+    def own(self) -> Sequence[Any]:
+        """The samples that this process loads."""
+        return self.slice.read(self.samples)
+
+    @property
+    def key(self) -> Key:
+        return self.epoch, self.batch, self.shard, self.pieces, self.slice
+
+
+class Samples:
+    """A data set together with its collate function and the settings for loading it."""
+
+    def __init__(
+        self,
+        dataset: Any,
+        collate: Callable[[list[Any]], Any],
+        seed: int,
+        num_workers: int,
+        begin_process: Callable[[int], None] | None = None,
+    ) -> None:
+        self.dataset = dataset
+        self.num_workers = num_workers
+        self.seed = seed
+        self.begin_process = begin_process
+        self._collate = collate
+
+    def same_as(self, other: "Samples") -> bool:
+        """Return whether loader processes that were started for `other` can also serve this object."""
+        return (
+            self.dataset is other.dataset and self.num_workers == other.num_workers and self._collate is other._collate
+        )
+
+    @split_by_rank.as_zero()
+    def load(self, task: ShardSamples, *, seeded: bool = True) -> Any:
+        """Return the collated samples, or a list with one collated value for each of the task's pieces."""
+        items = self.read(task, seeded=seeded)
+        if seeded:
+            seed_sample(
+                slice_seed(seed_of("collate", self.seed, task.epoch, task.batch, task.shard), task.slice.number)
+            )
+        if not task.pieces:
+            return self._collate(items)
+        first = task.pieces[0].start
+        return [self._collate(items[piece.start - first : piece.stop - first]) for piece in task.pieces]
+
+    @split_by_rank.as_zero()
+    def read(self, task: ShardSamples, *, seeded: bool = True) -> list[Any]:
+        """Return the samples uncollated. An exception of the data set gets a note that names the sample."""
+        items = []
+        for index in task.own:
+            if seeded:
+                seed_sample(sample_seed(self.seed, task.epoch, index))
+            try:
+                items.append(self.dataset[index])
+            except Exception as error:
+                place = f"shard {task.shard} of batch {task.batch} in epoch {task.epoch}"
+                error.add_note(f"(sample {index} of the data set, read for {place})")
+                raise
+        return items

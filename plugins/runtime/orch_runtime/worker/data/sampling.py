@@ -1,0 +1,174 @@
+"""The order and batching of an epoch's samples, taken from the job's seed or from the script's samplers.
+
+A sampler is seeded from the job's seed and the epoch, even if it has its own generator, so it draws the same order on
+every worker, including one that has just joined. If it has ``set_epoch``, orch calls that, and the order must then
+depend only on the epoch.
+"""
+
+import zlib
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import BatchSampler
+from torch.utils.data.distributed import DistributedSampler
+
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_runtime.protocol.sharding.sample_order import batch_from, batches_in, epoch_order
+from orch_runtime.worker.internals import split_by_rank
+from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
+
+
+@dataclass(frozen=True, slots=True)
+class ReadingOrder:
+    """One epoch's samples in order. A batch is identified by its `start`: the number of samples before it."""
+
+    samples: Any  # the data set's indices: numbers, or whatever a sampler yields
+    usual: int  # the size of a full batch
+    checksum: int
+    drop_last: bool = False
+    starts: Sequence[int] = ()  # with a batch sampler: the start of each batch, then the end of the last one
+
+    def __len__(self) -> int:
+        """Return the number of batches."""
+        return self.count(0)
+
+    @property
+    def span(self) -> int:
+        """The number of samples by which a loop over this order advances the position in its epoch."""
+        return len(self.samples)
+
+    def is_last(self, start: int) -> bool:
+        return not self.batch(self.batch(start).stop)
+
+    def count(self, start: int) -> int:
+        """Return the number of batches from position `start` to the end."""
+        if self.starts:
+            return len(self.starts) - 1 - self.number(start)
+        return batches_in(len(self.samples) - start, self.usual, drop_last=self.drop_last)
+
+    def number(self, start: int) -> int:
+        """Return the index of the batch that begins at `start`."""
+        return bisect_right(self.starts, start) - 1 if self.starts else start // self.usual
+
+    def batch(self, start: int) -> range:
+        """Return the positions in `samples` of the batch that begins at `start`; empty if there is no such batch."""
+        if not self.starts:
+            return batch_from(start, len(self.samples), self.usual, drop_last=self.drop_last)
+        after = bisect_right(self.starts, start)
+        return range(start, self.starts[after] if after < len(self.starts) else start)
+
+
+@dataclass(frozen=True, slots=True)
+class Sampling:
+    """The loader arguments that determine the order and batching of samples."""
+
+    length: int  # of the data set
+    batch_size: int
+    shuffle: bool = True
+    drop_last: bool = False
+    sampler: Any = None
+    batch_sampler: Any = None
+    subset: int = 0  # a checksum of a Subset's indices in the underlying data set
+
+    def check(self) -> None:
+        """Raise LoopError for a DistributedSampler, and ConfigurationError if both kinds of sampler are given."""
+        for name, sampler in (("sampler", self.sampler), ("batch_sampler", self.batch_sampler)):
+            if any(isinstance(part, DistributedSampler) for part in _parts(sampler)):
+                raise LoopError(
+                    f"{name} is a DistributedSampler: orch shares each batch out by itself, so leave it out, and give "
+                    f"batches() the global batch size"
+                )
+        if self.sampler is not None and self.batch_sampler is not None:
+            raise ConfigurationError("batches() was given a sampler and a batch_sampler: one of them decides")
+
+    @property
+    def unbatched(self) -> "Sampling":
+        """An equivalent Sampling with torch's BatchSampler unwrapped, so that a batch can start at any sample."""
+        if type(own := self.batch_sampler) is not BatchSampler:
+            return self
+        return replace(
+            self, sampler=own.sampler, batch_size=own.batch_size, drop_last=own.drop_last, batch_sampler=None
+        )
+
+    @property
+    def is_foreseeable(self) -> bool:
+        """Whether each epoch's order depends only on the job's seed and the epoch.
+
+        A custom sampler without `set_epoch` may keep state between epochs, so it does not qualify.
+        """
+        for own in (self.sampler, self.batch_sampler):
+            parts = _parts(own)
+            plain = all(type(part).__module__ == "torch.utils.data.sampler" for part in parts)
+            if not plain and not callable(getattr(own, "set_epoch", None)):
+                return False
+        return True
+
+    def count(self) -> int:
+        """Return the number of batches in an epoch without drawing it. Raises TypeError if a sampler has no length."""
+        if self.batch_sampler is not None:
+            return len(self.batch_sampler)
+        length = self.length if self.sampler is None else len(self.sampler)
+        return batches_in(length, self.batch_size, drop_last=self.drop_last)
+
+    def order(self, seed: int, epoch: int) -> ReadingOrder:
+        """Draw the order of an epoch. Raises ConfigurationError if there is no batch to read."""
+        if self.batch_sampler is not None:
+            return self._batched(_drawn(self.batch_sampler, seed, epoch))
+        if self.sampler is not None:
+            samples: Any = _drawn(self.sampler, seed, epoch)
+            found = checksum(samples, self.subset)
+        else:
+            samples = epoch_order(seed, epoch, self.length, shuffle=self.shuffle)
+            found = zlib.crc32(repr((self.length, seed if self.shuffle else None)).encode(), self.subset)
+        order = ReadingOrder(samples, self.batch_size, found, self.drop_last)
+        if not order.batch(0):
+            raise ConfigurationError(f"the sampler gives {len(samples)} samples, which make no batch")
+        return order
+
+    def _batched(self, drawn: Iterable[Sequence[Any]]) -> ReadingOrder:
+        samples: list[Any] = []
+        starts = [0]
+        for batch in drawn:
+            samples.extend(batch)
+            starts.append(len(samples))
+        if len(starts) == 1 or 0 in np.diff(starts):
+            raise ConfigurationError("batch_sampler gives an empty batch, or none: each needs at least one sample")
+        usual = max(np.diff(starts).tolist())
+        return ReadingOrder(samples, usual, checksum([*samples, *starts], self.subset), starts=starts)
+
+
+def checksum(samples: Sequence[Any], before: int = 0) -> int:
+    """Return the CRC-32 of a sequence of sample indices, continuing from the checksum `before`."""
+    try:
+        return zlib.crc32(np.asarray(samples, dtype=np.int64).tobytes(), before)
+    except (TypeError, ValueError, OverflowError):
+        return zlib.crc32(repr(samples).encode(), before)
+
+
+@split_by_rank.as_zero()
+def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
+    """Return everything that `sampler` yields when seeded for `epoch`, leaving the global generators unchanged."""
+    before, value = Generators.now(), seed_of("sampler", seed, epoch)
+    try:
+        seed_sample(value)
+        for part in _parts(sampler):
+            if isinstance(own := getattr(part, "generator", None), torch.Generator):
+                own.manual_seed(value)
+            if callable(set_epoch := getattr(part, "set_epoch", None)):
+                set_epoch(epoch)
+        return list(sampler)
+    finally:
+        before.put_back()
+
+
+def _parts(sampler: Any) -> list[Any]:
+    """Return `sampler` and the chain of samplers that it wraps."""
+    parts: list[Any] = []
+    while sampler is not None and all(part is not sampler for part in parts):
+        parts.append(sampler)
+        sampler = getattr(sampler, "sampler", None)
+    return parts

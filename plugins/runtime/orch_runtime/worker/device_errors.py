@@ -1,0 +1,56 @@
+"""The distinction between an error of the accelerator and an error of the script.
+
+Only the first line of a message counts: up to PyTorch 2.12 every CUDA error ends with advice that mentions device-side
+assertions.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+
+import torch
+
+from orch_runtime.worker.device_check import first_line
+
+#: Errors that any other worker would get, too. Some of them also make all later operations of the process fail.
+_OF_SCRIPT = re.compile(r"device-side assert|out of memory|no kernel image|captur")
+_OF_DEVICE = re.compile(
+    r"(CUDA|HIP|XPU) error: .*(ECC|NVLink|launch failure|launch timed out|unknown error|illegal|hardware|unavailable)"
+)
+
+
+def device_fault(error: BaseException, ask: Callable[[], str]) -> str:
+    """Return how the device has failed if that caused `error`, or an empty string if the script is at fault.
+
+    Libraries such as cuBLAS, cuDNN, NCCL and Triton report a failed device and a wrong call in the same words. For
+    those errors `ask` is called, which checks the device and returns what is wrong with it.
+    """
+    lines = [first_line(one) for one in _chain(error) if isinstance(one, RuntimeError)]
+    if not lines or _OF_SCRIPT.search(lines[0]):
+        return ""
+    if _OF_DEVICE.match(lines[0]):
+        return lines[0]
+    answer = ask()
+    return "" if _OF_SCRIPT.search(answer) else answer
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Return whether `error` was caused by a lack of memory on the device."""
+    return any(
+        isinstance(one, torch.cuda.OutOfMemoryError) or first_line(one).endswith(" error: out of memory")
+        for one in _chain(error)
+    )
+
+
+def is_lack_of_memory(error: BaseException) -> bool:
+    """Return whether `error` was caused by a failed allocation, on the device or on the host."""
+    on_host = (isinstance(one, MemoryError) or "DefaultCPUAllocator: " in first_line(one) for one in _chain(error))
+    return is_out_of_memory(error) or any(on_host)
+
+
+def _chain(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield `error` and the errors that led to it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__

@@ -1,0 +1,191 @@
+"""A worker's care of its device: selecting it, checking it before use, and exiting when it has failed.
+
+The worker only reports to its agent, which decides about the device
+(:mod:`orch_runtime.protocol.agent.device_pool`). The agent also enforces the deadline of a check, because a driver
+that hangs may hold the GIL.
+
+The check runs in ``orch.init()`` and not earlier, so that the script can still set the variables that CUDA reads when
+it starts. If it fails, the worker exits as soon as it needs the device. A script that keeps its model on the CPU never
+does. A device that is missing altogether ends the worker at once, unless the job is known to train on the CPU.
+"""
+
+import contextlib
+import logging
+import os
+import resource
+import sys
+from collections.abc import Iterator, MutableMapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts import codec
+from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, too_few_devices
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker import accelerator, device_check, device_errors, device_selection, script_errors
+
+CPU = torch.device("cpu")
+MISSING = "PyTorch cannot use it, or it has disappeared"
+PROVING_STEPS = 3  # a joiner has needed its optimizer state and all buffers once it has computed so many steps
+
+logger = logging.getLogger(__name__)
+
+
+class DeviceGuard:
+    """The owner of the device of the worker with local index `slot`. Call `select` before any thread starts."""
+
+    def __init__(self, slot: int, brief: DeviceBrief, environment: MutableMapping[str, str]) -> None:
+        self._slot, self._brief, self._environment = slot, brief, environment
+        self._report = DeviceReport()
+        self._kind: str | None = None  # of the selected device
+        self._is_hidden = self._is_checked = self._is_claimed = False
+        self._fault = ""  # the result of the check
+        self._is_unproven = brief.joins  # a lack of memory is blamed on the device
+        self._steps: set[int] = set()  # the first ones that this worker has computed
+
+    @property
+    def device(self) -> torch.device:
+        """This process's device, whether or not it has passed its check."""
+        return accelerator.own(0 if self._is_hidden else self._slot)
+
+    def select(self, *, forks: bool = True) -> None:
+        """Select this worker's device and hide the others, if the backend is known by now.
+
+        With `forks`, devices are listed in a child process, so that the driver does not start before they are hidden.
+        """
+        if (kind := accelerator.kind()) is None or kind == self._kind:
+            return
+        self._kind, self._is_hidden = kind, False
+        with self._deadline():
+            devices = tuple(one for one in self._brief.devices if one.kind == kind) or self._list(kind, forks=forks)
+            self._tell(devices=devices)
+            if len(devices) > 1:
+                mine, troubled = devices[self._slot % len(devices)], self._brief.troubled
+                siblings = [devices[index % len(devices)] for index in self._brief.siblings]
+                self._is_hidden = device_selection.show_only(
+                    kind, mine, self._environment, by_uuid=troubled, siblings=siblings
+                )
+            if (
+                forks and devices and self._brief.troubled
+            ):  # the script may use a hung device before it calls orch.init()
+                device_selection.in_child(lambda: self._examine().encode())
+            accelerator.own(0 if self._is_hidden else self._slot)
+
+    def check(self) -> None:
+        """Check the device once. Exit if it is missing, unless the job is known to train on the CPU.
+
+        Raises ConfigurationError if the host has fewer devices than the worker has processes.
+        """
+        self.select(forks=False)  # the script has imported its backend by now
+        if self._is_checked or not self._report.devices:
+            return
+        if (count := len(self._report.devices)) <= len(self._brief.siblings):
+            raise ConfigurationError(too_few_devices(len(self._brief.siblings) + 1, count))
+        self._is_checked = True
+        self._fault = self._ask()
+        if self._fault == MISSING and not self._brief.trains_on_cpu:  # the script may have fallen back to the CPU
+            self._exit(DeviceState.UNFIT if self._is_identified() else DeviceState.FAILED, MISSING)
+
+    def claim(self) -> torch.device:
+        """Return the device for the script's use, or exit if it has failed its check."""
+        self.check()
+        self._is_claimed = True
+        if self._fault:
+            self._exit(DeviceState.UNFIT, self._fault)
+        return self.device
+
+    def for_batches(self, parameters: Sequence[Tensor]) -> torch.device:
+        """Return the device to which batches are moved: the CPU only if the script does not need the failed device."""
+        self.check()
+        if not self._fault:
+            return self.device
+        if all(one.is_cpu for one in parameters) and (parameters or self._brief.trains_on_cpu):
+            return CPU
+        return self.claim()
+
+    def for_training(self, parameters: Sequence[Tensor]) -> torch.device:
+        """Return the device on which the results of a model with these parameters depend."""
+        if self._is_claimed or not all(one.is_cpu for one in parameters):
+            return self.claim()
+        self.check()
+        if self._fault:
+            logger.warning("event=device-unused why=%r", self._fault)
+        self._tell(trains_on_cpu=True)
+        return CPU
+
+    def computes(self, step: int) -> None:
+        """Record that this worker computes a pass of `step`."""
+        if self._is_unproven:
+            self._steps.add(step)
+            self._is_unproven = len(self._steps) <= PROVING_STEPS
+
+    def training_ended(self) -> None:
+        """Record the end of training. A lack of memory in the rest of the script is an error of the script."""
+        self._is_unproven = False
+
+    def exit_if_at_fault(self, error: BaseException) -> None:
+        """Exit if the device, and not the script, has caused `error`."""
+        if device_errors.is_out_of_memory(error) and self._is_unproven:
+            self._exit(
+                DeviceState.UNFIT, f"a joining worker ran out of memory ({device_check.first_line(error)})", error
+            )
+        is_unused = not self._report.devices or (self._report.trains_on_cpu and bool(self._fault))
+        if why := device_errors.device_fault(error, lambda: "" if is_unused else self._fault or self._ask()):
+            self._exit(DeviceState.UNFIT if self._fault else DeviceState.FAILED, why, error)
+
+    def _list(self, kind: str, *, forks: bool) -> tuple[Device, ...]:
+        if not forks:
+            return device_selection.list_devices(kind, self._environment)
+        found = device_selection.in_child(lambda: codec.encode(device_selection.list_devices(kind, self._environment)))
+        if found is None:
+            self._exit(DeviceState.FAILED, "the driver failed while the devices were listed")
+        return codec.decode(tuple[Device, ...], found)
+
+    def _ask(self) -> str:
+        with self._deadline():
+            return self._examine()
+
+    def _examine(self) -> str:
+        """Return what is wrong with this worker's device, or an empty string."""
+        devices, device = self._report.devices, self.device
+        if not devices:
+            return ""
+        index = self._slot % len(devices)
+        if device.type == "cpu" or device.index != (0 if self._is_hidden else index):
+            return MISSING
+        found = device_selection.uuid(device.type, device.index)
+        return MISSING if found and devices[index].uuid not in ("", found) else device_check.check(device)
+
+    def _is_identified(self) -> bool:
+        """Return whether a new worker would select the same device. If not, only its index may have shifted."""
+        return self._brief.troubled or not self._is_hidden
+
+    @contextlib.contextmanager
+    def _deadline(self) -> Iterator[None]:
+        self._tell(state=DeviceState.CHECKING)
+        try:
+            yield
+        finally:
+            self._tell(state=DeviceState.FINE)
+
+    def _tell(self, **changes: Any) -> None:
+        self._report = replace(self._report, **changes)
+        if self._brief.report:
+            try:
+                Path(self._brief.report).write_bytes(codec.encode(self._report))
+            except OSError as error:
+                logger.warning("event=device-not-reported why=%r", str(error))  # its exit then counts as a crash
+
+    def _exit(self, state: DeviceState, why: str, error: BaseException | None = None) -> NoReturn:
+        """Report the fault and abort the process, so that the others continue as after any crash."""
+        self._tell(state=state, why=why)
+        if error is not None:
+            print(script_errors.user_traceback(error), file=sys.stderr)
+        print(
+            f"orch: the accelerator of this worker has failed, so the worker ends: {why}", file=sys.stderr, flush=True
+        )
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        os.abort()

@@ -1,0 +1,63 @@
+"""The program with which `orch doctor` examines PyTorch and this host's accelerators.
+
+``python -m orch_runtime.worker.device_probe [MODULE ...]`` imports the modules, and prints one JSON object per line
+as it learns things: about PyTorch, the list of devices, and each device. Every device is checked in a fork that sees
+only that one, as a worker does. So a device that hangs hides no other, and the caller ends the program after a
+deadline.
+"""
+
+import contextlib
+import importlib
+import json
+import os
+import sys
+from collections.abc import Sequence
+
+import torch
+
+from orch_core.contracts import codec
+from orch_core.contracts.device_messages import Device
+from orch_runtime.dataplane.device.transport import describe_transport
+from orch_runtime.worker import accelerator, device_check, device_selection
+
+
+def main(modules: Sequence[str]) -> None:
+    for module in modules:
+        importlib.import_module(module)
+    kind = accelerator.kind()
+    _print(part="torch", version=torch.__version__, kind=kind, platform=torch.version.hip or torch.version.cuda)
+    if kind is None:
+        devices: tuple[Device, ...] = ()
+    else:
+        listed = device_selection.in_child(lambda: codec.encode(device_selection.list_devices(kind, os.environ)))
+        devices = codec.decode(tuple[Device, ...], listed or b"[]")
+    transport, why = describe_transport(torch.device(kind if kind and devices else "cpu"))
+    _print(part="devices", names=[device.name for device in devices], transport=transport, why=why)
+    children = []
+    for index, device in enumerate(devices):
+        assert kind is not None
+        if (pid := os.fork()) == 0:
+            try:
+                _examine(kind, index, device)
+            finally:
+                os._exit(0)
+        children.append(pid)
+    for pid in children:
+        os.waitpid(pid, 0)
+
+
+def _examine(kind: str, index: int, device: Device) -> None:
+    own = torch.device(kind, 0 if device_selection.show_only(kind, device, os.environ, by_uuid=False) else index)
+    problem, model, memory = device_check.check(own), None, None
+    with contextlib.suppress(Exception):  # each backend has its own properties and types of errors
+        properties = getattr(torch, kind).get_device_properties(own.index)
+        model, memory = properties.name, properties.total_memory
+    _print(part="device", name=device.name, uuid=device.uuid, model=model, memory_bytes=memory, problem=problem)
+
+
+def _print(**facts: object) -> None:
+    os.write(1, f"\n{json.dumps(facts)}\n".encode())  # one call, so that the lines of the forks do not mix
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,66 @@
+"""Error messages for members whose scripts or states have diverged. The cause is usually in the script."""
+
+from collections.abc import Sequence
+
+from orch_core.contracts.cursor import Cursor, ExchangeKind
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_runtime.dataplane.step.step_results import Decision
+
+
+class StatesDiffer(OrchError):
+    """An error raised when members have different states, or are at different points of the script, in one step."""
+
+
+CAUSES = (
+    "the usual causes are a run.evaluate() that only some workers call, such as after `if run.is_main`, and a `break` "
+    "or a data set that depends on the process, the time or random numbers"
+)
+EVALUATES = (
+    "all workers share an evaluation, so call run.evaluate() on every one of them, and use run.is_main only for what "
+    "comes after it, such as printing"
+)
+
+
+def describe_peer_position(me: WorkerId, other: WorkerId, step: GlobalStep, here: Cursor) -> str:
+    """Return the message for a member `other` whose script is not at this worker's position `here`."""
+    return f"the scripts of {me} and {other} are at different points in step {step}: {me} is at {here}; {_why(here)}"
+
+
+def describe_mismatch(results: Decision, workers: Sequence[WorkerId], step: GlobalStep) -> str:
+    """Return the message for a barrier in which members were at different positions. `workers` lists the members."""
+    one, other = results.parts[0], results.parts[results.strays[0]]
+    names = [workers[part.member] if part.member < len(workers) else "a worker" for part in (one, other)]
+    return (
+        f"the scripts of {names[0]} and {names[1]} are at different points in step {step}: {one.cursor} and "
+        f"{other.cursor}; {_why(one.cursor, other.cursor)}"
+    )
+
+
+def _why(*places: Cursor | None) -> str:
+    return EVALUATES if any(place is not None and place.kind is ExchangeKind.EVALUATION for place in places) else CAUSES
+
+
+def what_differs(
+    results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: GlobalStep, check_every: int
+) -> str:
+    """Return the message for members whose states differ at the start of `step`.
+
+    `entries` names the part of the state that each compared digest covers.
+    """
+    difference = results.difference
+    assert difference is not None
+    groups = [", ".join(workers[m] for m in group if m < len(workers)) for group in difference.groups]
+    known = difference.index is not None and difference.index < len(entries)
+    where = f"in {entries[difference.index or 0]}" if known else "in number"
+    if step == 0:
+        return (
+            f"the initial states differ {where}: {' and '.join(groups)} do not match; build the same model on every "
+            f"worker, after orch.init(), and do not seed with a process id, the time or random numbers"
+        )
+    since = max(0, step - check_every)
+    return (
+        f"the states of {' and '.join(groups)} differ {where}: they drifted apart between step {since} and {step}; "
+        f"usually the code after the inner loop depends on a local loss, a clock or a counter of its own, instead of "
+        f"batch.means, run.step and objects given to run.keep, or on a random generator of its own"
+    )

@@ -1,0 +1,264 @@
+"""An analysis of a pass's operations that determines whether its loss is a plain mean over its samples.
+
+Only then is the mean of the shards' gradients the gradient of the whole batch. The analysis tracks the sample dimension
+from the pass's data through every operation. A sum or mean along that dimension produces an *aggregate*, which from
+then on may only be scaled or added to other aggregates.
+
+Where the dimension is lost, nothing more is concluded: a missed warning is better than a false one. Notes are attached
+to storages, so views need no rules. The operations themselves run unchanged.
+"""
+
+import logging
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
+
+from orch_runtime.worker.diagnostics.cross_pass_gradients import script_line
+from orch_runtime.worker.internals import torch_private
+from orch_runtime.worker.state.packing import tensors_in
+
+_MEAN, _SUM = 1, 2  # values of the `reduction` argument of torch's losses
+_TOTALS = {"sum", "nansum", "mean", "nanmean"}
+_STATISTICS = {"_softmax", "_log_softmax", "logsumexp", "logcumsumexp", "cumsum", "linalg_vector_norm"}
+_STATISTICS |= {"var", "std", "var_mean", "std_mean"}
+_SELECTIONS = {"max", "min", "amax", "amin", "argmax", "argmin", "any", "all", "prod", "sort", "topk", "median"}
+_PRODUCTS = {"mm", "addmm", "bmm", "baddbmm"}
+_DISTANCES = {"_cdist_forward", "_euclidean_dist", "_pdist_forward"}
+_REARRANGING = {"repeat", "index_select", "index_add", "index_put", "scatter_add", "nonzero", "diag_embed"}
+_LINEAR = {"add", "sub", "rsub", "neg", "clone", "_to_copy", "copy", "stack", "cat", "nan_to_num", "where", *_TOTALS}
+_LINEAR |= {"clamp", "clamp_min"}  # usually guards against a division by zero
+
+logger = logging.getLogger(__name__)
+
+
+class Flaw(Enum):
+    """The ways in which a loss differs from a plain mean over samples."""
+
+    SUMMED = auto()
+    UNEVEN = auto()  # a mean whose denominator depends on the data
+    COUPLED = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class _Note:
+    """The analysis result for a tensor that was computed from the samples."""
+
+    axis: int | None = None  # the dimension with the samples. None: it is lost, or reduced
+    run: int = 1  # consecutive positions on that axis that belong to one sample, as after flatten(0, 1)
+    is_aggregate: bool = False
+    is_divided: bool = False  # divided by the number of samples, or by something that may be that number
+    is_picked: bool = False  # selected by a mask, so samples have different numbers of elements
+    flaws: Mapping[Flaw, str] = field(default_factory=dict)  # each with its line in the script
+
+    def having(self, flaw: Flaw) -> "_Note":
+        return self if flaw in self.flaws else replace(self, flaws={**self.flaws, flaw: script_line()})
+
+    def divided(self) -> "_Note":
+        flaws = dict(self.flaws)
+        flaws.pop(Flaw.SUMMED, None)
+        return replace(self, is_divided=True, flaws=flaws)
+
+
+_Input = tuple[Tensor, _Note]
+
+
+class Reductions:
+    """The loss analysis of one pass over `data`, which holds `samples` of the batch's `batch_size` samples."""
+
+    def __init__(self, data: Any, samples: int, batch_size: int) -> None:
+        self.found: dict[Flaw, str] = {}  # in the losses on which backward() was called
+        self._data, self._samples, self._batch_size = tensors_in([data]), samples, batch_size
+        self._notes: dict[StorageWeakRef, tuple[_Note, int]] = {}  # with the stride between two samples
+        self._is_lost = False
+
+    def observe(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
+        """Update the analysis with one tensor operation that has just run."""
+        if self._is_lost or not hasattr(func, "_schema") or torch_private.is_in_backward():
+            return
+        try:
+            while self._data:
+                tensor = self._data.pop()
+                sizes = [*tensor.shape[:2]]  # sequences may have time first
+                self._write(tensor, _Note(sizes.index(self._samples) if self._samples in sizes else None))
+            self._follow(func, args, kwargs, result)
+        except Exception as error:  # noqa: BLE001 - tensors vary widely, and a diagnostic must not end the script
+            logger.info("event=loss-not-followed operation=%s why=%r", func, str(error) or type(error).__name__)
+            self._is_lost = True
+
+    def _follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> None:
+        tensors = tensors_in((*args, *kwargs.values()))
+        inputs = [(tensor, note) for tensor in tensors if (note := self._read(tensor)) is not None]
+        outputs = tensors_in([result])
+        name = func._schema.name.partition("::")[2].removesuffix("_")
+        if not inputs or not outputs or name == "_unsafe_view":
+            return
+        if name.endswith("_like") or name.startswith("new_"):
+            if name == "ones_like" and torch_private.is_starting_backward():
+                flaws = inputs[0][1].flaws
+                self.found |= {Flaw.COUPLED: flaws[Flaw.COUPLED]} if Flaw.COUPLED in flaws else flaws
+            return
+        named = {one.name: one.default_value for one in func._schema.arguments}
+        named |= {**dict(zip(named, args, strict=False)), **kwargs}
+        note = self._result(name, named, inputs, outputs[0], is_pointwise=torch.Tag.pointwise in func.tags)
+        for output in outputs:
+            fits = note.axis is None or output.shape[: note.axis + 1] == outputs[0].shape[: note.axis + 1]
+            self._write(output, note if fits else replace(note, axis=None))
+
+    # ---------------------------------------------------------------- notes
+
+    def _write(self, tensor: Tensor, note: _Note) -> None:
+        if tensor.layout == torch.strided:
+            distance = 0 if note.axis is None else tensor.stride(note.axis) * note.run
+            self._notes[StorageWeakRef(tensor.untyped_storage())] = note, distance
+
+    def _read(self, tensor: Tensor) -> _Note | None:
+        """Return the note of the tensor's memory, with the axis that the samples have in this view of it."""
+        known = self._notes.get(StorageWeakRef(tensor.untyped_storage())) if tensor.layout == torch.strided else None
+        if known is None:
+            return None
+        note, distance = known
+        for axis, (size, stride) in enumerate(zip(tensor.shape, tensor.stride(), strict=True)):
+            if distance and stride and distance % stride == 0 and size * stride % (distance * self._samples) == 0:
+                return replace(note, axis=axis, run=distance // stride)
+        return replace(note, axis=None)
+
+    # ---------------------------------------------------------------- operations
+
+    def _result(
+        self, name: str, named: Mapping[str, Any], inputs: Sequence[_Input], output: Tensor, *, is_pointwise: bool
+    ) -> _Note:
+        """Return the note for an operation's result. `named` has its arguments, and `inputs` those that have notes."""
+        notes = [note for _, note in inputs]
+        note = _Note(flaws={flaw: where for one in reversed(notes) for flaw, where in one.flaws.items()})
+        if any(one.is_aggregate for one in notes):
+            return self._of_aggregates(name, named, notes, note)
+        note = replace(note, is_picked=any(one.is_picked for one in notes))
+        if name in _TOTALS or name in _STATISTICS or name in _SELECTIONS or name == "dot":
+            return self._reduced(name, named, inputs[0], note, output)
+        if named.get("reduction") in (_MEAN, _SUM):
+            return self._loss(named, notes, note)
+        placed = [(tensor, one) for tensor, one in inputs if one.axis is not None]
+        if name in ("index", "masked_select") and self._picks(named, inputs, output):
+            return replace(note, is_picked=True)
+        if name in _DISTANCES and all(one.axis == tensor.dim() - 2 for tensor, one in inputs):
+            is_among_samples = len(inputs) == 2 or name == "_pdist_forward"
+            note = note.having(Flaw.COUPLED) if is_among_samples else note
+        if name in _PRODUCTS:
+            return self._product(named, note, output)
+        if name in ("mul", "div", *_LINEAR):
+            note = replace(note, is_divided=any(one.is_divided for one in notes) or self._divides(name, named))
+        if not placed or name in _REARRANGING:
+            return note
+        return _placed(name, named, placed, note, output, is_pointwise=is_pointwise)
+
+    def _of_aggregates(self, name: str, named: Mapping[str, Any], notes: Sequence[_Note], note: _Note) -> _Note:
+        """Return the note of an operation that reads an aggregate."""
+        is_pure = all(one.is_aggregate for one in notes)
+        note = replace(note, is_aggregate=is_pure)
+        if is_pure and name in _LINEAR:
+            return note
+        divisor = named.get("other") if name == "div" else None
+        if isinstance(divisor, Tensor) and (below := self._read(divisor)) is not None and below.is_aggregate:
+            if divisor.requires_grad or divisor.numel() > 1 or Flaw.SUMMED not in below.flaws:
+                return note.divided().having(Flaw.COUPLED)
+            is_even = float(divisor) % self._samples == 0  # as far as this pass shows
+            return note.divided() if is_even else note.divided().having(Flaw.UNEVEN)
+        if name in ("mul", "div") and len(notes) == 1:
+            return note.divided() if self._divides(name, named) else note
+        if not is_pure and all(one.axis is None for one in notes):  # the other operand may be an aggregate, too
+            return note if name in _LINEAR else note.divided()
+        if name in ("gt", "ge", "lt", "le", "eq", "ne", "isnan", "isinf"):
+            return _Note()  # a guard, as against an empty mask
+        return note.having(Flaw.COUPLED)
+
+    def _divides(self, name: str, named: Mapping[str, Any]) -> bool:
+        """Return whether the operation may divide by the number of samples. In doubt, the answer is True."""
+        if name not in ("mul", "div"):
+            return False
+        constants = [
+            one for one in (named["self"], named["other"]) if not (isinstance(one, Tensor) and self._read(one))
+        ]
+        if not constants:
+            return False
+        if isinstance(constants[0], Tensor) and constants[0].numel() > 1:
+            return True
+        constant = abs(float(constants[0]))
+        if not 0 < constant < math.inf:
+            return True
+        factor = (constant if name == "mul" else 1 / constant) * self._samples
+        if math.isclose(factor, self._batch_size) or math.isclose(1 / factor, round(1 / factor), rel_tol=1e-6):
+            return True
+        return not (constant.is_integer() or math.isclose(constant, float(f"{constant:.0e}"), rel_tol=1e-6))
+
+    def _reduced(self, name: str, named: Mapping[str, Any], first: _Input, note: _Note, output: Tensor) -> _Note:
+        """Return the note for the result of a reduction along the dimensions in its `dim` argument, or along all."""
+        tensor, before = first
+        given = named.get("dim")
+        dims = [given] if isinstance(given, int) else given or range(tensor.dim())
+        dims = {dim % max(1, tensor.dim()) for dim in dims}
+        if before.axis is not None and before.axis not in dims:
+            dropped = 0 if output.dim() == tensor.dim() else sum(dim < before.axis for dim in dims)
+            return replace(note, axis=before.axis - dropped, run=before.run, is_divided=before.is_divided)
+        if name in _SELECTIONS or (before.axis is None and not (before.is_picked and 0 in dims)):
+            return note
+        if name in _STATISTICS:
+            return note.having(Flaw.COUPLED)
+        is_sum = "mean" not in name
+        return _aggregate(note, is_sum=is_sum and not before.is_divided, is_uneven=before.is_picked and not is_sum)
+
+    def _loss(self, named: Mapping[str, Any], notes: Sequence[_Note], note: _Note) -> _Note:
+        """Return the note for the result of a torch loss function with `reduction` set to mean or sum."""
+        if not note.is_picked and all(one.axis is None for one in notes):
+            return note
+        is_mean, is_uneven = named["reduction"] == _MEAN, note.is_picked
+        if "ignore_index" in named:  # nll_loss divides by the sum of its targets' weights
+            weight, counted = named["weight"], int((named["target"] != named["ignore_index"]).sum())
+            is_uneven |= counted % self._samples != 0 or (weight is not None and bool((weight != weight[0]).any()))
+        return _aggregate(note, is_sum=not is_mean, is_uneven=is_mean and is_uneven)
+
+    def _picks(self, named: Mapping[str, Any], inputs: Sequence[_Input], output: Tensor) -> bool:
+        """Return whether a mask over the samples selects a count of elements that is no multiple of their number."""
+        masks = [one for tensor, one in inputs if tensor.dtype == torch.bool and tensor is not named["self"]]
+        return any(one.axis == 0 for one in masks) and len(output) % self._samples != 0
+
+    def _product(self, named: Mapping[str, Any], note: _Note, output: Tensor) -> _Note:
+        """Return the note of a matrix product."""
+        left, right = (self._read(one) or _Note() for one in tensors_in(named.values())[-2:])
+        rows, columns = output.dim() - 2, output.dim() - 1
+        if (left.axis, right.axis) == (rows, columns):
+            return note.having(Flaw.COUPLED)
+        if (left.axis, right.axis) == (columns, rows):
+            return _aggregate(note, is_sum=True, is_uneven=False)
+        for one, contracted in ((left, columns), (right, rows)):
+            if one.axis not in (None, contracted):
+                return replace(note, axis=one.axis, run=one.run)
+        return note
+
+
+def _aggregate(note: _Note, *, is_sum: bool, is_uneven: bool) -> _Note:
+    note = _Note(is_aggregate=True, flaws=note.flaws)
+    return note.having(Flaw.SUMMED) if is_sum else note.having(Flaw.UNEVEN) if is_uneven else note
+
+
+def _placed(
+    name: str, named: Mapping[str, Any], placed: Sequence[_Input], note: _Note, output: Tensor, *, is_pointwise: bool
+) -> _Note:
+    """Return `note` with the sample axis of an operation's result. `placed` has the inputs whose axis is known."""
+    tensor, first = placed[0]
+    axis = first.axis
+    assert axis is not None
+    if is_pointwise:
+        axes = {(one.axis or 0) + output.dim() - other.dim() for other, one in placed}
+        return replace(note, axis=axes.pop(), run=first.run) if len(axes) == 1 else note.having(Flaw.COUPLED)
+    if name == "stack":
+        return replace(note, axis=axis + (named["dim"] % output.dim() <= axis), run=first.run)
+    is_extended = name == "cat" and all(other.shape == tensor.shape for other in named["tensors"])
+    if is_extended or output.shape[: axis + 1] == tensor.shape[: axis + 1]:
+        return replace(note, axis=axis, run=first.run)
+    return note

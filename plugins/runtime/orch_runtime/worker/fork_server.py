@@ -1,0 +1,176 @@
+"""The fork server: a process that has done the imports that every worker needs, and from which workers are forked.
+
+Importing torch takes seconds, so a forked worker starts much sooner than a new interpreter.
+`orch_runtime.agent.spawn.fork_client` keeps one fork server per host, and `benchmarks/join.py` measures the gain.
+ORCH_COLD_START=1 disables it.
+
+The command is ``python -P -m orch_runtime.worker.fork_server_start [--bare] AGENT CONTROL SCRIPT [ARGS...]``, where
+AGENT is the agent's pid and CONTROL is the descriptor of a socket inherited from the agent. The server sends ``ready``
+on that socket once. After that, each message from the agent requests one worker and carries four descriptors: a file
+with the request, the worker's output, its working directory, and a *handshake* socket that is used for this start only:
+
+* The server sends ``pid N`` as soon as the process exists, or ``no WHY``.
+* The new process sends ``ready N`` when it is ready to run the script.
+* The agent sends ``go``. If the agent has given up, it closes the socket instead, and the new process exits.
+
+So the agent alone decides whether a start counts, and the server can be killed or stopped at any moment without two
+processes running as the same worker.
+
+A fork must be nearly indistinguishable from a new interpreter, so nothing here may start a thread, open a device or
+keep a descriptor. Besides orch and torch, the server runs the script's *leading* imports: up to the first line that is
+not an import, and only those of the standard library and installed packages. The script would run them anyway before
+anything else. If they start a thread or open a device, the server restarts without them (``--bare``).
+
+**The agent is the parent.** A worker is cloned with CLONE_PARENT: it is the agent's child from its first instruction,
+so the agent reaps it, and it survives the death of the fork server. ``os.fork`` cannot do that. The alternative, a
+double fork under a subreaper, would make the agent adopt every orphan of a worker that has just been killed. The C
+library's state is set up as its own fork would: the kernel writes the thread id, and the robust futex list is
+registered again. The C library's fork handlers are not called; those of the libraries loaded here deal with threads and
+devices, and there are none.
+"""
+
+import ast
+import contextlib
+import importlib.machinery
+import importlib.util
+import io
+import os
+import site
+import socket
+import sys
+import sysconfig
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import torch
+
+import orch_runtime.worker.main as worker_main
+from orch_core import plugins
+from orch_core.contracts import codec
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.job import JobFile
+from orch_core.network.hosts import leaves_host
+from orch_core.network.tls import prepare
+from orch_runtime.local import script_location
+from orch_runtime.worker.forking import WorkerRequest, serve, unfit
+
+BARE = "--bare"
+
+
+def main(argv: Sequence[str]) -> WorkerRequest:
+    """Run the fork server. Returns only in a forked worker, with that worker's request."""
+    bare = argv[0] == BARE
+    agent, number, *target = argv[bare:]
+    control = socket.socket(fileno=int(number))
+    control.set_inheritable(False)
+    found = _script_of(target)
+    with _finding_modules_beside(found):
+        load()
+        if found is not None and not bare:
+            run_leading_imports(*found)
+    if not bare and (why := unfit()):
+        control.send(f"without: {why}".encode())
+        control.set_inheritable(True)
+        os.execv(sys.executable, [sys.executable, "-P", "-m", f"{__name__}_start", BARE, *argv])
+    return serve(control, int(agent))
+
+
+# ---------------------------------------------------------------- what is imported
+
+
+def load() -> None:
+    """Import and initialize what every worker needs up to its first step, whatever its script."""
+    import_optimizers()
+    try:
+        job = codec.decode(JobFile, Path(os.environ["ORCH_JOB_FOLDER"], "job.json").read_bytes())
+        plugins.installed().make_sync(job.spec.sync, job.spec.sync_options)
+        plugins.make_exporter(job.spec, "nursery", "worker")
+        if job.tls_token and any(leaves_host(coordinator.address) for coordinator in job.coordinators):
+            prepare(job.tls_token)
+    except (OrchError, OSError, KeyError) as error:
+        print(f"orch: {error}", file=sys.stderr)  # each worker will report it, too
+
+
+def import_optimizers() -> None:
+    """Create a throwaway optimizer, because the first optimizer of a process imports much of torch."""
+    torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+
+
+def run_leading_imports(path: str, folder: str) -> None:
+    """Run the script's leading imports. An import that fails here fails again in the script, which reports it."""
+    try:
+        with io.open_code(path) as file:
+            source = file.read()
+        for statement in leading_imports(ast.parse(source), folder):
+            exec(compile(ast.Module([statement], []), path, "exec", dont_inherit=True), {})
+    except BaseException as error:  # noqa: BLE001 - third-party code, which may even call sys.exit()
+        print(f"orch: stopped at {type(error).__name__}: {error}", file=sys.stderr)
+
+
+def leading_imports(module: ast.Module, folder: str) -> Iterator[ast.stmt]:
+    """Yield the leading import statements of a script in `folder`, up to the first import of the user's own code."""
+    for statement in module.body:
+        match statement:
+            case ast.Expr(ast.Constant(str())) | ast.ImportFrom(module="__future__"):
+                continue
+            case ast.Import(names):
+                roots = [alias.name.partition(".")[0] for alias in names]
+            case ast.ImportFrom(module=str(name), level=0):
+                roots = [name.partition(".")[0]]
+            case _:
+                return
+        if not all(_is_installed(root, folder) for root in roots):
+            return
+        yield statement
+
+
+def _is_installed(root: str, folder: str) -> bool:
+    """Return whether `root` is a standard or installed module, not a file beside the script or an editable install.
+
+    Code under development is not preloaded, because its import may do anything.
+    """
+    if importlib.machinery.PathFinder.find_spec(root, [folder]) is not None:
+        return False
+    if root in sys.modules or root in sys.stdlib_module_names:
+        return True
+    found = importlib.util.find_spec(root)
+    if found is None or found.origin is None:
+        return False
+    paths = {
+        sysconfig.get_path("purelib"),
+        sysconfig.get_path("platlib"),
+        *site.getsitepackages(),
+        site.getusersitepackages(),
+    }
+    return any(Path(found.origin).is_relative_to(path) for path in paths)
+
+
+@contextlib.contextmanager
+def _finding_modules_beside(found: tuple[str, str] | None) -> Iterator[None]:
+    """Put the script's folder first on `sys.path` temporarily, as it will be when the script runs."""
+    before = list(sys.path)
+    if found is not None:
+        sys.path.insert(0, found[1])
+    try:
+        yield
+    finally:
+        sys.path[:] = before
+
+
+def _script_of(target: Sequence[str]) -> tuple[str, str] | None:
+    """Return the script's file and the folder that comes first on its `sys.path`, or None if they are unknown."""
+    if target[:1] != ["-m"]:
+        full = os.path.abspath(script_location.script_path(target[0]))
+        return full, os.path.dirname(os.path.realpath(full))
+    folder, name = script_location.module_folder(), target[1]
+    found = None if "." in name else importlib.machinery.PathFinder.find_spec(name, [folder, *sys.path])
+    if found is None or not isinstance(found.loader, importlib.machinery.SourceFileLoader) or found.origin is None:
+        return None
+    return None if found.submodule_search_locations is not None else (found.origin, folder)
+
+
+def enter() -> None:
+    """Run the fork server as a program, and continue with the worker's entry point in each forked worker."""
+    program = main(sys.argv[1:]).program
+    sys.argv = [worker_main.__file__, *program[program.index(worker_main.__name__) + 1 :]]
+    worker_main.enter()

@@ -1,0 +1,190 @@
+"""Patches of ``torch.distributed`` for a script that has called ``run.mesh``, whose world is only its own worker."""
+
+import functools
+import inspect
+import sys
+import sysconfig
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from orch_core.contracts.errors import LoopError
+from orch_runtime.worker.internals.torch_private import local_offsets
+
+Function = Callable[..., Any]
+
+COMBINING = (
+    *("all_reduce", "reduce", "reduce_scatter", "reduce_scatter_tensor", "all_to_all", "all_to_all_single"),
+    *("all_gather", "all_gather_into_tensor", "all_gather_object", "gather", "gather_object"),
+    *("broadcast", "broadcast_object_list", "scatter", "scatter_object_list"),
+)
+#: Modules whose collectives are meant for the processes that share a sharded model, which are those of one worker.
+#: `generate()` keeps calling the model until the sequences of all of them have ended.
+FOR_ONE_MODEL = ("transformers.generation.",)
+ONE_WORKER = (
+    "torch.distributed.{name}() would combine only the processes of this worker, not those of the job: use run.log(), "
+    'run.sum() or run.gather(). If you mean this worker\'s processes, give it group=run.mesh()["dp"].get_group()'
+)
+ONE_SHARD = (
+    "torch.save() or pickle would write only this process's local shard of a DTensor: call "
+    "run.save(path, model.state_dict()) in all processes"
+)
+IN_A_LIBRARY = (
+    "a library has called torch.distributed.{name}(), which would combine only the processes of this worker, not those "
+    "of the job: switch its synchronization off (torchmetrics: sync_on_compute=False), and use run.log() or run.sum()"
+)
+UNINITIALIZED = 0xA5  # each byte of a tensor of integers or booleans after to_empty(); other tensors hold NaN
+TORCH = f"{Path(torch.__file__).parent}/"
+_LIBRARIES = (f"{Path(torch.__file__).parents[1]}/", f"{sysconfig.get_path('purelib')}/")
+
+
+def install(meet: Callable[[str], object]) -> None:
+    """Apply all patches. `meet` waits for the other processes at a named place, and fails if they are elsewhere."""
+    from torch.distributed.tensor import DTensor
+
+    aten = torch.ops.aten
+    for operator in (aten.normal_.default, aten.uniform_.default, aten.bernoulli_.float):
+        DTensor._op_dispatcher._custom_op_handlers[operator] = _fill_randomly
+    for operator in (aten.rand_like.default, aten.randn_like.default):
+        DTensor._op_dispatcher._custom_op_handlers[operator] = _draw_like
+    replace(DTensor, "full_tensor", functools.partial(_after_meeting, meet=meet))
+    DTensor._op_dispatcher._custom_op_handlers[aten._local_scalar_dense.default] = _whole_item
+    replace(DTensor, "__reduce_ex__", _refusing_local_shards)
+    replace(nn.Module, "to_empty", _marking_uninitialized)
+    replace(nn.init, "eye_", _copying_the_identity)
+    replace(nn.utils, "clip_grad_norm_", functools.partial(_after_meeting, meet=meet))
+    for name in COMBINING:
+        replace(dist, name, _refusing_the_world)
+
+
+def track_random_numbers(mesh: Any, device: torch.device) -> None:
+    """Create the tracker that gives each local shard its own random numbers on an accelerator, as in dropout.
+
+    PyTorch would create it inside a pass, and there copy the generator of local rank 0 to all slices. It would also use
+    the device whose index is the local rank, which here belongs to another process.
+    """
+    from torch.distributed.tensor import _random
+
+    if device.type != "cpu" and hasattr(_random, "_resolve_device"):  # PyTorch 2.7
+        _random._rng_tracker = _random.OffsetBasedRNGTracker(mesh, run_state_sync=False)
+        _random._rng_tracker._device = device
+
+
+def replace(owner: Any, name: str, wrap: Callable[[Function], Function]) -> None:
+    """Wrap an attribute of `owner`, also in those of the script's modules that have imported it by name."""
+    original = getattr(owner, name)
+    setattr(owner, name, wrapped := wrap(original))
+    for names in [vars(module) for module in [*sys.modules.values()] if type(module) is ModuleType]:
+        if names.get(name) is original and not str(names.get("__file__")).startswith(_LIBRARIES):
+            names[name] = wrapped
+
+
+def _whole_item(operator: Any, args: Sequence[Any], _: Mapping[str, Any]) -> Any:
+    """Return ``tensor.item()`` of the whole tensor. For a sum or a norm, PyTorch returns this process's part."""
+    (tensor,) = args
+    is_whole = all(placement.is_replicate() for placement in tensor.placements)
+    return operator(tensor._local_tensor if is_whole else tensor.detach().full_tensor())
+
+
+def _refusing_local_shards(reduce: Function) -> Function:
+    def checked(tensor: Any, protocol: int) -> Any:
+        if tensor._local_tensor.shape != tensor.shape:
+            raise LoopError(ONE_SHARD)
+        return reduce(tensor, protocol)
+
+    return checked
+
+
+def _marking_uninitialized(to_empty: Function) -> Function:
+    """Return a ``to_empty`` that fills tensors with a mark, so that one that is never initialized can be refused."""
+
+    @functools.wraps(to_empty)
+    def filled(module: nn.Module, *, device: Any, recurse: bool = True) -> nn.Module:
+        to_empty(module, device=device, recurse=recurse)
+        for tensor in chain(module.parameters(recurse), module.buffers(recurse)):
+            shard = getattr(tensor, "_local_tensor", tensor).detach()
+            if shard.is_floating_point() or shard.is_complex():
+                shard.fill_(torch.nan)
+            elif shard.is_contiguous():
+                shard.view(-1).view(torch.uint8).fill_(UNINITIALIZED)
+        return module
+
+    return filled
+
+
+def is_uninitialized(tensor: torch.Tensor) -> bool:
+    """Return whether a plain tensor still holds what ``to_empty`` has filled it with."""
+    if tensor.is_floating_point() or tensor.is_complex():
+        return bool(tensor.numel() and tensor.isnan().all())
+    return tensor.nbytes > 1 and bool((tensor.contiguous().view(-1).view(torch.uint8) == UNINITIALIZED).all())
+
+
+def _fill_randomly(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
+    """Fill a DTensor with its part of the numbers that the whole tensor would get.
+
+    On CPUs, PyTorch draws each local shard from the start of the generator, so all of them would be equal. This way the
+    numbers also do not depend on how the tensor is sharded. The whole tensor exists only during this call.
+    """
+    tensor, *arguments = args
+    return _put(tensor, operator(tensor._local_tensor.new_empty(tensor.shape), *arguments, **options))
+
+
+def _copying_the_identity(eye: Function) -> Function:
+    """Return an ``eye_`` that does not make each local shard an identity matrix of its own."""
+
+    @functools.wraps(eye)
+    def filled(tensor: Any) -> Any:
+        if not hasattr(tensor, "_local_tensor"):
+            return eye(tensor)
+        with torch.no_grad():  # copy_, because `tensor` may be a part of a parameter
+            return tensor.copy_(_put(torch.empty_like(tensor), eye(tensor._local_tensor.new_empty(tensor.shape))))
+
+    return filled
+
+
+def _put(tensor: Any, whole: torch.Tensor) -> Any:
+    """Give a DTensor its part of `whole`, and return it."""
+    shard = tensor._local_tensor
+    index = tuple(slice(start, start + size) for start, size in zip(local_offsets(tensor), shard.shape, strict=True))
+    shard.detach().copy_(whole[index])
+    return tensor
+
+
+def _draw_like(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
+    made = torch.empty_like(args[0], **options)
+    return made.normal_() if operator is torch.ops.aten.randn_like.default else made.uniform_()
+
+
+def _after_meeting(collective: Function, meet: Callable[[str], object]) -> Function:
+    """Return `collective`, changed to fail instead of hanging if only some processes call it."""
+
+    @functools.wraps(collective)
+    def gather(*args: Any, **options: Any) -> Any:
+        if not torch.compiler.is_compiling() and threading.current_thread() is threading.main_thread():
+            meet(f"{collective.__name__}()")
+        return collective(*args, **options)
+
+    return gather
+
+
+def _refusing_the_world(collective: Function) -> Function:
+    """Return `collective`, changed to raise LoopError if a caller outside of PyTorch takes the world for the job."""
+    position = [*inspect.signature(collective).parameters].index("group")
+
+    @functools.wraps(collective)
+    def checked(*args: Any, **options: Any) -> Any:
+        group = args[position] if len(args) > position else options.get("group")
+        caller, module = sys._getframe(1).f_code.co_filename, sys._getframe(1).f_globals.get("__name__", "")
+        if group in (None, dist.group.WORLD) and not (caller.startswith(TORCH) or module.startswith(FOR_ONE_MODEL)):
+            advice = IN_A_LIBRARY if caller.startswith(_LIBRARIES) else ONE_WORKER
+            raise LoopError(advice.format(name=collective.__name__))
+        return collective(*args, **options)
+
+    return checked

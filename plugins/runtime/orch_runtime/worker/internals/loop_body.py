@@ -1,0 +1,524 @@
+"""Replay of the body of the script's training loop with other samples.
+
+A worker may have to compute several shards of a batch, but the script's loop has one iteration per batch, and the code
+that computes the loss is inside that loop. So the loop body is recompiled from the script's source as a function of the
+samples, and run with the values that the iteration began with. The replay ends with the backward pass, and its side
+effects are undone (`object_snapshots.py`). The rest of the body runs in the real iteration, which continues once all
+shards are computed.
+
+A loop that may need a replay is checked before its first step: if it cannot be replayed, a LoopError explains why.
+"""
+
+import __future__
+
+import ast
+import inspect
+import linecache
+import threading
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, reduce
+from itertools import islice
+from operator import or_
+from types import CodeType, FrameType
+from typing import Any, TypeAlias
+
+from orch_core.contracts.errors import LoopError
+from orch_runtime.worker.internals import frame_variables
+from orch_runtime.worker.internals.object_snapshots import ObjectSnapshot, ReachableObjects
+
+_PARSING = threading.Lock()  # in Python 3.11, parsing in two threads at once can fail
+
+Function: TypeAlias = ast.FunctionDef | ast.AsyncFunctionDef
+Scope: TypeAlias = ast.Module | Function
+
+ITEMS, AGAIN = "__orch_items__", "__orch_again__"
+_FUTURE = reduce(or_, (getattr(__future__, name).compiler_flag for name in __future__.all_feature_names))
+OTHER_LOOP = "or write `for batch in run.batches(...):`, and in it `for x, y in batch:` with forward and backward"
+
+
+class Done(BaseException):
+    """The signal that ends a replay after its backward pass. It is a BaseException so that scripts do not catch it."""
+
+
+@dataclass
+class Body:
+    """A replayable copy of the body of the user's running training loop."""
+
+    frame: FrameType
+    loop: ast.For
+    scope: Scope
+    within: str  # the name of the class that defines the function, or empty
+    counted: bool  # there is an enumerate() around the samples
+    _before: Mapping[str, Any] = field(default_factory=dict)  # variables at the start of the current iteration
+    _attributes: ObjectSnapshot = field(default_factory=ObjectSnapshot)  # the contents of objects at that time
+    _compiled: dict[tuple[str, ...], Any] = field(default_factory=dict)
+
+    @classmethod
+    def of(cls, samples: object, frame: FrameType) -> "Body":
+        """Find the training loop that reads the iterator `samples`, which was called from `frame`.
+
+        Raises LoopError if the loop cannot be replayed.
+        """
+        path = [frame]
+        while path[-1].f_code.co_flags & inspect.CO_GENERATOR and path[-1].f_back is not None:
+            path.append(path[-1].f_back)
+        key = tuple((one.f_code, one.f_lasti) for one in path)
+        if key not in _READ:
+            _READ[key] = _find(samples, path)
+        depth, reading, counted = _READ[key]
+        return cls(path[depth], reading.loop, reading.scope, reading.within, counted)
+
+    @property
+    def variables(self) -> dict[str, Any]:
+        """The local variables of the function that contains the loop, not those of a replay."""
+        return frame_variables.variables(self.frame)
+
+    def begin(self, values: Mapping[str, Any]) -> None:
+        """Start an iteration: assign `values` to the loop's variables, and save the state that a replay starts from."""
+        if values:
+            frame_variables.assign(self.frame, values)
+        known = frame_variables.seen(self.frame, self._needed)
+        if self._handed_on:
+            self._before = {name: known[name] for name in self._handed_on if name in known}
+        self._attributes = self._reached.now(known)
+
+    @cached_property
+    def _first_part(self) -> list[ast.stmt]:
+        """The statements that a replay runs: up to the `backward` call, or the whole body if it has no such call."""
+        return _until_backward(self.loop.body)
+
+    @cached_property
+    def _changed_inside(self) -> set[str]:
+        """The variables whose values the replayed statements mutate, as in `seen.append(x)`."""
+        return _changed_inside(self._first_part)
+
+    @cached_property
+    def _handed_on(self) -> set[str]:
+        """The variables whose values may carry over from one iteration to the next."""
+        return _handed_on(self.loop) | self._changed_inside - _stored([self.loop.target])
+
+    @cached_property
+    def _needed(self) -> set[str]:
+        """The variables that are read for a snapshot: those that carry over, and those that the replayed code names."""
+        return {*self._handed_on, *(path[0] for path in self._named)}
+
+    @cached_property
+    def _named(self) -> set[tuple[str, ...]]:
+        """The dotted names in the replayed statements, such as `a.b.c`, except those that start at a loop variable."""
+        paths = {path for statement in self._first_part for node in ast.walk(statement) if (path := _path(node))}
+        return {path for path in paths if path[0] not in _stored([self.loop.target])}
+
+    @cached_property
+    def _reached(self) -> ReachableObjects:
+        temporary = _stored(self.loop.body) - _handed_on(self.loop)
+        return ReachableObjects(self._named, changed=self._changed_inside, temporary=temporary)
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether the script is executing the loop's body, rather than fetching the next samples."""
+        return self.frame.f_lineno in self.lines
+
+    @cached_property
+    def lines(self) -> range:
+        first, last = self.loop.body[0], self.loop.body[-1]
+        return range(first.lineno, (last.end_lineno or last.lineno) + 1)
+
+    def run(self, data: Any, values: Mapping[str, Any]) -> None:
+        """Replay the loop body with the samples `data` and the variables `values`, then undo its side effects.
+
+        Raises Done after the backward pass, if the body runs one.
+        """
+        known = frame_variables.variables(self.frame)
+        item = data
+        if self.counted and not _pair(self.loop.target):
+            item = (known[self.loop.target.id][0], data)  # type: ignore[attr-defined]  # the only other kind of target
+        shared, is_module = self.frame.f_globals, isinstance(self.scope, ast.Module)
+        changed = self._changed_globals
+        before = {name: shared[name] for name in changed if name in shared}
+        attributes = self._reached.before_replay(frame_variables.seen(self.frame, self._needed))
+        begins_with = {**self._before, **values}
+        for name in self._handed_on - begins_with.keys():  # unset when the iteration began
+            known.pop(name, None)
+            if name in changed:
+                shared.pop(name, None)
+        shared.update({name: value for name, value in begins_with.items() if name in changed})
+        self._attributes.put()
+        try:
+            if is_module:
+                self._run_in_module(item)
+            else:
+                self._run_in_function({**known, **begins_with}, item)
+        finally:
+            attributes.put()
+            for name in changed:
+                shared.pop(name, None)
+            shared.update(before)
+
+    def _run_in_module(self, item: Any) -> None:
+        """Replay a module-level loop in the module's own globals, because the script's functions read them there."""
+        if () not in self._compiled:
+            self._compiled[()] = self._code([self._again()])
+        variables = self.frame.f_globals
+        variables[ITEMS] = [item]
+        try:
+            exec(self._compiled[()], variables)  # the script's own code
+        finally:
+            del variables[ITEMS]
+
+    def _run_in_function(self, known: dict[str, Any], item: Any) -> None:
+        names = tuple(name for name in known if name.isidentifier() and name not in self._not_passed)
+        if names not in self._compiled:
+            self._compiled[names] = self._function(names)
+        self._compiled[names](known.get("__class__"))(*(known[name] for name in names), [item])
+
+    @cached_property
+    def _declared_global(self) -> set[str]:
+        """The names that the loop's function declares `global`."""
+        return {name for node in _own(self.scope.body) if isinstance(node, ast.Global) for name in node.names}
+
+    @cached_property
+    def _changed_globals(self) -> set[str]:
+        return (
+            _stored([self.loop]) | self._changed_inside if isinstance(self.scope, ast.Module) else self._declared_global
+        )
+
+    @cached_property
+    def _not_passed(self) -> set[str]:
+        return {"__class__", *self._declared_global}
+
+    def _again(self) -> ast.For:
+        target = self.loop.target
+        if self.counted and (pair := _pair(target)):
+            target = pair[1]
+        return ast.copy_location(ast.For(target, ast.Name(ITEMS, ast.Load()), self.loop.body, []), self.loop)
+
+    def _function(self, names: Sequence[str]) -> Any:
+        """Compile the loop as a function of the variables `names` and the items, and return a factory for it.
+
+        The factory takes `__class__`, so that super() works in the body. The body can see the function's own name, so
+        that name must not clash with any of the script's.
+        """
+        made: dict[str, Any] = {}
+        text = f"def outer(__class__):\n def {AGAIN}({', '.join([*names, ITEMS])}): pass\n return {AGAIN}"
+        if self.within:  # private names must be mangled with the class's name
+            text = f"class {self.within}:\n" + "\n".join(f" {line}" for line in text.split("\n"))
+        with _PARSING:
+            tree = ast.parse(text)
+        run = next(node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and node.name == AGAIN)
+        run.body = [*([ast.Global(sorted(self._declared_global))] if self._declared_global else []), self._again()]
+        exec(self._code(tree.body), self.frame.f_globals, made)  # the script's own code
+        return vars(made[self.within])["outer"] if self.within else made["outer"]
+
+    def _code(self, body: list[ast.stmt]) -> CodeType:
+        module = ast.fix_missing_locations(ast.Module(body, []))
+        code = self.frame.f_code
+        with _PARSING:
+            made: CodeType = compile(module, code.co_filename, "exec", code.co_flags & _FUTURE, dont_inherit=True)
+        return made
+
+
+def variables_again(frame: FrameType) -> dict[str, Any]:
+    """Return the variables of the replay (see :meth:`Body.run`) from which `frame` was called."""
+    return next(frame_variables.variables(one) for one in frame_variables.callers(frame) if ITEMS in one.f_locals)
+
+
+# ---------------------------------------------------------------- finding the loop
+
+
+@dataclass(frozen=True)
+class _Reading:
+    """A `for` loop that reads the samples, in the source of the script or of a wrapper such as a progress bar."""
+
+    loop: ast.For
+    scope: Scope
+    within: str
+
+
+_READ: dict[tuple[tuple[CodeType, int], ...], tuple[int, _Reading, bool]] = {}  # cached results of `_find`
+
+
+def _find(samples: object, path: Sequence[FrameType]) -> tuple[int, _Reading, bool]:
+    """Find the training loop among the frames in `path`, which is ordered innermost first.
+
+    Returns the index of its frame, the loop, and whether the loop gets pairs from an enumerate(). Raises LoopError if
+    something between the loader and the loop may change the samples, because a replay could not repeat that change.
+    """
+    counted = False
+    for depth, frame in enumerate(path):
+        for reader in frame_variables.readers(samples):
+            if not isinstance(reader, enumerate | islice):
+                raise _changed(f"{type(reader).__name__}()", frame)
+            counted = counted or isinstance(reader, enumerate)
+        if _delegates(frame):  # as a disabled tqdm does
+            samples = frame_variables.generator(frame)
+            continue
+        reading = _reading(frame)
+        pair = _pair(reading.loop.target) if counted else None
+        item = reading.loop.target if pair is None else pair[1]
+        yields = [node for node in _own(reading.loop.body) if isinstance(node, ast.Yield)]
+        if not yields:
+            if why := _why_not(reading, item, frame.f_code):
+                raise LoopError(f"the loop over run.loader() {why} ({_line(frame)}): change that, {OTHER_LOOP}")
+            return depth, reading, counted
+        handed_on = {node.value.id if isinstance(node.value, ast.Name) else "" for node in yields}
+        if not isinstance(item, ast.Name) or handed_on != {item.id} or item.id in _stored(reading.loop.body):
+            raise _changed(f"{frame.f_code.co_name}()", frame)
+        counted = counted and pair is None
+        samples = frame_variables.generator(frame)
+    raise AssertionError("the outermost frame is no generator")
+
+
+def _delegates(frame: FrameType) -> bool:
+    """Return whether the frame is in a `yield from`, which hands its items on unchanged."""
+    tree = _parsed(frame.f_code, frame.f_globals) if frame.f_code.co_flags & inspect.CO_GENERATOR else None
+    position = _position(frame)
+    return tree is not None and any(isinstance(one, ast.YieldFrom) and _is_at(one, position) for one in ast.walk(tree))
+
+
+def _changed(by: str, frame: FrameType) -> LoopError:
+    return LoopError(
+        f"the samples of run.loader() come through {by} ({_line(frame)}), which may change them or yield something "
+        f"else: loop over the loader itself and do that in the loop, {OTHER_LOOP}"
+    )
+
+
+def _line(frame: FrameType) -> str:
+    return f"{frame.f_code.co_filename}, line {frame.f_lineno}"
+
+
+def _reading(frame: FrameType) -> _Reading:
+    """Return the `for` loop for which `frame` is fetching the next item. Raises LoopError."""
+    tree = _parsed(frame.f_code, frame.f_globals)
+    if tree is None:
+        raise LoopError(
+            f"the source of the loop over run.loader() is missing or has changed since the script began "
+            f"({_line(frame)}), and a worker that computes several parts of a batch needs it: start again with "
+            f"the .py file (in a notebook, put the loop in a function), {OTHER_LOOP}"
+        )
+    for scope, within in _scopes(tree):
+        if _is_of(scope, frame.f_code) and (loop := _loop_at(scope, _position(frame))) is not None:
+            return _Reading(loop, scope, within)
+    raise LoopError(
+        f"run.loader() is not read by a `for` loop ({_line(frame)}): write `for x, y in loader:`, {OTHER_LOOP}"
+    )
+
+
+# ---------------------------------------------------------------- the source
+
+
+def _parsed(code: CodeType, variables: Mapping[str, Any]) -> ast.Module | None:
+    """Return the syntax tree of the file that `code` comes from, or None if the file is missing or has changed."""
+    text = "".join(linecache.getlines(code.co_filename, dict(variables)))
+    try:
+        with _PARSING:
+            compiled = compile(text, code.co_filename, "exec", dont_inherit=True)
+            return ast.parse(text) if code in _codes(compiled) else None
+    except (SyntaxError, ValueError):
+        return None
+
+
+def _codes(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _codes(inner)
+
+
+def _scopes(tree: ast.AST, within: str = "") -> Iterator[tuple[Scope, str]]:
+    """Yield the module and every function in `tree`, each with the name of its enclosing class."""
+    if isinstance(tree, ast.Module | ast.FunctionDef | ast.AsyncFunctionDef):
+        yield tree, within
+    for node in ast.iter_child_nodes(tree):
+        yield from _scopes(node, node.name if isinstance(node, ast.ClassDef) else within)
+
+
+def _is_of(scope: Scope, code: CodeType) -> bool:
+    if isinstance(scope, ast.Module):
+        return code.co_name == "<module>"
+    first = min(node.lineno for node in (scope, *scope.decorator_list))
+    return (scope.name, first) == (code.co_name, code.co_firstlineno)
+
+
+def _position(frame: FrameType) -> tuple[int | None, ...]:
+    """Return the source position of the frame's current instruction: first and last line, first and last column."""
+    return next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
+
+
+def _loop_at(scope: Scope, position: tuple[int | None, ...]) -> ast.For | None:
+    """Return the `for` loop that fetches its next item at `position`, or None.
+
+    Depending on the Python version, that position is the whole statement or its iterable.
+    """
+    for node in _own(scope.body):
+        if isinstance(node, ast.For) and (_is_at(node, position) or _is_at(node.iter, position)):
+            return node
+    return None
+
+
+def _is_at(node: ast.stmt | ast.expr, position: tuple[int | None, ...]) -> bool:
+    known = (node.lineno, node.end_lineno, node.col_offset, node.end_col_offset)
+    return all(here in (None, there) for here, there in zip(position, known, strict=True))
+
+
+def _own(body: Iterable[ast.AST]) -> Iterator[ast.AST]:
+    """Yield all nodes in `body`, without descending into nested functions, lambdas and classes."""
+    for node in body:
+        yield node
+        if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda | ast.ClassDef):
+            yield from _own(ast.iter_child_nodes(node))
+
+
+def _why_not(reading: _Reading, item: ast.expr, code: CodeType) -> str:
+    """Return why the loop cannot be replayed, or an empty string. `item` is the loop target that gets the samples."""
+    loop = reading.loop
+    body, first_part = [*_own(loop.body)], [*_own(_until_backward(loop.body))]
+    if isinstance(reading.scope, ast.AsyncFunctionDef) or any(isinstance(node, ast.Await) for node in body):
+        return "is in an `async` function"
+    if any(isinstance(node, ast.YieldFrom) for node in body):
+        return "has a `yield from` in it"
+    if any(isinstance(node, ast.ExceptHandler) and _catches_all(node) for node in first_part):
+        return "has an `except` in it that catches more than an Exception"
+    for node in first_part:
+        match node:
+            case ast.Call(ast.Name("next"), [ast.Name() | ast.Attribute() as other, *_]):
+                return f"calls next({ast.unparse(other)}) before loss.backward(), again for each part of a batch"
+    if changed := _changed_data(first_part):
+        return f"changes {changed} before loss.backward(), again for each part of a batch"
+    if isinstance(reading.scope, ast.Module):
+        return ""
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType) and inner.co_firstlineno < loop.lineno and inner.co_name not in _COMPREHENSIONS:
+            for name in sorted(_reassigned(item, loop.body) & {*inner.co_freevars}):
+                return f"sets {name}, which {inner.co_name}() reads from outside of it"
+    return ""
+
+
+def _changed_data(first_part: Sequence[ast.AST]) -> str:
+    """Return the source of a tensor's `.data` that is modified before the backward pass, or an empty string.
+
+    PyTorch's version counter misses such changes, so a replay would repeat them undetected.
+    """
+    ends = [node.lineno for node in first_part if isinstance(node, ast.Attribute) and node.attr == "backward"]
+    for node in first_part:
+        match node:
+            case ast.Call(ast.Attribute(ast.Attribute(owner, "data") as data, method)) if method.endswith("_"):
+                pass
+            case ast.Attribute(owner, "data", ast.Store()) as data:
+                pass
+            case _:
+                continue
+        is_tensors = ast.unparse(owner) != "self" and not (isinstance(owner, ast.Attribute) and owner.attr == "grad")
+        if is_tensors and data.lineno < min(ends, default=0):
+            return ast.unparse(data)
+    return ""
+
+
+_COMPREHENSIONS = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
+
+
+def _catches_all(handler: ast.ExceptHandler) -> bool:
+    return handler.type is None or any(
+        isinstance(node, ast.Name) and node.id == "BaseException" for node in ast.walk(handler.type)
+    )
+
+
+def _reassigned(item: ast.expr, body: Sequence[ast.stmt]) -> set[str]:
+    """Return the variables that the loop assigns and that may depend on the samples, excluding counters (`n += 1`)."""
+    return _stored([item, *body]) - {
+        name for node in _own(body) if isinstance(node, ast.AugAssign) for name in _path(node.target)
+    }
+
+
+def _until_backward(body: Sequence[ast.stmt]) -> list[ast.stmt]:
+    """Return the statements up to and including the first that mentions `.backward`, or all if none does."""
+    for number, statement in enumerate(body, 1):
+        if any(isinstance(node, ast.Attribute) and node.attr == "backward" for node in ast.walk(statement)):
+            return [*body[:number]]
+    return [*body]
+
+
+def _path(node: ast.AST) -> tuple[str, ...]:
+    """Return the parts of a dotted name such as `a.b.c`, or an empty tuple if `node` is not one."""
+    match node:
+        case ast.Name(name):
+            return (name,)
+        case ast.Attribute(value, name) if path := _path(value):
+            return (*path, name)
+    return ()
+
+
+_CHANGING = {"add", "append", "appendleft", "clear", "extend", "insert", "pop", "popleft", "remove", "update"}
+
+
+def _changed_inside(body: Iterable[ast.AST]) -> set[str]:
+    """Return the variables whose values the statements in `body` appear to mutate in place."""
+    found = set()
+    for node in _own(body):
+        match node:
+            case ast.AugAssign(ast.Name(name)) | ast.Subscript(ast.Name(name), _, ast.Store() | ast.Del()):
+                found.add(name)
+            case ast.Call(ast.Attribute(ast.Name(name), method)) if method in _CHANGING or method.endswith("_"):
+                found.add(name)
+    return found
+
+
+def _pair(target: ast.expr) -> list[ast.expr] | None:
+    """Return the two elements of a loop target such as `i, (x, y)`, or None if it is not a pair."""
+    return target.elts if isinstance(target, ast.Tuple | ast.List) and len(target.elts) == 2 else None
+
+
+def _stored(body: Iterable[ast.AST]) -> set[str]:
+    """Return the variables that the statements in `body` may bind or delete."""
+    found = set()
+    nodes = [*_own(body)]
+    inner = {id(name) for node in nodes if isinstance(node, ast.comprehension) for name in ast.walk(node.target)}
+    for node in nodes:
+        match node:
+            case ast.Name() if id(node) in inner:
+                pass
+            case ast.Name(name, ast.Store() | ast.Del()):
+                found.add(name)
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
+                found.add(name)
+            case ast.ExceptHandler(_, str(name)) | ast.MatchAs(_, str(name)) | ast.MatchStar(str(name)):
+                found.add(name)
+            case ast.MatchMapping(rest=str(name)):
+                found.add(name)
+            case ast.alias(name, other):
+                found.add(other or name.partition(".")[0])
+    return found
+
+
+def _handed_on(loop: ast.For) -> set[str]:
+    """Return the variables that the loop's body sets, but may read earlier in the same iteration."""
+    certain = _stored([loop.target])
+    read: set[str] = set()
+    _read_first(loop.body, certain, read)
+    return read & _stored(loop.body)
+
+
+def _read_first(body: Sequence[ast.stmt], certain: set[str], read: set[str]) -> None:
+    """Add to `read` the variables that `body` may read before they are set, and to `certain` those it always sets."""
+    for statement in body:
+        if isinstance(statement, ast.With):
+            for item in statement.items:
+                _note(item, certain, read)
+            _read_first(statement.body, certain, read)
+        else:
+            _note(statement, certain, read)
+            if isinstance(statement, ast.Assign | ast.AnnAssign | ast.AugAssign | ast.Expr):
+                certain |= _stored([statement])
+
+
+def _note(node: ast.AST, certain: set[str], read: set[str]) -> None:
+    """Add to `read` the names that `node` reads and that are not in `certain`.
+
+    This overestimates, harmlessly: it includes reads in nested functions and of names that `node` itself sets first.
+    """
+    for part in ast.walk(node):
+        match part:
+            case ast.Name(name, ast.Load()) if name not in certain:
+                read.add(name)
+            case ast.AugAssign(ast.Name(name)) if name not in certain:
+                read.add(name)

@@ -1,0 +1,53 @@
+"""Queries and callbacks for which PyTorch has only private interfaces."""
+
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from orch_runtime.worker.internals.frame_variables import callers
+
+
+def call_after_backward(callback: Callable[[], None]) -> None:
+    """Run `callback` when the current backward pass ends. Call this from an autograd hook."""
+    torch.autograd.Variable._execution_engine.queue_callback(callback)
+
+
+def is_in_backward() -> bool:
+    """Return whether the autograd engine is running a backward pass in this thread."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def is_starting_backward() -> bool:
+    """Return whether the caller is ``backward()`` creating its first gradient, not the script or ``autograd.grad``."""
+    autograd = [frame.f_code.co_name for frame in callers(sys._getframe()) if frame.f_globals is vars(torch.autograd)]
+    return autograd[:2] == ["_make_grads", "backward"]
+
+
+def is_alias(one: torch.Tensor, other: torch.Tensor) -> bool:
+    """Return whether two tensors share their storage."""
+    return torch._C._is_alias_of(one, other)  # type: ignore[attr-defined,no-any-return]
+
+
+def local_offsets(tensor: Any) -> tuple[int, ...]:
+    """Return the index in the whole tensor at which the local shard of a DTensor begins."""
+    from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
+
+    return tuple(compute_local_shape_and_global_offset(tensor.shape, tensor.device_mesh, tensor.placements)[1])
+
+
+def with_local_shard(tensor: Any, shard: torch.Tensor) -> torch.Tensor:
+    """Return a DTensor that is sharded like `tensor`. ``from_local`` would move `shard` to the mesh's device."""
+    from torch.distributed.tensor import DTensor
+    from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+
+    spec = DTensorSpec(tensor.device_mesh, tensor.placements, TensorMeta(tensor.shape, tensor.stride(), shard.dtype))
+    made: torch.Tensor = DTensor(shard, spec, requires_grad=False)
+    return made
+
+
+def has_used_compile() -> bool:
+    """Return whether `torch.compile` has traced any function in this process."""
+    dynamo = sys.modules.get("torch._dynamo.convert_frame")
+    return dynamo is not None and bool(dynamo.input_codes.seen)

@@ -1,0 +1,298 @@
+"""The loop over ``run.batches``, and the inner loop over each batch.
+
+The script decides what comes next: it may change data sets, leave a loop, or iterate over a batch again. So its
+position does not follow from the step number. It is tracked in a cursor, which the members compare in every step.
+
+Epochs are *irregular* once one was left by `break`, one batch had more steps than another, the data were new in each
+epoch, or a custom sampler has no `set_epoch`. A worker that joined in the middle of such an epoch would read other data
+than the members, or count wrongly.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from orch_core import failpoints
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.ids import GlobalStep
+from orch_runtime.local.step_journal import OPTIMIZER, SYNC
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.diagnostics.reproducibility import is_watched
+from orch_runtime.worker.loops.iterables import Batch
+from orch_runtime.worker.loops.loop_position import AnyLoader
+from orch_runtime.worker.loops.passes import PassContext, Passes
+from orch_runtime.worker.loops.resume_point import ResumePoint
+from orch_runtime.worker.seeds import after_seed, seed_all, step_seed
+from orch_runtime.worker.sharded import sharding_checks
+from orch_runtime.worker.streams.stream_loader import StreamLoader
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.session import Session
+
+LEFT_EARLY = (
+    "the inner loop was left early (by break, return, an exception or next()): it must run to its end, because only "
+    "then .grad holds the mean gradient; use `continue` to skip a bad batch, and run.stop() to end training"
+)
+
+
+class BatchLoop:
+    """The script's loops over batches, one at a time. Each inner loop over a batch is one training step."""
+
+    def __init__(self, session: "Session", context: PassContext) -> None:
+        self.context, self.spec = context, session.setting.spec
+        self._session, self._steps = session, context.steps
+        self._guard, self._position, self._watch = context.guard, context.position, context.stopwatch
+        self._resume_point = ResumePoint(self._steps, self._position)
+        self.batch: Batch | None = None  # from when it is yielded until its post-backward code ends
+        self.newest: Batch | None = None  # like `batch`, but kept if the script leaves the loop early
+        self.in_inner = False
+        self.inner_done = False  # the current batch's inner loop has ended
+        self.had_gradient = False  # some pass of this worker has produced a gradient
+        self._is_open = False
+        self._is_reported = True  # the newest step's metrics
+        self._has_several_loops = False  # some epoch has had more than one loop over batches
+        self._samples_read = 0  # by this worker, in the newest step
+        self._early_pass: tuple[Callable[[BaseException], bool], bool] | None = None  # see `begin_early_pass`
+
+    # ---------------------------------------------------------------- batches
+
+    def batches(self, loader: AnyLoader, call: str = "run.batches()") -> Iterator[Batch]:
+        """Return an iterator over the remaining batches of `loader`. `call` names the API that the script has used."""
+        self._guard.check()
+        if not self._position.in_epochs:
+            raise self._guard.wrong(
+                f"{call} outside of run.epochs(): loop over it inside `for epoch in run.epochs(n):`"
+            )
+        if self._is_open:
+            raise self._guard.wrong(f"two loops over {call} are open at once: combine the data sets into one")
+        self._is_open = True
+        self._steps.gradients.is_loader_loop = call == "run.loader()"
+        return self._batches(loader)
+
+    def _batches(self, loader: AnyLoader) -> Iterator[Batch]:
+        steps, position = self._steps, self._position
+        if position.loops_begun and not position.is_exhausted and position.is_over:  # ended in the previous loop
+            self._is_open = False
+            return
+        self._begin_loop(loader)
+        order = loader.order
+        may_stop = position.loops_begun > 1  # the script's code after an epoch expects at least one step in it
+        try:
+            while order.batch(position.next_start) and (position.continues() if may_stop else not position.is_over):
+                may_stop = True
+                step = self._begin_step(position.next_start)
+                if step is None:
+                    position.next_start = position.start
+                    break
+                self.batch = self.newest = Batch(self, step)
+                self.inner_done = False
+                steps.gradients.stepped = False
+                yield self.batch
+                self._end_post_backward()
+                self.batch = self.newest = None
+                if self.inner_done:
+                    steps.leave_batch()
+                else:
+                    loader.go_past()
+                position.next_start = loader.order.batch(position.start).stop
+        except GeneratorExit:
+            self._leave_early(last=position.is_last_batch)
+            raise
+        self._is_open, position.is_exhausted = False, not order.batch(position.next_start)
+        if not position.is_cursor_past_loop:
+            cursor = position.cursor_at(position.next_start)
+            steps.leave_batches(cursor, whole=position.is_exhausted, over=position.is_over)
+        seed_all(after_seed(self.context.seed, position.epoch, position.loops_begun), self.context.generator)
+
+    def _begin_loop(self, loader: AnyLoader) -> None:
+        """Start `loader`, wait for a state if this worker has none, and find the first batch to yield."""
+        steps, position = self._steps, self._position
+        if position.loader is None:
+            steps.history.irregular = steps.history.irregular or not loader.is_foreseeable
+        elif not loader.reads_the_same_as(position.loader):
+            steps.history.irregular = True
+        self._has_several_loops = self._has_several_loops or position.loops_begun > 0
+        position.begin_loop(loader)
+        loader.slice = self.context.slice
+        if self.context.sliced is not None and isinstance(loader, Loader):
+            self.context.sliced.check_data(loader)
+        if steps.history.training is None or steps.applied is None:
+            self._session.get_ready(self._training(loader))
+        if steps.applied is None:
+            steps.join()  # the job began while this worker was starting: only the state shows which epoch it is in
+        if steps.cursor.epoch <= position.epoch:
+            self._resume_point.locate(loader)
+            steps.train(self._training(loader))
+        position.next_start = position.start
+        self._resume_point.check_data(loader)
+
+    def _training(self, loader: AnyLoader) -> Training:
+        """Return the dimensions of training as far as they are known: epochs, samples, batch size and step limit."""
+        steps, position = self._steps, self._position
+        epochs, limit = position.max_epochs, position.max_steps
+        assert epochs is not None
+        extra, regular = 0, not (steps.history.irregular or steps.history.iterations > 1 or self._has_several_loops)
+        if isinstance(loader, StreamLoader):
+            return Training(epochs, loader.length, loader.order.usual, loader.order.drop_last, regular, limit)
+        order = loader.order
+        if regular:
+            remaining = order.count(position.start) + (epochs - position.epoch - 1) * len(order)
+            extra = steps.made + remaining - epochs * len(order)
+        return Training(epochs, len(order.samples), order.usual, order.drop_last, regular, limit, extra)
+
+    def _begin_step(self, start: int, iteration: int = 0) -> GlobalStep | None:
+        """Open the next step, on the batch at `start`. Return its number, or None if this loop has no more steps."""
+        position, loader = self._position, self._position.loader
+        if not self._open(start, iteration):
+            return None
+        if isinstance(loader, StreamLoader) and not iteration:
+            while (corrected := loader.prepare(position.start)) is not None:
+                self._steps.history.cursor = position.cursor_at(corrected)
+                if not (loader.order.batch(corrected) and self._open(corrected)):
+                    return None
+        context = self.context
+        if context.sliced is not None:
+            context.mesh.writes.check()
+            if is_watched(self._steps.made):
+                sharding_checks.check_replicas(context.mesh, context.prepared)
+        self._watch.begin(self._steps.made)
+        position.prefetch()
+        return self._steps.made
+
+    def _open(self, start: int, iteration: int = 0) -> bool:
+        """Open a step at `start`. Return False if training is over, or a state from after this loop has arrived."""
+        steps, position = self._steps, self._position
+        assert position.loader is not None
+        cursor, self._early_pass = position.cursor_at(start, iteration), None
+        if steps.begin(cursor, last=position.loader.order.is_last(start)) is None or position.is_cursor_past_loop:
+            return False
+        if steps.cursor is not cursor:  # a state has arrived: compare what this script reads there with the others
+            steps.epoch.begin_step()
+            steps.history.cursor = position.cursor_at(position.start, steps.cursor.trip)
+        return True
+
+    def _end_post_backward(self) -> None:
+        """Check and report the current step, when the script asks for the next batch or repeats this one."""
+        batch = self.batch
+        assert batch is not None
+        self._guard.check()
+        if self.in_inner:
+            raise self._guard.wrong(LEFT_EARLY)
+        if self.inner_done:
+            self._report_step()
+            failpoints.reach("outer-body", batch.step)
+        elif self._steps.gradients.stepped:
+            raise self._guard.wrong(
+                f"step {batch.step} ended without its inner loop: put forward and backward into `for ... in batch:`"
+            )
+        elif isinstance(self._position.loader, Loader):  # a stream may have no next epoch for joiners to wait for
+            self._steps.history.irregular = True  # a skipped batch is not a step: the next batch takes its number
+
+    def _report_step(self) -> None:
+        """Report the newest step's logged values and timings, once."""
+        if self._is_reported:
+            return
+        steps, self._is_reported = self._steps, True
+        logged = steps.history.means | steps.history.outer
+        steps.curves.step(GlobalStep(steps.made - 1), logged, leads=bool(steps.is_first))
+        steps.report_post_backward()
+        self._watch.end_step(
+            leads=bool(steps.is_first),
+            logged=logged,
+            samples=self._samples_read,
+            bytes_sent=steps.work.bytes_sent,
+            pass_s=steps.cost / 1e6,
+            waits=steps.work.waits,
+        )
+
+    def _leave_early(self, *, last: bool) -> None:
+        """Handle a `break`, `return` or exception that has left the loop. `last`: it happened in the last batch."""
+        position, self._is_open = self._position, False
+        if self.in_inner:
+            self._guard.wrong(LEFT_EARLY)
+            return
+        if self.inner_done:
+            self._report_step()
+        position.is_exhausted = last and self.inner_done
+        if position.is_exhausted:
+            self._steps.leave_batch()
+        elif not (isinstance(position.loader, StreamLoader) and self.inner_done and position.is_over):
+            self._steps.history.irregular = True
+        self.batch = None
+
+    # ---------------------------------------------------------------- the inner loop
+
+    def inner_loop(self, batch: Batch) -> Iterator[Any]:
+        """Run one step for ``for x, y in batch``: yield the samples of each shard that this worker computes."""
+        self.enter(batch)
+        self.context.partial_values.check_loop("run.batches()")
+        passes = self.passes_of(batch)
+        try:
+            for shard in passes.run_step():
+                data = passes.begin(shard)
+                with passes.watched(data):
+                    yield data
+                passes.end()
+            passes.advance_loader()
+        except GeneratorExit:
+            self._steps.gradients.leave_pass()
+            self._steps.carried.leave()
+            self._guard.wrong(LEFT_EARLY)
+            raise
+        except BaseException as error:
+            self._guard.remember(error)
+            raise
+        self.leave(passes)
+
+    @property
+    def part(self) -> range:
+        """The positions of the current pass's samples in the batch. Raises LoopError outside a pass."""
+        self._guard.check()
+        report = self.context.current_pass.report
+        if report is None:
+            raise self._guard.wrong("batch.part outside of a pass: read it in the inner loop")
+        return report.part
+
+    def passes_of(self, batch: Batch) -> Passes:
+        assert self._position.loader is not None
+        return Passes(self.context, self._position.loader, batch.step, self._position.start)
+
+    def begin_early_pass(self, has_raised: Callable[[BaseException], bool]) -> None:
+        """Record that a pass begins before its step is entered. `has_raised` tells whether an error came from it."""
+        self._steps.is_in_pass, self._early_pass = True, (has_raised, self._steps.history.irregular)
+
+    def note_failure(self, error: BaseException) -> None:
+        """Record whether `error` came from a pass that began before its step was entered.
+
+        The script may instead have left that pass by `break`, which closes the loop in the same way.
+        """
+        if self._early_pass is not None and self._steps.is_in_pass:
+            has_raised, was_irregular = self._early_pass
+            self._steps.is_in_pass = has_raised(error)
+            if self._steps.is_in_pass:
+                self._steps.history.irregular = was_irregular
+
+    def enter(self, batch: Batch) -> None:
+        """Begin the inner loop over `batch`. If the batch has had one already, open another step on it first."""
+        self._guard.check()
+        if batch is not self.batch:
+            raise self._guard.wrong(
+                "a batch was looped over after its step: loop over it directly in the loop over run.batches()"
+            )
+        if self.in_inner:
+            raise self._guard.wrong(LEFT_EARLY)
+        if self.inner_done:
+            self._end_post_backward()
+            step = self._begin_step(self._position.start, self._steps.cursor.trip)
+            assert step is not None, "training ends between two batches only"
+            batch.step = step
+        self.in_inner, self.inner_done, self._early_pass = True, False, None
+        self._steps.enter()
+        self._watch.enter(SYNC)
+
+    def leave(self, passes: Passes) -> None:
+        """End the inner loop, and seed the random number generators for the post-backward code."""
+        self.in_inner, self.inner_done, self._is_reported = False, True, False
+        self._session.note(None)
+        self._watch.enter(OPTIMIZER)
+        self._samples_read, self.had_gradient = passes.samples_read, self.had_gradient or passes.had_gradient
+        seed_all(step_seed(self.context.seed, passes.step), self.context.generator)

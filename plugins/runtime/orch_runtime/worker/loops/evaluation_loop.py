@@ -1,0 +1,158 @@
+"""The implementation of ``run.evaluate``: the workers divide a data set among them, and all of them get the means.
+
+Batches are assigned to workers like shards, in a protocol step that is not a training step, and only the sums of logged
+values are sent. So after a failure only the batches that the dead worker had not reported are computed again, and the
+means are exact. Buffers and RNG state are restored afterwards. Because an evaluation is a protocol step, joiners,
+failures and views need no special rules for it.
+
+Before the first step, after the last one, and on a worker that has just joined there is no exchange: each worker then
+evaluates the whole data set, unless it has received the members' result with their state. Such an evaluation restores
+the RNG state, but not the buffers.
+
+In a shared evaluation each process of a worker gets batches of its own. Otherwise all of them get the same batches.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from orch_core.contracts.ids import Shard
+from orch_runtime.worker import accelerator
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.loops.loop_guard import LoopGuard
+from orch_runtime.worker.loops.passes import PassContext
+from orch_runtime.worker.seeds import Generators, seed_all, seed_of, slice_seed
+from orch_runtime.worker.state.carried_values import Values
+from orch_runtime.worker.step.logged_means import LoggedMeans
+
+WHOLE = Shard(0)  # the only shard of a batch that is not divided
+
+
+class Evaluation:
+    """The iterable that ``run.evaluate`` returns. It yields this worker's batches, and must be run to its end.
+
+    Example::
+
+        evaluation = run.evaluate(dataset, 256)
+        for x, y in evaluation:
+            run.log(accuracy=(model(x).argmax(1) == y).float().mean())
+        print(evaluation.means["accuracy"])
+    """
+
+    def __init__(self, loop: "EvaluationLoop", loader: Loader, guard: LoopGuard) -> None:
+        self._loop, self._guard = loop, guard
+        self._loader = loader
+        self._means: Mapping[str, float] | None = None
+
+    def __len__(self) -> int:
+        """Return the number of batches in the whole data set, not only this worker's."""
+        return len(self._loader) * self._loader.slice.of
+
+    def __iter__(self) -> Iterator[Any]:
+        self._means = None
+        return self._loop.run(self._loader, self._store)
+
+    def _store(self, means: Mapping[str, float]) -> None:
+        self._means = means
+
+    @property
+    def means(self) -> Mapping[str, float]:
+        """The means over all samples of the values given to ``run.log``, bit-identical on every worker.
+
+        Raises:
+            LoopError: If the loop has not run to its end.
+        """
+        self._guard.check()
+        if self._means is None:
+            raise self._guard.wrong(
+                "means of run.evaluate() before its end: loop over it first, and read them after it"
+            )
+        return self._means
+
+
+class EvaluationLoop:
+    """The script's loops over ``run.evaluate``, one at a time."""
+
+    def __init__(self, context: PassContext) -> None:
+        self._context = context
+        self._is_open = False
+
+    def run(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+        """Yield this worker's batches of `loader`, then call `store` with the means over all samples."""
+        guard = self._context.guard
+        guard.check()
+        if self._context.current_pass.report is not None or self._is_open:
+            raise guard.wrong("run.evaluate() in a pass: call it in the outer body, or between two epochs")
+        self._is_open = True
+        try:
+            yield from self._evaluate(loader, store)
+        except GeneratorExit:
+            guard.wrong(
+                "the loop over run.evaluate() was left early: all workers share it, so it must run to its end; to "
+                "evaluate on fewer samples, give it a torch.utils.data.Subset"
+            )
+            raise
+        except BaseException as error:
+            guard.remember(error)
+            raise
+        self._context.current_pass.clear_note()
+        self._is_open = False
+
+    def _evaluate(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+        """Run one evaluation: take the members' recorded result, share the work with them, or do all of it here."""
+        context = self._context
+        steps, before, before_there = context.steps, Generators.now(), accelerator.generator_state()
+        loader.begin(0)
+        try:
+            if context.sliced is not None:
+                context.sliced.check_data(loader)
+            known = steps.epoch.recall()
+            if (
+                known is None
+                and context.position.in_epochs
+                and steps.begin_evaluation(loader.order.checksum, loader.order.usual)
+            ):
+                context.partial_values.check_loop("run.evaluate()")
+                if context.mesh.slices > 1 and len(loader):
+                    loader.widen(context.slice)
+                for shard in steps.run_step():
+                    totals, shards = LoggedMeans(), steps.cursor.shards
+                    first, last = (len(loader) * at // shards for at in (shard, shard + 1))
+                    yield from self._batches(loader, shard, range(first, last), totals)
+                    steps.end_evaluated(shard, totals)
+                known = steps.evaluated
+            elif known is None:
+                totals = LoggedMeans()
+                yield from self._batches(loader, WHOLE, range(len(loader)), totals)
+                known = totals.means
+                if context.position.in_epochs:
+                    steps.remember(known)
+                else:
+                    steps.display_values(known)
+            store({name: float(value) for name, value in known.items()})
+        finally:
+            loader.close()
+            context.prepared.reshard()
+            steps.carried.leave()
+            before.put_back()
+            accelerator.set_generator_state(before_there)
+
+    def _batches(self, loader: Loader, shard: Shard, batches: range, totals: LoggedMeans) -> Iterator[Any]:
+        """Yield the batches with these indices, and add the values that the script logs for each to `totals`."""
+        context, carried = self._context, self._context.steps.carried
+        values: Values = {}
+        starts = loader.order.starts or range(0, loader.order.span, loader.order.usual)
+        for batch in batches:
+            ahead = range(batch, min(batch + loader.ahead, batches.stop))
+            loader.expect([(starts[index], WHOLE) for index in ahead], 1)
+            task = loader.task(starts[batch], 1, WHOLE)
+            report = context.current_pass.begin(shard, task)
+            seed_all(slice_seed(seed_of("evaluation", context.seed, batch), task.slice.number))
+            carried.begin(values)
+            yield loader.load(task)
+            context.guard.check()
+            values = {**values, **carried.end()}
+            if context.sliced is not None and task.slice.of > 1:
+                totals.add(context.sliced.merge(report).rows)  # a name weighs only as much as the slices that log it
+            else:
+                totals.log(report.logged, len(task.samples) if report.weight is None else report.weight)
+            context.current_pass.end()

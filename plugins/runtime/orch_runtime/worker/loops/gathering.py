@@ -1,0 +1,141 @@
+"""The implementation of ``run.gather``, ``run.map`` and ``run.once``, which exchange values between two steps.
+
+Members exchange strings in the barrier of a protocol step without gradients (:meth:`StepDriver.gather`). So all members
+receive the same values, and if one dies, only its own value is missing. Long strings are sent in pieces, one exchange
+after another; the value of a member that has not sent all of its pieces is dropped.
+
+``run.map`` and ``run.once`` are built on that. Items are assigned to the members that took part in the previous
+exchange, and items that are missing after a failure are assigned again.
+
+In a worker with several processes, ``run.gather`` takes a value from each slice. All processes compute the worker's
+items of ``run.map``, so that they can use the model, and only local rank 0 calls the function of ``run.once``.
+"""
+
+import base64
+import itertools
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from orch_core.contracts.errors import LoopError
+from orch_core.contracts.ids import WorkerId
+from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+from orch_runtime.worker import accelerator
+from orch_runtime.worker.seeds import Generators, seed_all, seed_of
+from orch_runtime.worker.state.carried_values import decode, encode
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.loops.loop_setup import LoopSetup
+
+Item = TypeVar("Item")
+T = TypeVar("T")
+
+GATHERED = "run.gather()"  # the key of gathered values among the results that are kept for joiners
+EXCHANGED = 24 * 1024 * 1024  # characters from all members in one exchange, which may be forwarded as one message
+REMEMBERED = 64 * 1024  # the most characters of one gather that are kept for workers that join within the epoch
+VALUE = "value"
+
+
+class Gathering:
+    """One worker's side of ``run.gather``, ``run.map`` and ``run.once``."""
+
+    def __init__(self, loops: "LoopSetup", me: WorkerId, *, is_main: bool) -> None:
+        self._loops, self._steps = loops, loops.steps
+        self._me, self._is_main = me, is_main
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return the value of every member, in the order of the view; only this worker's once training is over."""
+        self._loops.check_between_steps("run.gather()")
+        if self._steps.over:
+            return [value]
+        if self._loops.context.mesh.slices == 1:
+            return [*self._gather(value, "run.gather()").values()]
+        slices = self._loops.gather_slices("run.gather()", _text(value, "run.gather()"))
+        return [_value(text) for texts in self._gather(slices, "run.gather()").values() for text in texts]
+
+    def map(self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+        """Return ``[act(item) for item in items]``, with the items divided among the members.
+
+        Before the first step and after the last one, this worker computes all items itself.
+        """
+        given = list(items)
+        if not self._loops.waits_for_others("run.map()"):
+            return [self._call_seeded(act, item, index) for index, item in enumerate(given)]
+        found: dict[int, T] = {}
+        members = [*self._gather(None, "run.map()")]
+        while len(found) < len(given):
+            left = [index for index in range(len(given)) if index not in found]
+            mine = left[members.index(self._me) :: len(members)] if self._me in members else []
+            gathered = self._gather({index: self._call_seeded(act, given[index], index) for index in mine}, "run.map()")
+            for part in gathered.values():
+                found.update(part)
+            members = [*gathered]
+        return [found[index] for index in range(len(given))]
+
+    def once(self, act: Callable[[], T]) -> T | None:
+        """Call `act` on one member, and return its result on all of them. If that member dies, another calls `act`.
+
+        Before the first step and after the last one, the main worker calls `act`, and the other workers get None.
+        """
+        is_first = not self._loops.context.mesh.ranks.rank
+        if self._loops.waits_for_others("run.once()"):
+            return self.map(lambda _: self._meet_after(act() if is_first else None), [None])[0]
+        return self._meet_after(act() if self._is_main and is_first else None)
+
+    def _meet_after(self, result: T) -> T:
+        """Return `result` once all local ranks are here, so that a function that needs them fails and does not hang."""
+        self._loops.context.mesh.ranks.gather("the end of run.once()", None)
+        return result
+
+    def _call_seeded(self, act: Callable[[Item], T], item: Item, index: int) -> T:
+        """Call `act(item)` with a seed that does not depend on the worker, and restore the script's RNG state."""
+        before, before_there = Generators.now(), accelerator.generator_state()
+        try:
+            seed_all(seed_of("map", self._loops.context.seed, self._steps.made, index))
+            return act(item)
+        finally:
+            self._loops.context.prepared.reshard()  # so that this worker does not differ from one without an item
+            before.put_back()
+            accelerator.set_generator_state(before_there)
+
+    def _gather(self, value: Any, call: str) -> Mapping[WorkerId, Any]:
+        """Exchange `value` with all members, and return the values by worker. A joiner gets the recorded values."""
+        epoch = self._steps.epoch
+        if (known := epoch.recall()) is not None:
+            texts: dict[WorkerId, str] | None = json.loads(str(known.get(GATHERED, "null")))
+            if texts is None:
+                raise LoopError(f"{call} was called where the other workers have called something else")
+            if not texts:
+                self._steps.give_way(f"the others have gathered more in epoch {epoch.number} than is kept for it")
+        else:
+            texts = self._all_gather(_text(value, call))
+            is_short = sum(map(len, texts.values())) <= REMEMBERED
+            epoch.remember({GATHERED: json.dumps(texts if is_short else {})})
+        return {worker: _value(text) for worker, text in texts.items()}
+
+    def _all_gather(self, text: str) -> dict[WorkerId, str]:
+        """All-gather `text` in pieces, and return the texts of the members that took part in every exchange."""
+        pieces_of: dict[WorkerId, list[str]] | None = None
+        size = EXCHANGED // self._steps.members
+        for start in itertools.count(0, size):
+            received = self._steps.gather(f"{self._me} {int(start + size < len(text))} {text[start : start + size]}")
+            rows = [row.split(" ", 2) for row in received]
+            pieces_of = {
+                WorkerId(worker): [*(pieces_of or {}).get(WorkerId(worker), ()), piece]
+                for worker, _, piece in rows
+                if pieces_of is None or worker in pieces_of
+            }
+            if not any(int(has_more) for _, has_more, _ in rows):
+                break
+        assert pieces_of is not None
+        return {worker: "".join(pieces) for worker, pieces in pieces_of.items()}
+
+
+def _text(value: Any, call: str) -> str:
+    return base64.b64encode(bytes_of(encode({VALUE: value}, call))).decode()
+
+
+def _value(text: str) -> Any:
+    return decode(torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8))[VALUE]

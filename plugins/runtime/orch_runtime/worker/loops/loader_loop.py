@@ -1,0 +1,307 @@
+"""The loop over ``run.loader``, which looks like an ordinary PyTorch loop with one iteration per batch.
+
+::
+
+    for x, y in loader:                 yields the samples of a shard that this worker will probably be assigned
+        optimizer.zero_grad()
+        loss = f(model(x), y)
+        loss.backward()                 ends that pass, replays the body for this worker's other shards, and reduces
+        optimizer.step()                post-backward code: `.grad` holds the mean gradient
+
+So every worker runs one iteration per step. A worker without a shard to compute (a joiner, or one of more workers than
+shards) runs the iteration with two samples, or a whole shard if values are carried, and the gradient is ignored. If the
+script leaves an iteration before its backward pass while other shards had a gradient, it gets such an extra iteration
+too, to run its post-backward code.
+"""
+
+import sys
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, suppress
+from enum import Enum
+from functools import partial
+from types import CodeType, FrameType
+from typing import Any, TypeVar
+
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.ids import Shard
+from orch_runtime.worker.internals import frame_variables
+from orch_runtime.worker.internals.backward_patch import intercept_backward
+from orch_runtime.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
+from orch_runtime.worker.loops.batch_loop import BatchLoop
+from orch_runtime.worker.loops.iterables import Batch
+from orch_runtime.worker.loops.loop_position import AnyLoader
+from orch_runtime.worker.loops.passes import Passes
+from orch_runtime.worker.state.loop_variables import LoopVariables
+from orch_runtime.worker.step.gradient_collection import GradientCollection
+from orch_runtime.worker.step.recut_checks import FRAMEWORK_LOOP
+
+T = TypeVar("T")
+
+
+class IterationStage(Enum):
+    """The point that the script has reached in the current iteration of its loop over ``run.loader``."""
+
+    OVER = "there is none"
+    PASS = "before its backward pass"
+    AGAIN = "in its backward pass, with the body running for another shard"
+    LATE = "before its backward pass, although the step is applied"
+    OUTER = "after its backward pass"
+
+
+class LoaderLoop:
+    """The iterator of one training loop over ``run.loader``. It also handles the script's ``loss.backward()``.
+
+    `shares` is true if this worker may have to compute more than one shard of a batch, and so to replay the loop body.
+    """
+
+    saves_early_failures = True  # the step's state is saved after an exception before the backward pass
+
+    def __init__(self, batch_loop: BatchLoop, loader: AnyLoader, variables: LoopVariables, *, shares: bool) -> None:
+        if batch_loop.spec.recut_after_s is not None and not self.saves_early_failures:
+            raise ConfigurationError(FRAMEWORK_LOOP)
+        self._batch_loop, self._context, self._loader = batch_loop, batch_loop.context, loader
+        self._steps = self._context.steps
+        self._batches = batch_loop.batches(loader, "run.loader()")
+        self._variables, self._carried = variables, self._steps.carried
+        self._shares = shares
+        self._body: Body | None = None
+        self._given = 0  # iterations so far, as an enumerate() around this iterator counts them
+        self._stage = IterationStage.OVER
+        self._iteration: _Iteration | None = None
+        self._computed: Sequence[Tensor | None] = []  # the gradients of a replay of the body
+        intercept_backward(self)
+
+    def __iter__(self) -> "LoaderLoop":
+        return self
+
+    def __next__(self) -> Any:
+        frame = sys._getframe(1)
+        if self._body is None and (self._shares or self._variables.names or self._carried.variables):
+            self._body = body = self._act(Body.of, self, frame)
+            self._act(frame_variables.check, body.frame, (*self._variables.names, *self._carried.variables))
+            self._carried.begin_loop(self._body.variables)
+        elif self._body is not None and self._carried.variables:
+            self._act(self._carried.begin_iteration, self._body.variables)
+        if self._variables.names and self._body is not None:
+            self._variables.read(frame_variables.find(self._body.frame, self._variables.names))
+        try:
+            data = self._act(self._next)
+        except StopIteration:
+            if self._body is not None:  # a resumed job may continue after the loop
+                frame_variables.assign(self._body.frame, self._variables.take_arrived())
+            raise
+        if self._body is not None:
+            is_named = self._variables.names or self._carried.variables
+            self._body.begin({**self._variables.take_arrived(), **self._carried.give_variables()} if is_named else {})
+        if not self._given:
+            self._context.partial_values.check_loop("run.loader()")
+        self._count(frame)
+        return data
+
+    def _act(self, act: Callable[..., T], *arguments: Any) -> T:
+        """Return `act(*arguments)`.
+
+        An error ends the iteration, and is raised again later if the script swallows it.
+        """
+        try:
+            return act(*arguments)
+        except BaseException as error:
+            self._fail(error)
+            raise
+
+    def _fail(self, error: BaseException) -> None:
+        """End the iteration, and remember `error` unless it is the normal end of the loop."""
+        if not isinstance(error, StopIteration):
+            self._context.guard.remember(error)
+        self._stage = IterationStage.OVER  # the error may keep this object alive
+
+    def __del__(self) -> None:
+        if self._iteration is not None:
+            self._iteration.watch(None)
+
+    def _next(self) -> Any:
+        """Return the samples for the next iteration, after finishing the current step if it had no backward pass."""
+        iteration = self._iteration
+        if iteration is not None and self._stage in (IterationStage.PASS, IterationStage.LATE):
+            if self._stage is IterationStage.LATE:
+                raise LoopError(
+                    f"the script has left two iterations over batch {self._steps.cursor.batch} before loss.backward(), "
+                    f"while other workers have a gradient for it: give every batch a loss, {OTHER_LOOP}"
+                )
+            if not any(model.training for model in self._context.prepared.models):
+                raise LoopError(
+                    "a loop over run.loader() without loss.backward(), while the model is in eval(): put it under "
+                    "`with torch.no_grad():`, where each worker gets all samples, or loop over run.evaluate()"
+                )
+            self._check_order()
+            left = self._steps.gradients.take()
+            self._compute(iteration, lambda: None)
+            if self._steps.had_gradient:
+                self._stage = IterationStage.LATE  # for the code after the backward pass
+                return iteration.begin_late(left)
+            self._steps.gradients.put(left)
+        self._stage = IterationStage.OVER
+        batch = next(self._batches)
+        self._iteration = iteration = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
+        self._stage = IterationStage.PASS
+        if self.saves_early_failures:
+            code, lines = (None, range(0)) if self._body is None else (self._body.frame.f_code, self._body.lines)
+            self._batch_loop.begin_early_pass(partial(_has_raised, code, lines))
+        return iteration.begin()
+
+    def _count(self, frame: FrameType) -> None:
+        """Set an enumerate() or progress bar around the loader to the batch's index, for example after a late join."""
+        assert self._iteration is not None
+        number = self._loader.order.number(self._iteration.passes.start)
+        if number != self._given:
+            frame_variables.shift_count(self, frame, number - self._given)
+        self._given = number + 1
+
+    def backward(self, loss: Tensor | Sequence[Tensor], run: Callable[[], None]) -> None:
+        """Handle the script's ``loss.backward()``. `run` calls PyTorch's own function.
+
+        The first call in an iteration runs the whole step. During a replay of the loop body, the call computes the
+        gradients and raises `Done` to leave the body.
+        """
+        iteration = self._iteration
+        if iteration is None or self._stage in (IterationStage.OVER, IterationStage.OUTER):
+            run()  # if it reaches a prepared parameter, `GradientCollection` raises an error that explains why
+        elif self._stage is IterationStage.LATE:
+            iteration.put_back()
+            self._end(iteration)
+        elif self._stage is IterationStage.AGAIN:
+            self._stage = IterationStage.OUTER  # an autograd function may call it, too
+            run()
+            self._context.current_pass.log_loss(loss)
+            if self._carried.variables:
+                self._carried.take_variables(variables_again(sys._getframe(1)))
+            self._computed = self._steps.gradients.take()  # before a `finally` of the script's clears them
+            raise Done
+        else:
+
+            def compute() -> None:
+                self._stage = IterationStage.OUTER
+                run()
+                self._context.current_pass.log_loss(loss)
+
+            try:
+                self._check_call_site()
+                self._compute(iteration, compute)
+            except BaseException as error:
+                self._fail(error)
+                raise
+
+    def _check_call_site(self) -> None:
+        """Raise LoopError if ``loss.backward()`` was called at a point up to which the loop body cannot be replayed."""
+        if self._body is None:
+            return
+        if not self._body.is_under_way:
+            raise LoopError(
+                f"loss.backward() was called outside of the loop over run.loader(): put it there, {OTHER_LOOP}"
+            )
+        self._check_order()
+
+    def _check_order(self) -> None:
+        """Raise LoopError if an optimizer was stepped before the backward pass of a loop that may be replayed."""
+        if self._body is not None and self._steps.gradients.stepped:
+            raise LoopError(
+                f"an optimizer was stepped before loss.backward(), or without it: call that first, and then "
+                f"optimizer.step() without a closure, {OTHER_LOOP}"
+            )
+
+    def _compute(self, iteration: "_Iteration", run: Callable[[], None]) -> None:
+        """Run the step: finish the script's own pass with `run`, replay the body for other shards, and reduce."""
+        passes = iteration.passes
+        self._batch_loop.enter(iteration.batch)
+        is_own = iteration.shard is not None and iteration.shard == passes.expected
+        if not is_own:
+            iteration.watch(None)
+            passes.drop()
+        for shard in passes.run_step():
+            if is_own and shard == iteration.shard:
+                passes.count(iteration.began)
+                run()
+                iteration.watch(None)
+                if self._carried.variables and self._body is not None:
+                    self._carried.take_variables(self._body.variables)
+            else:
+                iteration.watch(None)
+                self._replay_pass(passes, shard)
+            passes.end()
+            is_own = False  # any later pass finds the script's forward pass used up or overwritten
+        passes.advance_loader()
+        iteration.watch(None)
+        self._end(iteration)
+
+    def _replay_pass(self, passes: Passes, shard: Shard) -> None:
+        """Run the loop body on `shard` up to its backward pass, and leave the gradients in `.grad`."""
+        assert self._body is not None
+        data = passes.begin(shard)
+        self._stage = IterationStage.AGAIN
+        with suppress(Done), passes.watched(data):
+            self._body.run(data, self._carried.give_variables())
+        if self._computed:
+            self._steps.gradients.put(self._computed)
+            self._computed = []  # gradients to which anything else refers have to be copied
+
+    def _end(self, iteration: "_Iteration") -> None:
+        """Leave the inner loop, so that the script continues with its post-backward code."""
+        if self._carried.variables and self._body is not None:
+            self._carried.leave_variables(self._body.variables)
+        self._batch_loop.leave(iteration.passes)
+        self._stage = IterationStage.OUTER
+
+
+class _Iteration:
+    """One iteration of the script's loop: a batch, and the shard whose samples the script has received."""
+
+    def __init__(self, batch: Batch, passes: Passes, gradients: GradientCollection) -> None:
+        self.batch, self.passes, self._gradients = batch, passes, gradients
+        self.shard = passes.expected
+        self.began = time.perf_counter()
+        self._mean: list[Tensor | None] = []  # the step's mean gradient, set aside during an extra iteration
+        self._buffers: list[Tensor] = []
+        self._watched: AbstractContextManager[object] | None = None
+
+    def begin(self) -> Any:
+        """Return the samples of the expected shard, or a few spare samples if this worker expects none."""
+        if self.shard is None:
+            return self.passes.load_few()
+        data = self.passes.load(self.shard)
+        self.watch(self.passes.watched(data))
+        return data
+
+    def begin_late(self, left: Sequence[Tensor | None]) -> Any:
+        """Set the applied step's gradients and buffers aside, and return spare samples for an extra iteration.
+
+        The script has skipped its backward pass, but its post-backward code must still run. `left` is what `.grad` held
+        when the script left the iteration.
+        """
+        self._mean, self._buffers = self._gradients.take(), self.passes.copy_buffers()
+        self._gradients.put(left)
+        return self.passes.load_few(late=True)
+
+    def put_back(self) -> None:
+        """Add the mean gradient that :meth:`begin_late` set aside to `.grad`, and restore the buffers."""
+        self._gradients.add(self._mean)
+        self.passes.put_buffers(self._buffers)
+
+    def watch(self, watched: AbstractContextManager[object] | None) -> None:
+        """Exit the context that observes the pass, if there is one, and enter `watched` unless it is None."""
+        before, self._watched = self._watched, watched
+        if before is not None:
+            before.__exit__(None, None, None)
+        if watched is not None:
+            watched.__enter__()
+
+
+def _has_raised(code: CodeType | None, lines: range, error: BaseException) -> bool:
+    """Return whether `error` came from loading an iteration's samples, or from the loop's body, `lines` of `code`."""
+    return any(
+        frame.f_code is _Iteration.begin.__code__ or (frame.f_code is code and line in lines)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    )

@@ -1,0 +1,258 @@
+"""The entry point to a training script's loops: it builds their parts, and checks the script's calls.
+
+=========================  ===================================================================
+`epoch_loop.py`            the loop over ``run.epochs``, and the end of training
+`batch_loop.py`            the loop over ``run.batches``, and the inner loop over a batch
+`loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
+`passes.py`                the passes of one step
+`sliced_passes.py`         the combination of a pass's slices, in a worker with several processes
+`position.py`              the current epoch and batch, which all of these share
+`loop_guard.py`  the first error, which is raised again if the script swallows it
+=========================  ===================================================================
+
+Misuse of the loops raises a LoopError that explains what to do.
+"""
+
+import math
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+from torch.utils.data import IterableDataset
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, BatchLoop
+from orch_runtime.worker.loops.epoch_loop import EpochLoop
+from orch_runtime.worker.loops.evaluation_loop import Evaluation, EvaluationLoop
+from orch_runtime.worker.loops.iterables import Batches, Epochs
+from orch_runtime.worker.loops.loader_loop import LoaderLoop
+from orch_runtime.worker.loops.loop_guard import LoopGuard
+from orch_runtime.worker.loops.loop_position import AnyLoader, LoopPosition
+from orch_runtime.worker.loops.partial_values import PartialValues
+from orch_runtime.worker.loops.passes import CurrentPass, PassContext
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
+from orch_runtime.worker.step.stopwatch import Stopwatch
+from orch_runtime.worker.streams.stream_loader import StreamLoader
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.session import Session
+
+T = TypeVar("T")
+
+SUM = "run.sum()"  # the key of a sum among the results that are kept for joiners
+MOST_EPOCHS = 2**31  # the epoch count if a number of steps ends training
+
+PLACEHOLDER = (
+    "a shard had fewer samples than a worker has processes, so a process got a sample again as a placeholder. "
+    "Gradients and run.log() leave it out, but totals that the script gives to {call} include it: use run.log()"
+)
+ONE_TRAINING = "a job is one training; start another job for each further one, such as a fold of a cross-validation"
+
+
+class LoopSetup:
+    """The loops of one script, as ``Run``, the session and the framework adapters use them."""
+
+    def __init__(self, session: "Session") -> None:
+        self._session = session
+        self.steps = session.steps
+        self.warns_of_partial_values = True  # False where a framework adapter merges such values itself
+        self._warned_of_placeholder = False
+        self.guard, self.position = LoopGuard(), LoopPosition(self.steps)
+        self.check, self.wrong = self.guard.check, self.guard.wrong
+        partial_values = PartialValues(self)
+        self._pass = CurrentPass(session, partial_values)
+        self.context = PassContext(
+            self.steps,
+            session.prepared,
+            session.seed,
+            session.generator,
+            self.guard,
+            self.position,
+            self._pass,
+            partial_values,
+            Stopwatch(),
+            session.mesh,
+            SlicedPasses(session.mesh, session.prepared, self._pass, self.guard)
+            if session.mesh.ranks.size > 1
+            else None,
+        )
+        self.batch_loop = BatchLoop(session, self.context)
+        self._epoch_loop = EpochLoop(session, self.guard, self.position, self.batch_loop)
+        self._evaluation_loop = EvaluationLoop(self.context)
+
+    # ---------------------------------------------------------------- where the script is
+
+    @property
+    def epoch(self) -> int:
+        return self.position.epoch
+
+    @property
+    def in_epochs(self) -> bool:
+        return self.position.in_epochs
+
+    @property
+    def ended(self) -> bool:
+        return self._epoch_loop.ended
+
+    @property
+    def where(self) -> tuple[GlobalStep | None, Shard | None, tuple[int, ...]]:
+        """The current step, shard and sample indices, for the report of an exception."""
+        batch = self.batch_loop.newest if self._session.failed else self.batch_loop.batch
+        step, report = None if batch is None else batch.step, self._pass.report
+        return (step, None, ()) if report is None else (step, report.shard, tuple(report.samples))
+
+    @property
+    def had_no_gradient(self) -> bool:
+        """Whether passes have begun but no step has had a gradient here, as when the batch itself is used as data."""
+        return self.batch_loop.newest is not None and self.steps.work.passes > 0 and not self.batch_loop.had_gradient
+
+    @property
+    def ran_no_pass(self) -> bool:
+        """Whether the script is in the post-backward code of a step in which this worker computed no shard."""
+        return self.batch_loop.newest is not None and self.batch_loop.inner_done and not self.steps.work.passes
+
+    def settle(self) -> None:
+        """Check the loops when the script ends without an exception, and wait for the end of training if it is due."""
+        self.check()
+        self.context.mesh.writes.check()
+        if self.batch_loop.in_inner and not self.batch_loop.inner_done:
+            raise self.wrong(LEFT_EARLY)
+
+    # ---------------------------------------------------------------- what the script loops over
+
+    def make_epochs(self, count: int | None, steps: int | None, start: int = 0, samples_read: int = 0) -> Epochs:
+        """Check the arguments of ``run.epochs``, and return its iterable."""
+        self.check()
+        if (count is None) == (steps is None):
+            raise ConfigurationError("run.epochs(): give the number of epochs, or steps=N to train for N steps")
+        number = count if count is not None else steps
+        if type(number) is not int or number < 0:
+            what = "epochs" if count is not None else "steps"
+            raise ConfigurationError(f"run.epochs({number!r}): give the number of {what}, 0 or more")
+        begins_at = _whole("start", start), _whole("samples_read", samples_read)
+        if self.position.max_epochs is not None:
+            raise self.wrong(f"run.epochs() was called twice: {ONE_TRAINING}")
+        epochs = count if count is not None else MOST_EPOCHS
+        self.position.max_epochs, self.position.max_steps = epochs, steps
+        return Epochs(lambda: self._epoch_loop.run(epochs, begins_at), epochs, self.guard)
+
+    def make_batches(self, dataset: Any, batch_size: int, **options: Any) -> Batches:
+        """Return the iterable of ``run.batches``. `options` are those of :class:`Loader`."""
+        self.check()
+        if self.ended:
+            raise self.wrong("run.batches() after the end of training: there are no more steps to run")
+        return Batches(self.batch_loop, self.make_loader(dataset, batch_size, **options))
+
+    def make_evaluation(self, dataset: Any, batch_size: int, **options: Any) -> Evaluation:
+        """Return the iterable of ``run.evaluate``. Raises ConfigurationError for an IterableDataset."""
+        self.check()
+        loader = self.make_loader(dataset, batch_size, shuffle=False, **options)
+        if isinstance(loader, StreamLoader):
+            raise ConfigurationError(
+                "run.evaluate() shares out numbered samples, and was given an IterableDataset: give it list(dataset), "
+                "or loop over run.loader(dataset, ...) under torch.no_grad()"
+            )
+        return Evaluation(self._evaluation_loop, loader, self.guard)
+
+    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> AnyLoader:
+        """Return a StreamLoader for an IterableDataset, and a :class:`Loader` for any other data set."""
+        options |= {"seed": self.context.seed, "device": self._session.device}
+        if isinstance(dataset, IterableDataset):
+            return StreamLoader(dataset, batch_size, steps=self.steps, has_batch_norm=self._has_batch_norm, **options)
+        return Loader(dataset, batch_size, **options)
+
+    def _has_batch_norm(self) -> bool:
+        return any(buffer.name.endswith("running_mean") for buffer in self._session.prepared.buffers)
+
+    def iterations(self, loader: AnyLoader) -> LoaderLoop:
+        """Return the iterator of a training loop over ``run.loader``."""
+        setting = self._session.setting
+        shares = not setting.alone or self.steps.cursor.shards > 1 or bool(setting.spec.cuts)
+        return LoaderLoop(self.batch_loop, loader, self._session.variables, shares=shares)
+
+    # ---------------------------------------------------------------- values from the script
+
+    def log(self, values: Mapping[str, Any]) -> None:
+        """Record the values of ``run.log`` for the current pass, or outside a pass for the newest step."""
+        self.check()
+        numbers = {name: _number(f"run.log({name}=...)", value) for name, value in values.items()}
+        if self._pass.report is not None:
+            self._pass.report.logged.update(numbers)
+        elif self.batch_loop.batch is not None and self.batch_loop.inner_done:
+            self.steps.history.outer.update(numbers)
+        elif self.batch_loop.batch is not None:
+            raise self.wrong("run.log() before the inner loop: log in the inner loop, or after it in the outer body")
+        elif self.in_epochs and self.steps.applied is not None:  # between two loops over batches
+            self.steps.history.outer.update(numbers)
+            self.steps.report_post_backward(after_loop=True)
+            self.steps.display_values(numbers)
+
+    def waits_for_others(self, call: str) -> bool:
+        """Return whether workers can exchange values now, which is from the first step until training is over.
+
+        Raises LoopError in a pass. `call` names the script's call in that error.
+        """
+        self.check()
+        if self._pass.report is not None:
+            raise self.wrong(f"{call} in a pass: call it in the outer body, or between the loops over batches")
+        steps = self.steps
+        return self.in_epochs and steps.applied is not None and steps.applied >= 0 and not steps.over
+
+    def check_between_steps(self, call: str) -> None:
+        """Raise LoopError for `call` in a pass, before the first step, or outside the loop over epochs."""
+        if not self.waits_for_others(call) and not (self.in_epochs and self.steps.over):
+            is_late = self.position.max_epochs is not None and not self.in_epochs
+            when = "after the end of training" if is_late else "before a first step"
+            raise self.wrong(f"{call} {when}, where workers do not wait for each other: call it in run.epochs()")
+
+    def sum(self, value: Any) -> float:
+        """Return the sum of `value` over all members, for ``run.sum``; NaN once training is over."""
+        number, steps = _number("run.sum()", value), self.steps
+        self.check_between_steps("run.sum()")
+        if steps.over:
+            return math.nan  # the other workers may have left their loops already
+        number = math.fsum(self.gather_slices("run.sum()", number)) if self.context.sliced is not None else number
+        if (known := steps.epoch.recall()) is None:
+            known = {SUM: math.fsum(float(text) for text in steps.gather(repr(number)))}
+            steps.epoch.remember(known)
+        return float(known.get(SUM, math.nan))
+
+    def gather_slices(self, call: str, value: T) -> list[T]:
+        """Return the `value` of each of this worker's slices, for `call`. Warn once if it may cover a placeholder."""
+        if self._pass.had_placeholder and not self._warned_of_placeholder and not self.context.mesh.ranks.rank:
+            self._warned_of_placeholder = True
+            print(f"orch: {PLACEHOLDER.format(call=call)}", file=sys.stderr, flush=True)
+        self._pass.had_placeholder = False
+        return self.context.mesh.gather_slices(call, value)
+
+    def weigh(self, value: Any) -> None:
+        """Set the weight of the current pass, for ``run.weigh``."""
+        self.check()
+        if self._pass.report is None:
+            raise self.wrong("run.weigh() outside a pass: call it in the inner loop, once for each pass")
+        weight = _number("run.weigh()", value)
+        if not 0 <= weight < math.inf:
+            raise self.wrong(f"run.weigh({weight}): give how many samples or tokens the loss averages over, 0 or more")
+        self._pass.report.weight = weight
+
+
+def _whole(name: str, value: Any) -> int:
+    """Return `value` as a non-negative int. Whole floats are accepted, because other trainers store an epoch as 3.0."""
+    number = _number(f"run.epochs({name}=...)", value)
+    if number < 0 or not number.is_integer():
+        raise ConfigurationError(f"run.epochs({name}={value!r}): give a whole number, 0 or more")
+    return int(value)
+
+
+def _number(call: str, value: Any) -> float:
+    try:
+        return float(local_shards.whole(value).detach()) if isinstance(value, torch.Tensor) else float(value)
+    except (TypeError, ValueError, RuntimeError) as error:
+        shape = f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else ""
+        raise ConfigurationError(
+            f"{call} was given a {type(value).__name__}{shape}: give it one number, such as a tensor's mean"
+        ) from error

@@ -1,0 +1,111 @@
+"""Warnings about values that cover one shard or one worker's samples where the script means the whole batch.
+
+The checks change no result. `mean_loss.py` examines the loss of a watched pass, and
+`partial_totals.py` the source of a loop. Every worker runs the checks, and the view's first member prints
+the warnings.
+"""
+
+import sys
+from collections.abc import Hashable
+from inspect import CO_GENERATOR
+from typing import TYPE_CHECKING, Any
+
+from orch_core.contracts.ids import GlobalStep
+from orch_runtime.worker.diagnostics import partial_totals
+from orch_runtime.worker.diagnostics.cross_pass_gradients import Observer, script_frames
+from orch_runtime.worker.diagnostics.mean_loss import Flaw, Reductions
+from orch_runtime.worker.diagnostics.reproducibility import is_watched
+from orch_runtime.worker.loops.passes import PassReport
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.loops.loop_setup import LoopSetup
+
+OF_LOSSES = {
+    Flaw.SUMMED: (
+        "the loss is a sum over samples ({where}), and .grad is the mean over {shards} shards, so it is about "
+        "1/{shards} of the whole batch's gradient. Divide the loss by the number of the pass's samples, len(x). If it "
+        "is a mean over tokens, call run.weigh() with their number"
+    ),
+    Flaw.UNEVEN: (
+        "the loss is a mean over tokens, selected samples or class weights ({where}), but the {shards} shards are "
+        "averaged by their numbers of samples, so .grad differs from the whole batch's gradient. Before "
+        "loss.backward(), call run.weigh() with the number of tokens or the sum of the weights"
+    ),
+    Flaw.COUPLED: (
+        "the loss couples the samples of a batch, as a contrastive loss or a batch statistic does ({where}), but a "
+        "pass sees only one of {shards} shards, so the result depends on their number. Use --shards 1 for the loss of "
+        "the whole batch, or choose batch_size so that one shard has enough samples"
+    ),
+}
+LOSSES = "See Losses that look at more than one sample in docs/training-api.md"
+TOTALS = "See Totals in docs/training-api.md"
+MEANS = {"run.evaluate()": "the evaluation's .means"}
+METRIC_REMEDY = (
+    "Update it in a loop over run.loader() under torch.no_grad(), where each worker gets all samples, or give each "
+    "batch's value to run.log()"
+)
+
+
+class PartialValues:
+    """One worker's checks for losses and totals that cover only part of a batch. Each finding is reported once."""
+
+    def __init__(self, loops: "LoopSetup") -> None:
+        self._loops = loops
+        self._checked: set[Hashable] = set()  # code positions of the loops checked so far
+        self._reported: set[Hashable] = set()
+        self._watched: tuple[Reductions, PassReport] | None = None
+
+    @property
+    def _is_on(self) -> bool:
+        return self._loops.warns_of_partial_values and self._parts > 1
+
+    @property
+    def _parts(self) -> int:
+        """The number of parts in which a batch is computed. For a loss, a slice is like a shard."""
+        return self._loops.steps.cursor.shards * self._loops.context.mesh.slices
+
+    def watch_loss(self, step: GlobalStep, data: Any, said: PassReport | None) -> Observer | None:
+        """Return the observer for the operations of a pass over `data`, if this step is watched."""
+        self._watched = None
+        if not is_watched(step) or not self._is_on or said is None or len(said.part) < 2:
+            return None
+        self._watched = Reductions(data, len(said.part), self._loops.steps.cursor.size), said
+        return self._watched[0].observe
+
+    def end_pass(self) -> None:
+        """Warn about the loss of a watched pass. If the pass called run.weigh(), warn only if it couples samples."""
+        if self._watched is None:
+            return
+        (reductions, said), self._watched = self._watched, None
+        for flaw, where in reductions.found.items():
+            if flaw is Flaw.COUPLED or said.weight is None:
+                text = OF_LOSSES[flaw].format(where=where, shards=self._parts)
+                self._report(flaw, f"{text}. {LOSSES}")
+
+    def check_loop(self, call: str) -> None:
+        """Warn about per-worker totals in the loop that is now fetching samples. `call` is its API, for the message."""
+        if not self._is_on:
+            return
+        path = []
+        for frame in script_frames():
+            path.append(frame)
+            if not frame.f_code.co_flags & CO_GENERATOR:  # skip generators, such as progress bars
+                break
+        place = tuple((id(frame.f_code), frame.f_lasti) for frame in path)
+        if place in self._checked:
+            return
+        self._checked.add(place)
+        totals = partial_totals.find(path, carried=self._loops.steps.carried.variables)
+        partial = f"in the loop over {call}, only this worker's samples are added to"
+        if metrics := ", ".join(str(total) for total in totals if total.is_metric):
+            self._report(
+                metrics, f"{partial} {metrics}, and torchmetrics does not merge them. {METRIC_REMEDY}. {TOTALS}"
+            )
+        if others := ", ".join(str(total) for total in totals if not total.is_metric):
+            remedy = f"Give the values to run.log() and read {MEANS.get(call, 'run.means')}, or use run.sum()"
+            self._report(others, f"{partial} {others}, so each worker gets another result. {remedy}. {TOTALS}")
+
+    def _report(self, finding: Hashable, text: str) -> None:
+        if finding not in self._reported and self._loops.steps.is_first:
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+        self._reported.add(finding)

@@ -1,0 +1,240 @@
+"""The passes of one step on this worker: a forward and backward pass over each shard that is assigned to it.
+
+::
+
+    passes = Passes(...)
+    for shard in passes.run_step():
+        data = passes.begin(shard)
+        ...                             the script's forward and backward pass
+        passes.end()
+    passes.advance_loader()
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from torch import Generator, Tensor
+
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.dataplane.reduce.widening import Weight
+from orch_runtime.local.step_journal import DATA, FORWARD, SYNC
+from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_runtime.worker.loops.loop_guard import LoopGuard
+from orch_runtime.worker.loops.loop_position import AnyLoader, LoopPosition
+from orch_runtime.worker.seeds import pass_seed, seed_all, slice_seed
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
+from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
+from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.worker.step.stopwatch import LOSS, Stopwatch
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.loops.partial_values import PartialValues
+    from orch_runtime.worker.session import Session
+
+
+@dataclass(slots=True)
+class PassReport:
+    """The samples of one pass, and the values and weight that the script reports for it."""
+
+    shard: Shard
+    samples: Sequence[int]
+    part: range = range(0)  # the positions of the samples in the batch
+    logged: dict[str, float] = field(default_factory=dict)
+    weight: float | None = None
+    counted: int = 0  # the number of samples in this process's slice
+    backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
+
+
+class CurrentPass:
+    """The training or evaluation pass that the script is in, if any."""
+
+    def __init__(self, session: "Session", partial_values: "PartialValues") -> None:
+        self._session, self._partial_values = session, partial_values
+        self.report: PassReport | None = None  # None outside a pass
+        self.had_placeholder = False  # some pass had an empty slice; reset by whoever warns of that
+
+    def begin(self, shard: Shard, task: ShardSamples) -> PassReport:
+        """Start the report of a pass, and write the crash note that names its step, shard and samples."""
+        self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
+        self.report.counted = len(task.slice.positions(len(task.samples)))
+        self.had_placeholder |= len(task.samples) < task.slice.of
+        self._session.note(self._session.steps.made, shard, self.report.samples)
+        return self.report
+
+    def end(self) -> None:
+        self._partial_values.end_pass()
+        self.report = None
+
+    def clear_note(self) -> None:
+        """Remove the last pass from the crash note."""
+        self._session.note(None)
+
+    def log_loss(self, loss: Tensor | Sequence[Tensor]) -> None:
+        """Log a scalar `loss` for the current pass, without the loss scale, unless the script has logged a loss."""
+        logged = {LOSS: 0.0} if self.report is None else self.report.logged
+        if LOSS not in logged and isinstance(loss, Tensor) and loss.numel() == 1:
+            logged[LOSS] = float(loss.item()) / self._session.loss_scale
+
+
+@dataclass(frozen=True, slots=True)
+class PassContext:
+    """The long-lived objects that every pass of a worker uses, in training and in evaluation."""
+
+    steps: StepDriver
+    prepared: Prepared
+    seed: int
+    generator: Generator
+    guard: LoopGuard
+    position: LoopPosition
+    current_pass: CurrentPass
+    partial_values: "PartialValues"
+    stopwatch: Stopwatch
+    mesh: LocalMesh
+    sliced: SlicedPasses | None  # None if the worker has one process
+
+    @property
+    def slice(self) -> Slice:
+        """The part of each shard that this process computes."""
+        return Slice(self.mesh.slice, self.mesh.slices)
+
+
+class Passes:
+    """This worker's passes in one training step. `start` is the start of the step's batch in its loop."""
+
+    def __init__(self, context: PassContext, loader: AnyLoader, step: GlobalStep, start: int) -> None:
+        self._context, self._steps, self._loader, self._watch = context, context.steps, loader, context.stopwatch
+        self.step, self.start = step, start
+        self._shards = self._steps.cursor.shards
+        self._bounds = loader.cuts(start, self._shards)
+        self._task: ShardSamples | None = None  # the samples of the current pass
+        self._report: PassReport | None = None
+        self._data_checksum = 0  # a checksum of those samples
+        self.samples_read = 0
+        self.had_gradient = False  # a pass had a gradient
+
+    def run_step(self) -> Iterator[Shard]:
+        """Return an iterator that yields each shard to compute, and then reduces the gradients and applies the step.
+
+        See :meth:`StepDriver.run_step`. Call :meth:`advance_loader` when the iterator is exhausted.
+        """
+        return self._steps.run_step(lambda shard: not self._share(shard))
+
+    def advance_loader(self) -> None:
+        """Move the loader past this batch, after its step is applied."""
+        self._loader.go_past(self._steps.work.gathered)
+
+    def _share(self, shard: Shard) -> float:
+        """Return the shard's weight in the mean: 1 for a shard of average size, 0 for one without samples."""
+        return self._shards * (self._bounds[shard + 1] - self._bounds[shard]) / self._bounds[-1]
+
+    @property
+    def expected(self) -> Shard | None:
+        """The shard that :meth:`run_step` will probably yield first, or None if this worker expects none."""
+        for shard in self._steps.shards_wanted(self._steps.next_step):
+            if self._bounds[shard] < self._bounds[shard + 1]:
+                return shard
+        return None
+
+    def begin(self, shard: Shard) -> Any:
+        """Return the shard's samples, reset buffers and RNG state for its pass, and start to collect its gradients."""
+        work = self._steps.work
+        spare = work.task is not None and work.task.rehearsal and self._loader.is_far  # a joiner must keep up
+        data = self._load(self._loader.task(self.start, self._shards, shard), spare=spare)
+        self.count()
+        work.rehearsed = work.rehearsed and not spare
+        return data
+
+    def load(self, shard: Shard) -> Any:
+        """Return the shard's samples and reset buffers and RNG state, before the shard is known to be assigned here."""
+        return self._load(self._loader.task(self.start, self._shards, shard))
+
+    def load_few(self, *, late: bool = False) -> Any:
+        """Return a minimal batch for an iteration whose gradient is ignored.
+
+        If the script carries values between passes, a whole shard is loaded, because those values have its size. `late`
+        means that the step is already applied and the script has skipped its first samples, so it gets others.
+        """
+        shard = next(shard for shard in map(Shard, range(self._shards)) if self._share(shard))
+        task = self._loader.task(self.start, self._shards, shard)
+        if not self._steps.carried.names:
+            task = replace(task, shard=NO_SHARD, samples=task.samples[-FEW:], slice=UNSLICED)
+        return self._load(task, spare=True, late=late)
+
+    def copy_buffers(self) -> list[Tensor]:
+        return [buffer.tensor.clone() for buffer in self._context.prepared.buffers]
+
+    def put_buffers(self, values: Sequence[Tensor]) -> None:
+        self._context.prepared.reshard()
+        for buffer, value in zip(self._context.prepared.buffers, values, strict=True):
+            buffer.put(value)
+
+    def drop(self) -> None:
+        """Undo :meth:`load` or :meth:`load_few`, because the loaded samples do not count as a pass of this worker."""
+        self._context.prepared.reshard()
+        self._steps.restore_buffers()
+        self._steps.carried.leave()
+        self._context.current_pass.end()
+
+    def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
+        self._watch.enter(DATA)
+        steps, loader = self._steps, self._loader
+        self._task, self._report = task, self._context.current_pass.begin(task.shard, task)
+        if task.shard != NO_SHARD:
+            part = task.slice.read(range(self._bounds[task.shard], self._bounds[task.shard + 1]))
+            self._report.part = range(part[0], part[-1] + 1)
+        if loader.ahead:
+            self._context.position.prefetch()
+        data = loader.load_spare(task, other=late) if spare else loader.load(task)
+        self._data_checksum = loader.taste
+        if not late:
+            steps.restore_buffers()
+        steps.carried.begin_pass(max(task.shard, Shard(0)))
+        seed = slice_seed(pass_seed(self._context.seed, self.step, task.shard), task.slice.number)
+        seed_all(seed, self._context.generator)
+        self._watch.enter(FORWARD)
+        return data
+
+    def count(self, began: float | None = None) -> None:
+        """Start to collect the gradients of the loaded shard, which is now known to be assigned to this worker.
+
+        `began` is the start time of the forward pass, if that began before the shard was assigned.
+        """
+        self._steps.work.began = began or self._steps.work.began
+        self._steps.work.record_data_checksum(self._data_checksum)
+        self._steps.gradients.begin_pass(self._watch.enter_backward, self._steps.overlap_callback(self._weight))
+
+    def _weight(self) -> Weight:
+        """Return the current pass's weight in the mean over the shards, from ``run.weigh`` or its number of samples."""
+        report = self._report
+        assert report is not None
+        if report.weight is None:
+            return Weight(self._share(report.shard))
+        return Weight(report.weight * self._shards / self._bounds[-1], is_explicit=True)
+
+    def watched(self, data: Any) -> AbstractContextManager[object]:
+        """Return the context manager in which the script runs the pass, so that diagnostics can observe it."""
+        observe = self._context.partial_values.watch_loss(self.step, data, self._report)
+        return self._steps.exactness.watch(self.step, data, observe)
+
+    def end(self) -> None:
+        """Contribute the pass's gradients and logged values to the step, even if the script has skipped the pass."""
+        steps, task, report = self._steps, self._task, self._report
+        assert task is not None
+        assert report is not None
+        shard = task.shard
+        self._context.guard.check()
+        gradients = steps.gradients.end_pass()
+        if self._context.sliced is not None:
+            self._context.sliced.merge(report, gradients)
+        weight = None if report.weight is None else self._weight().factor
+        steps.carried.end_pass(shard)
+        steps.exactness.end_pass(shard, gradients)
+        self.had_gradient = self.had_gradient or any(gradient is not None for gradient in gradients)
+        steps.end_pass(shard, gradients, report.logged, self._share(shard), weight)
+        self.samples_read += len(task.samples)
+        self._context.current_pass.end()
+        self._watch.enter(SYNC)

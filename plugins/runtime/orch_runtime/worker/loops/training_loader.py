@@ -1,0 +1,152 @@
+"""The object that ``run.loader`` returns, which replaces a DataLoader and takes the same arguments."""
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    default_collate,
+)
+from torch.utils.data.distributed import DistributedSampler
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Shard
+from orch_runtime.worker.data.loader import Loader
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.loops.loop_position import AnyLoader
+    from orch_runtime.worker.loops.loop_setup import LoopSetup
+
+WHOLE = Shard(0)  # the only shard of a batch that is not divided
+NO_SIZE = "run.loader() needs a batch_size, because all workers share each batch: let the data set give single samples"
+
+
+class TrainingLoader:
+    """A replacement for a DataLoader in which each batch is one training step, shared by all workers.
+
+    Under ``torch.no_grad()`` it is a plain loader: every worker gets all batches whole, and no step runs.
+
+    Args:
+        loops: The loops of this worker's session.
+        dataset: A data set, or a DataLoader whose data set and arguments are taken over.
+        options: The DataLoader arguments that the script has given.
+
+    Raises:
+        ConfigurationError: If an IterableDataset or a DataLoader comes without a batch size.
+    """
+
+    def __init__(self, loops: "LoopSetup", dataset: Any, options: Mapping[str, Any]) -> None:
+        self._loops = loops
+        if isinstance(dataset, DataLoader):
+            dataset, options = dataset.dataset, {**_arguments_of(dataset), **options}
+        if isinstance(dataset, IterableDataset) and "batch_size" not in options:
+            raise ConfigurationError(NO_SIZE)
+        self._dataset, self._options = dataset, {"batch_size": 1, "shuffle": False, **options}
+        self._loader = self._make()
+
+    def _make(self) -> "AnyLoader":
+        return self._loops.make_loader(self._dataset, **self._options)
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> Iterator[Any]:
+        if torch.is_grad_enabled():
+            return self._loops.iterations(self._loader)
+        loader = self._make()
+        return self._read(loader) if isinstance(loader, Loader) else loader.whole_batches(self._loops.epoch)
+
+    def _read(self, loader: Loader) -> Iterator[Any]:
+        """Yield every batch whole, for a loop that does not train, such as one that computes an accuracy."""
+        loader.begin(self._loops.epoch)
+        order, start = loader.order, 0
+        try:
+            while batch := order.batch(start):
+                ahead = range(start, min(start + order.usual * loader.ahead, len(order.samples)), order.usual)
+                loader.expect([(one, WHOLE) for one in ahead if not order.starts and order.batch(one)], 1)
+                yield loader.load(loader.task(start, 1, WHOLE))
+                start = batch.stop
+        finally:
+            loader.close()
+
+    @property
+    def means(self) -> Mapping[str, float]:
+        """The means over the whole batch of the values logged in the last step's passes, equal on all workers.
+
+        Read them after ``loss.backward()`` to get those of the current batch.
+        """
+        self._loops.check()
+        return self._loops.steps.history.means
+
+    @property
+    def is_last(self) -> bool:
+        """Whether the current batch is the last one of the training loop."""
+        return self._loops.position.is_last_batch
+
+    # ---------------------------------------------------------------- attributes of a DataLoader
+
+    @property
+    def dataset(self) -> Any:
+        return self._dataset
+
+    @property
+    def batch_size(self) -> int:
+        """The size of the global batch, which all workers share. A `batch_sampler` is not reflected here."""
+        return int(self._options["batch_size"])
+
+    @property
+    def sampler(self) -> Any:
+        """The script's own sampler, or else a random or sequential one that stands in for orch's sample order."""
+        if (own := self._options.get("sampler")) is not None:
+            return own
+        return (RandomSampler if self._options["shuffle"] else SequentialSampler)(self._dataset)
+
+    @property
+    def batch_sampler(self) -> Any:
+        own = self._options.get("batch_sampler")
+        return BatchSampler(self.sampler, self.batch_size, self.drop_last) if own is None else own
+
+    @property
+    def drop_last(self) -> bool:
+        return bool(self._options.get("drop_last"))
+
+    @property
+    def num_workers(self) -> int:
+        return int(self._options.get("num_workers", 0))
+
+    @property
+    def collate_fn(self) -> Any:
+        return self._options.get("collate_fn") or default_collate
+
+    @property
+    def pin_memory(self) -> bool:
+        return bool(self._options.get("pin_memory"))
+
+
+def _arguments_of(loader: DataLoader[Any]) -> dict[str, Any]:
+    """Return the arguments with which `loader` was built. Raises ConfigurationError if it does not batch."""
+    if loader.batch_sampler is None:
+        raise ConfigurationError("run.loader() was given a DataLoader with batch_size=None: give it a size")
+    found: dict[str, Any] = {
+        "collate_fn": None if loader.collate_fn is default_collate else loader.collate_fn,
+        "num_workers": loader.num_workers,
+        "pin_memory": loader.pin_memory,
+        "persistent_workers": loader.persistent_workers,
+        "worker_init_fn": loader.worker_init_fn,
+    }
+    if loader.batch_size is None:
+        return {**found, "batch_sampler": loader.batch_sampler}
+    found |= {"batch_size": loader.batch_size, "drop_last": loader.drop_last}
+    if isinstance(loader.dataset, IterableDataset):
+        return found
+    match loader.sampler:
+        case RandomSampler(replacement=False, _num_samples=None) | DistributedSampler(shuffle=True):
+            return {**found, "shuffle": True}
+        case SequentialSampler() | DistributedSampler():
+            return {**found, "shuffle": False}
+    return {**found, "sampler": loader.sampler}

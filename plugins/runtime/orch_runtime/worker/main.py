@@ -1,0 +1,302 @@
+"""A worker's entry point: ``python -m orch_runtime.worker.main SCRIPT [ARGS...]`` or ``-m MODULE [ARGS...]``.
+
+The script runs in the main thread as Python itself would run it, beside the control thread. Its outcome becomes a
+report and an exit code: 0, 1 (an error in the script), 2 (a configuration error), 75 (left out of a view) or 130
+(KeyboardInterrupt). If the device has failed, the process aborts instead.
+"""
+
+import atexit
+import logging
+import os
+import signal
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
+
+from orch_core import failpoints, plugins
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_runtime.local import lifeline as lifelines
+from orch_runtime.local import local_ranks, setenv_race, stack_dumps, step_journal
+from orch_runtime.local.own_code import PACKAGES
+from orch_runtime.local.shared_memory import attach
+from orch_runtime.protocol.worker.member import is_failure
+from orch_runtime.worker import device_errors, journal, missing_init, script_errors
+from orch_runtime.worker.device_guard import DeviceGuard
+from orch_runtime.worker.internals import import_hooks
+from orch_runtime.worker.run import attach as attach_run
+from orch_runtime.worker.script_loader import program
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import WorkerSettings, read_settings
+from orch_runtime.worker.sharded.local_rank_thread import LocalRankThread
+from orch_runtime.worker.sharded.lockstep_bridges import FirstRankBridge, OtherRankBridge
+from orch_runtime.worker.view.control_bridge import ControlBridge
+from orch_runtime.worker.view.control_thread import ControlThread, ExitProcess, ignore_signal
+
+LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
+FLUSH_S = 0.2
+NO_FALLBACK = (
+    "orch: --recut-after has cut the batch into {shards} larger shards instead of {full}, and no other worker could "
+    "continue from this point: resume the job without that option, and with --shards {full}"
+)
+
+Control = ControlThread | LocalRankThread
+
+logger = logging.getLogger(__name__)
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run the script as a worker and return the exit code.
+
+    The control thread may exit earlier through :func:`leave`.
+    """
+    try:
+        setting = read_settings()
+        failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), f"{setting.worker}.{setting.local_rank}")
+    except ConfigurationError as error:
+        print(f"orch: {error}", file=sys.stderr, flush=True)
+        return 2
+    _configure_logging()
+    guard = DeviceGuard(setting.slot, setting.devices, os.environ)
+    guard.select()
+    _hold_lifeline()
+    _share_journal()
+    _show_stacks_on_signal(setting)
+    setenv_race.make_safe()
+    ranks = local_ranks.connect(
+        setting.local_rank, setting.spec.procs_per_worker, setting.local_address, setting.local_exits
+    )
+    with _exporting(setting) as flush:
+        bridge, control = _start_control(setting, ranks, lambda code, reason: leave(setting, code, reason, flush))
+        session = Session(setting, bridge, guard)
+        if ranks.size > 1:
+            session.failure_save.start()
+        _set_rank_variables(setting, guard)
+        attach_run(session)
+        if setting.spec.integrations:
+            import_hooks.watch(session.seed_all)
+        code = _execute(setting, control, session, bridge, argv)
+        if isinstance(control, ControlThread):
+            control.update_exit_report()
+        if not code:
+            ranks.await_exits()
+        _end_soon(code)
+    return code
+
+
+def _exporting(setting: WorkerSettings) -> AbstractContextManager[Callable[[], None]]:
+    """Return the context in which telemetry is exported. Only local rank 0 exports, under the worker's name."""
+    if setting.local_rank:
+        return plugins.exporting(None)
+    return plugins.exporting_if_possible(setting.spec, setting.worker, "worker")
+
+
+def _start_control(
+    setting: WorkerSettings, ranks: local_ranks.LocalRanks, exit_process: ExitProcess
+) -> tuple[ControlBridge, Control]:
+    """Start the control thread that this process needs as its worker's only process, as rank 0 or as another rank."""
+    if ranks.rank:
+        replica = OtherRankBridge(setting.spec, ranks)
+        thread = LocalRankThread(setting, replica, ranks, exit_process)
+        thread.start(_signals())
+        ranks.gather("listening", thread.port)
+        return replica, thread
+    bridge = ControlBridge.of(setting.spec) if ranks.size == 1 else FirstRankBridge(setting.spec, ranks)
+    control = ControlThread(setting, bridge, exit_process, tuple(ranks.gather("listening", 0)[1:]))
+    control.start(_signals())
+    return bridge, control
+
+
+def _configure_logging() -> None:
+    """Give the loggers of orch and its plugins their own handler.
+
+    The root logger is left to the script, because `logging.basicConfig` does nothing once it has been configured.
+    """
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
+    level = os.environ.get("ORCH_LOG", "WARNING").upper()
+    for name in {*PACKAGES, *(plugin.package for plugin in plugins.installed().available())}:
+        ours = logging.getLogger(name)
+        ours.handlers, ours.propagate = [handler], False
+        ours.setLevel(level)
+
+
+def _set_rank_variables(setting: WorkerSettings, guard: DeviceGuard) -> None:
+    """Set RANK and LOCAL_RANK, by which some scripts decide which process writes files and which device to use.
+    WORLD_SIZE is not set, because the script does not split any work, and libraries that find it would look for a
+    process group."""
+    rank = setting.place * setting.spec.procs_per_worker + setting.local_rank
+    os.environ["RANK"] = str(rank)
+    device = guard.device
+    os.environ["LOCAL_RANK"] = str(rank if device.type == "cpu" else device.index)
+
+
+def _hold_lifeline() -> None:
+    """Lock the robust mutex through which the agent detects this process's death.
+
+    Call this in the main thread, which ends only with the process.
+    """
+    path = os.environ.pop(lifelines.VARIABLE, "")
+    if not path:
+        return
+    try:
+        lifelines.hold(path)
+    except OSError as error:
+        logger.warning("event=no-lifeline why=%r", str(error))  # the agent detects a death a little later
+
+
+def _share_journal() -> None:
+    """Share the journal of steps with the agent, which exports it to telemetry."""
+    path = os.environ.pop(step_journal.VARIABLE, "")
+    if not path:
+        return
+    try:
+        journal.STEPS.share(attach(path, step_journal.SIZE))
+    except OSError as error:
+        logger.warning("event=no-journal why=%r", str(error))  # charts will lack this worker's steps
+
+
+def _show_stacks_on_signal(setting: WorkerSettings) -> None:
+    if setting.folder is None:
+        return
+    try:
+        stack_dumps.write_on_signal(stack_dumps.path_of(setting.folder, setting.process))
+    except OSError as error:
+        logger.warning("event=no-stacks why=%r", str(error))  # the agent sees that there is no handler
+
+
+def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], None]) -> None:
+    """Flush telemetry and exit the process from the control thread, without unwinding the script.
+
+    If `code` is a failure and the worker has a job folder, `reason` is first recorded there and printed.
+    """
+    if is_failure(code) and setting.folder is not None:
+        failure = Failure(
+            setting.worker, "configuration" if code == 2 else "orch", reason, exit_code=code, at=time.time()
+        )
+        script_errors.write_failure(setting.folder, failure)
+        os.write(2, f"orch: {reason}\n".encode(errors="backslashreplace"))
+    flush()
+    os._exit(code)
+
+
+def _execute(
+    setting: WorkerSettings, control: Control, session: Session, bridge: ControlBridge, argv: Sequence[str]
+) -> int:
+    try:
+        run = program(argv)
+        with missing_init.refused(session):
+            try:
+                run()
+            except SystemExit as error:
+                if error.code not in (None, 0, False):
+                    raise
+        session.settle()
+        local_ranks.current().gather("the end of the script", None)
+    except KeyboardInterrupt:
+        session.failed = True
+        return 130
+    except BaseException as error:  # noqa: BLE001 - whatever the script raises ends here
+        session.failed = True
+        _hand_over_state(session, bridge, error)
+        return _fail(setting, control, session, error)
+    return 0
+
+
+def _hand_over_state(session: Session, bridge: ControlBridge, error: BaseException) -> None:
+    """Serve the state until this worker is replaced, if more shards could avoid the script's `error`; else return."""
+    with bridge as stepper:
+        can_fall_back, plan = stepper.can_fall_back, stepper.plan
+    if not (can_fall_back and device_errors.is_lack_of_memory(error)):
+        return
+    traceback.clear_frames(error.__traceback__)  # they hold the activations
+    session.loops.batch_loop.note_failure(error)
+    steps = session.steps
+    if not steps.is_in_pass or (plan is not None and steps.lone_writer() is None):
+        error.add_note(NO_FALLBACK.format(shards=stepper.shards, full=stepper.full_shards))
+        return
+    print(f"orch: {type(error).__name__} in step {steps.made}: {error}", file=sys.stderr, flush=True)
+    session.note(None)
+    steps.fall_back()
+
+
+def _fail(setting: WorkerSettings, control: Control, session: Session, error: BaseException) -> int:
+    if local_ranks.current().has_lost_one():  # which a collective reports as an exception
+        lost = local_ranks.current().await_kill("this line")
+        if not isinstance(error, LoopError):
+            error.add_note(f"orch: the likely cause is that {lost}")
+    if session.guard is not None:
+        session.guard.exit_if_at_fault(error)
+    at = time.time()
+    script_errors.add_hints(error, session)
+    failure = script_errors.report(error, session, setting.worker, at)
+    if setting.folder is not None:
+        script_errors.write_failure(setting.folder, failure)
+    if isinstance(error, SystemExit) and isinstance(error.code, str):
+        print(error.code, file=sys.stderr)
+    print(script_errors.shown(failure), file=sys.stderr, flush=True)
+    session.save_before_failing(error, lambda: control.fail(failure))
+    time.sleep(FLUSH_S)
+    return failure.exit_code
+
+
+# ---------------------------------------------------------------- signals and the end
+
+
+def _signals() -> socket.socket:
+    """Route SIGTERM to the control thread, and return the socket from which that thread reads signal numbers.
+
+    This works even while the script is in a long C call. A handler that the script installs replaces orch's, and is
+    called as usual.
+    """
+    ours, theirs = socket.socketpair()
+    for end in (ours, theirs):
+        end.setblocking(False)
+    signal.set_wakeup_fd(theirs.fileno(), warn_on_full_buffer=False)
+    signal.signal(signal.SIGTERM, ignore_signal)
+    _ends.append(theirs)
+    return ours
+
+
+_ends: list[socket.socket] = []
+
+
+def _end_soon(code: int) -> None:
+    """Exit with `code` after LINGER_S, in case other threads keep the process alive after the script has ended."""
+    threading.Thread(target=_end_late, args=(code,), name="orch-linger", daemon=True).start()
+
+
+def _end_late(code: int) -> None:
+    time.sleep(LINGER_S)
+    os._exit(code)
+
+
+def _end_now(codes: list[int]) -> None:
+    """Flush the output and exit at once, skipping the C++ destructors of threaded libraries, which may hang.
+
+    This is the last exit handler to run.
+    """
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except (OSError, ValueError):
+            pass
+    os._exit(codes[0] if codes else 1)
+
+
+def enter() -> None:
+    """Run the worker as a program and exit with its exit code."""
+    codes: list[int] = []
+    atexit.register(_end_now, codes)  # the first one that is registered is the last one that runs
+    codes.append(main(sys.argv[1:]))
+    sys.exit(codes[0])
+
+
+if __name__ == "__main__":
+    from orch_runtime.worker.main import enter as _enter  # not from __main__, which will be the script's
+
+    _enter()

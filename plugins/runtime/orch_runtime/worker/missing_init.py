@@ -1,0 +1,203 @@
+"""A check that stops a script that trains without orch, in which every worker would train its own full copy.
+
+An optimizer step before ``orch.init()`` is not proof, because a script may fit something small first. So at that step
+the source of the script and its own modules is searched for a possible call into orch. If there is none, the step is
+refused. Otherwise the script continues, and fails only if it ends without having used orch.
+"""
+
+import ast
+import importlib.util
+import os
+import re
+import sys
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from importlib.machinery import PathFinder
+from pathlib import Path
+from types import FrameType, ModuleType
+
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+import orch_core
+from orch_core import extras, plugins
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
+from orch_runtime.local.own_code import is_orch_module
+from orch_runtime.worker.internals.frame_variables import callers
+from orch_runtime.worker.internals.import_hooks import KIND
+from orch_runtime.worker.session import Session
+
+PROBLEM = "the script trains without orch, so each worker would train a full copy of its own"
+USE_THE_API = (
+    "call `run = orch.init()` and `run.prepare(model, optimizer)`, and loop over `run.epochs(n)` and "
+    "`run.loader(...)`: see docs/quick-start.md"
+)
+_ADAPTED = re.compile(r"\w*Trainer|Accelerator|LightningCLI")  # classes whose adapters call orch.init()
+_DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "Fabric", "deepspeed"}
+_DYNAMIC = {"__import__", "exec", "exec_module", "import_module", "instantiate", "run_module", "run_path"}
+
+
+@contextmanager
+def refused(session: Session) -> Iterator[None]:
+    """Run the script in this context. Raises ConfigurationError if it steps an optimizer and does not use orch."""
+    process, has_adapters = os.getpid(), session.setting.spec.integrations
+    may_begin: bool | None = None  # decided at the first step
+
+    def before_step(*_: object) -> None:
+        nonlocal may_begin
+        if session._begun or os.getpid() != process:
+            return
+        if may_begin is None:
+            may_begin = _may_begin(has_adapters=has_adapters and bool(_adapted()) and not _is_in_unadapted_framework())
+        if not may_begin:
+            raise _refusal(has_adapters=has_adapters)
+
+    with register_optimizer_step_pre_hook(before_step):
+        try:
+            yield
+        except ValueError as error:
+            if session._begun or not _is_from_framework_without_adapter(error, has_adapters=has_adapters):
+                raise
+            raise _refusal(has_adapters=has_adapters) from error
+    if may_begin is not None and not session._begun:
+        raise _refusal(has_adapters=has_adapters)
+
+
+def _adapted() -> set[str]:
+    """Return the frameworks whose adapters are installed."""
+    return {plugin.name for plugin in plugins.installed().available() if plugin.kind == KIND}
+
+
+def _unadapted() -> list[str]:
+    """Return the frameworks for which orch has an adapter that is not installed."""
+    return sorted({name for kind, name in extras.EXTRAS if kind == KIND} - _adapted())
+
+
+def _is_in_unadapted_framework() -> bool:
+    return not _packages(callers(sys._getframe())).isdisjoint(_unadapted())
+
+
+def _is_from_framework_without_adapter(error: ValueError, *, has_adapters: bool) -> bool:
+    """Return whether `error` comes from a framework that has no active adapter and mistook RANK for torchrun.
+
+    Such a framework fails in `init_process_group`, before any optimizer step.
+    """
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if not any(frame.f_code.co_name == "init_process_group" for frame in frames):
+        return False
+    return not _packages(frames).isdisjoint({*_unadapted(), *(() if has_adapters else _adapted())})
+
+
+def _packages(frames: Iterable[FrameType]) -> set[str]:
+    return {str(frame.f_globals.get("__name__")).partition(".")[0] for frame in frames}
+
+
+def _refusal(*, has_adapters: bool) -> ConfigurationError:
+    """Return the error for a script that trains without orch.
+
+    Many scripts for torchrun train alone if WORLD_SIZE is missing, so only their source shows what they are for.
+    """
+    used, _ = _names()
+    return (NeedsTorchrun if used & _DISTRIBUTED else ConfigurationError)(_message(has_adapters=has_adapters))
+
+
+def _message(*, has_adapters: bool) -> str:
+    if missing := [name for name in _unadapted() if name in sys.modules]:
+        remedy = plugins.missing(KIND, missing[0])
+    elif not has_adapters and any(name in sys.modules for name in _adapted()):
+        remedy = "leave out --no-integrations"
+    else:
+        return f"{PROBLEM}: {USE_THE_API}"
+    return f"{PROBLEM}. If it uses a Trainer or an Accelerator, {remedy}. Otherwise {USE_THE_API}"
+
+
+def _may_begin(*, has_adapters: bool) -> bool:
+    """Return whether the script may still call ``orch.init()``, by itself or through an adapter."""
+    modules = [module for module in [*sys.modules.values()] if type(module) is ModuleType]
+    if any(_has_imported_init(module) for module in modules):
+        return True
+    if not vars(sys.modules["__main__"]).get("__file__"):
+        return True
+    used, defined = _names()
+    if {"orch_core", "init"} <= used or used & _DYNAMIC:
+        return True
+    return has_adapters and any(_ADAPTED.fullmatch(name) for name in used - defined)
+
+
+def _names() -> tuple[set[str], set[str]]:
+    """Return the names that the script and its own modules use, and their classes that extend no adapted class."""
+    main = vars(sys.modules["__main__"])
+    used: set[str] = set()
+    defined: set[str] = set()
+    for tree in _sources(Path(main.get("__file__") or ""), main.get("__package__") or "", set()):
+        for node in ast.walk(tree):
+            match node:
+                case ast.Name(name) | ast.Attribute(_, name) | ast.ImportFrom(str(name)) | ast.alias(name):
+                    used.update(name.split("."))
+                case ast.ClassDef(name) if not any(_ADAPTED.search(ast.unparse(base)) for base in node.bases):
+                    defined.add(name)
+    return used, defined
+
+
+def _has_imported_init(module: ModuleType) -> bool:
+    """Return whether a module other than the script and orch itself has imported orch."""
+    names = vars(module)
+    if str(names.get("__name__")).startswith(("orch_", "__main__")):
+        return False
+    return any(value is orch_core or value is orch_core.init for value in [*names.values()])
+
+
+def _sources(path: Path, package: str, seen: set[Path]) -> Iterator[ast.Module]:
+    """Yield the syntax trees of a file and of the modules that it imports anywhere, without importing them.
+
+    Of installed libraries only those that mention orch are included.
+    """
+    if path in seen:
+        return
+    seen.add(path)
+    try:
+        source = path.read_bytes()
+        is_library = len(seen) > 1 and not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+        if is_library and b"orch_core" not in source:
+            return
+        tree = ast.parse(source)
+    except (OSError, SyntaxError, ValueError):
+        return
+    yield tree
+    for name in _imported(tree, package):
+        for file, inner in _files(name):
+            yield from _sources(file, inner, seen)
+
+
+def _imported(tree: ast.Module, package: str) -> Iterator[str]:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.level <= len(package.split(".")) * bool(package):
+            module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
+            yield from (f"{module}.{alias.name}" for alias in node.names)
+
+
+def _files(name: str) -> Iterator[tuple[Path, str]]:
+    """Yield the source files that an import of this dotted name runs, each with its package."""
+    first, *others = name.split(".")
+    if is_orch_module(first):
+        return
+    try:
+        spec = importlib.util.find_spec(first)
+    except (ImportError, ValueError):
+        return
+    while spec is not None:
+        if spec.origin is not None and spec.origin.endswith(".py") and not _is_standard(spec.origin):
+            yield Path(spec.origin), spec.parent or ""
+        folders = spec.submodule_search_locations
+        if not others or folders is None:
+            return
+        found = PathFinder.find_spec(others[0], [*folders])
+        if found is not None:
+            found.name = f"{spec.name}.{others[0]}"
+        spec, others = found, others[1:]
+
+
+def _is_standard(file: str) -> bool:
+    return file.startswith(os.path.dirname(os.__file__)) and "-packages" not in file

@@ -1,0 +1,285 @@
+"""Conversion of another run's checkpoint into a training state for the current script.
+
+The script may have changed since the checkpoint, and so may PyTorch. Within one run, a state is restored exactly. Here,
+objects load it as their `load_state_dict` would, and whatever does not fit is refused.
+
+Three values are known for each option: what the script sets now, what it set when the checkpoint's run began
+(:mod:`orch_runtime.worker.resume.initial_hyperparameters`), and what the checkpoint holds, which schedulers and loops
+may have changed. If the first two are equal, the checkpoint's value is used, otherwise the script's. Every departure
+from the checkpoint is reported to the user.
+
+The script's objects are only loaded temporarily. The result is a state that is installed and sent like any other.
+"""
+
+import re
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.checkpoint.storage_format import Stored, described
+from orch_runtime.worker.resume.initial_hyperparameters import changed, describe_change, has_options_in_state
+from orch_runtime.worker.resume.load_optimizer import LoadedGroup, load_saved, loaded_temporarily
+from orch_runtime.worker.resume.lr_schedules import ScheduleState, plain, resume_schedules, schedulers_of
+from orch_runtime.worker.resume.saved_state import Options, SavedOptimizer, SavedState
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.capture import Start, capture, value_of, without_params
+from orch_runtime.worker.state.digests import raw
+from orch_runtime.worker.state.packing import Frozen
+from orch_runtime.worker.state.prepared import EXTRA_STATE, Prepared
+
+ADVICE = "run the script that has written it, or begin anew without --resume"
+OLD = (
+    "the checkpoint was written by an older version of orch, which did not note what the script had set: where your "
+    "script now sets another learning rate, or another option of an optimizer or a scheduler, the checkpoint's stays "
+    "in force"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Fitted:
+    """A checkpoint's state after adaptation to the current script, with `messages` about what was changed."""
+
+    state: Blob
+    messages: Sequence[str]
+    optimizers: Sequence[tuple[ScheduleState, Sequence[LoadedGroup]]]
+
+    def remarks(self, prepared: Prepared) -> list[str]:
+        """Return all messages about departures from the checkpoint, including those about optimizer options.
+
+        Call this just before the state is installed, because it compares against the optimizers' current options.
+        """
+        found = [*self.messages]
+        for optimizer, (schedule, groups) in zip(prepared.optimizers, self.optimizers, strict=True):
+            for group, present in zip(groups, optimizer.param_groups, strict=False):
+                found += group.remarks(type(optimizer).__name__, schedule, present)
+        return [*dict.fromkeys(found)]
+
+
+def fitted(prepared: Prepared, stored: Stored) -> Fitted:
+    """Adapt the checkpoint `stored` to the prepared objects. Raise ConfigurationError at the first mismatch."""
+    before = SavedState(stored)
+    messages = [] if before.options is not None else [OLD]
+    match = counterparts(prepared.named_others(), before.others)
+    try:
+        parameters, buffers = _weights(prepared, before, messages)
+        requires_grad, grads = _trained(prepared, before, messages)
+        with ExitStack() as trials:
+            for optimizer in prepared.optimizers:
+                trials.enter_context(loaded_temporarily(optimizer))
+            optimizers = [_optimizer(prepared, i, before, match, messages) for i in range(len(prepared.optimizers))]
+            schedulers = {name: state for schedule, _ in optimizers for name, state in schedule.states.items()}
+            others = [*_others(prepared, before, match, schedulers, messages), *_kept(prepared, before, messages)]
+            options = [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers]
+            resting = [name for name, module in prepared.modules if not module.training] or before.resting
+            frozen = Frozen.of(others, prepared.sharded_like)
+            omitted = [
+                at for at, name in enumerate(prepared.names) if name in before.omitted_grads and requires_grad[at]
+            ]
+            start = Start(buffers, grads, requires_grad, resting, options, frozen, omitted, before.habit)
+            captured = capture(prepared, start)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"your script cannot resume from checkpoint {stored.name}: {error}") from error
+    # Keep the tensors on the CPU: the device has no room for a second optimizer state.
+    tensors = [*parameters, *(tensor.cpu() for tensor in captured.tensors[len(parameters) :])]
+    for packed, (_, groups) in zip(captured.header["optimizers"], optimizers, strict=True):
+        packed["mine"] = [group.mine for group in groups] or [()] * len(packed["groups"])
+    return Fitted(Blob(captured.header, tensors), messages, optimizers)
+
+
+def _weights(prepared: Prepared, before: SavedState, messages: list[str]) -> tuple[list[Tensor], list[Tensor]]:
+    """Return the values that the parameters and the buffers get from the checkpoint, adding messages to `messages`."""
+    persistent = {name for model in prepared.layout() for name in model.values()}
+
+    def value(name: str, here: Tensor) -> Tensor:
+        there = before.model.get(name)
+        if there is None or there.shape != local_shards.local(here).shape:
+            raise _other_model(name, there, here)
+        if there.dtype != here.dtype:
+            kinds = [str(tensor.dtype).removeprefix("torch.") for tensor in (there, here)]
+            messages.append(f"{kinds[0]} weights become {kinds[1]}, which your model has now")
+        return there.to(here.dtype)
+
+    def buffer(name: str, here: Tensor) -> Tensor:
+        """Return a buffer's value. A non-persistent one is restored only if the script still initializes it alike."""
+        there = before.model.get(name)
+        noted = None if before.options is None else before.options["buffers"].get(name)
+        is_same = noted in (None, zlib.crc32(raw(here)))
+        if name in persistent:
+            found = value(name, here)
+            if not is_same and zlib.crc32(raw(found)) == noted:  # training does not change it
+                messages.append(
+                    f"buffer {name} stays as in the checkpoint, although your script now gives it another value"
+                )
+            return found
+        if there is None or (there.shape, there.dtype) != (here.shape, here.dtype) or not is_same:
+            return here.clone()
+        return there
+
+    parameters = [value(name, p) for name, p in zip(prepared.names, prepared.parameters, strict=True)]
+    buffers = [buffer(one.name, one.tensor) for one in prepared.buffers]
+    here = {*prepared.names, *(one.name for one in prepared.buffers)}
+    for name, there in before.model.items():
+        if name in before.persistent and name not in here:
+            raise _other_model(name, there, None)
+    return parameters, buffers
+
+
+def _trained(prepared: Prepared, before: SavedState, messages: list[str]) -> tuple[list[bool], list[Tensor | None]]:
+    """Return each parameter's `requires_grad` flag and leftover `.grad` for the resumed run."""
+    found, anew = [], []
+    for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
+        own = parameter.requires_grad
+        saved, left = before.trained.get(name, (own, None))
+        if before.options is not None and own == (name in before.options["frozen"]) and own != saved:
+            anew.append(f"{name} is {'trained' if own else 'frozen'} now, as your script sets it")
+            saved, left = own, None
+        found.append((saved, left))
+    if anew:
+        messages.append(f"{anew[0]}{f' (and {len(anew) - 1} more)' if len(anew) > 1 else ''}")
+    return [saved for saved, _ in found], [left for _, left in found]
+
+
+def _optimizer(
+    prepared: Prepared, index: int, before: SavedState, match: Mapping[str, str | None], messages: list[str]
+) -> tuple[ScheduleState, list[LoadedGroup]]:
+    """Load optimizer `index` temporarily from the checkpoint, and return its schedule state and parameter groups."""
+    optimizer = prepared.optimizers[index]
+    schedulers, kind = schedulers_of(prepared, optimizer), type(optimizer).__name__
+    members = [[prepared.name_of[id(parameter)] for parameter in group["params"]] for group in optimizer.param_groups]
+    saved = _saved_of({name for names in members for name in names}, before, index)
+    if saved is None:
+        messages.append(f"{kind} begins anew, because the checkpoint has no state of its parameters")
+        return ScheduleState({name: scheduler.state_dict() for name, scheduler in schedulers.items()}), []
+    had = [match[name] for name in schedulers] if saved.initial is None else saved.initial.schedules
+    schedule = resume_schedules(
+        prepared, optimizer, [before.others[name] for name in had if name is not None], saved.initial
+    )
+    groups = load_saved(prepared, optimizer, saved, before, schedule)
+    if [group.members for group in groups] != [group.members for group in saved.groups]:
+        messages.append(f"{kind} has the parameter groups that your script makes now")
+    return schedule, groups
+
+
+def _saved_of(members: set[str], before: SavedState, index: int) -> SavedOptimizer | None:
+    """Return the saved optimizer that shares the most parameters with `members`, or None if none shares any.
+
+    Optimizers have no names, and their order may have changed. `index` only breaks ties.
+    """
+    shared = [(len(members & saved.members), at == index, saved) for at, saved in enumerate(before.optimizers)]
+    count, _, saved = max(shared, key=lambda row: row[:2], default=(0, False, None))
+    return saved if count else None
+
+
+def _others(
+    prepared: Prepared,
+    before: SavedState,
+    match: Mapping[str, str | None],
+    schedulers: Mapping[str, Any],
+    messages: list[str],
+) -> Iterator[tuple[str, Any]]:
+    """Yield the name and state of each prepared object other than models and optimizers.
+
+    `schedulers` holds the states that were already determined for learning rate schedulers.
+    """
+    for name, other in prepared.named_others().items():
+        there = match[name]
+        if name in schedulers:
+            yield name, schedulers[name]
+        elif there is None:
+            if name.startswith(EXTRA_STATE):
+                raise ConfigurationError(f"it has no {name}; {ADVICE}")
+            messages += _missing(prepared, name)
+            yield name, other.state_dict()
+        elif has_options_in_state(other):
+            noted = {} if before.options is None else before.options["others"].get(there, {})
+            yield name, _adapted(name, other.state_dict(), before.others[there], noted, messages)
+        else:
+            yield name, before.others[there]
+    for name in sorted(before.others.keys() - {*match.values()}):
+        if name.startswith(EXTRA_STATE):
+            raise ConfigurationError(f"your model has no {name}; {ADVICE}")
+        if not name.startswith("keep("):
+            messages.append(f"{name} is left out, because your script does not prepare it")
+
+
+def _adapted(name: str, own: Options, saved: Options, noted: Options, messages: list[str]) -> Options:
+    """Merge an object's saved state with the options that the script has changed from their initial values `noted`."""
+    if not own or not saved:  # a disabled GradScaler
+        messages += [f"{name} begins anew, because it was switched off"] if own else []
+        return own
+    anew = changed(own, noted)
+    for key, value in anew.items():
+        if not key.startswith("_") and plain(value) != plain(saved.get(key)):
+            messages.append(describe_change(name, key, value, saved.get(key)))
+    return {**own, **saved, **anew}
+
+
+def _kept(prepared: Prepared, before: SavedState, messages: list[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the label and the resumed value of each object that the script passed to ``run.keep``."""
+    for name, obj in sorted(prepared.kept.items()):
+        own, label = value_of(obj), f"keep({name})"
+        if label not in before.others:
+            messages += _missing(prepared, label)
+            yield label, own
+            continue
+        saved = before.others[label]
+        if any(isinstance(own, kind) != isinstance(saved, kind) for kind in (dict, list, Tensor)):
+            raise ConfigurationError(f"{label} is a {type(own).__name__}, and was a {type(saved).__name__}")
+        if isinstance(own, Tensor) and own.shape != saved.shape:
+            raise ConfigurationError(f"{label} has the shape {tuple(own.shape)}, and had {tuple(saved.shape)}")
+        noted = None if before.options is None else before.options["kept"].get(name)
+        yield label, _with_new_keys(obj, own, saved, noted)
+    for label in before.others:
+        if label.startswith("keep(") and label[5:-1] not in prepared.kept:
+            messages.append(f"{label} is left out, because your script does not keep it")
+
+
+def _missing(prepared: Prepared, name: str) -> list[str]:
+    """Return the message about an object that the checkpoint lacks, unless the script does not know that object."""
+    return [] if name in prepared.internal else [f"{name} begins anew, because the checkpoint has none"]
+
+
+def _with_new_keys(obj: Any, own: Any, saved: Any, noted: Sequence[str] | None) -> Any:
+    """Return the saved value of a kept object, plus the keys that the script has newly added to it.
+
+    Keys that training removed do not come back. `noted` lists the keys that the object had initially, if they are
+    known.
+    """
+    if callable(getattr(obj, "load_state_dict", None)) or not isinstance(own, dict):
+        return saved
+    if noted is None:
+        if isinstance(obj, dict):
+            return saved
+        noted = ()  # an object loses no attributes
+    new = {key: value for key, value in own.items() if key not in saved and str(key) not in noted}
+    return {**saved, **new} if new else saved
+
+
+def counterparts(here: Iterable[str], there: Iterable[str]) -> dict[str, str | None]:
+    """Match each prepared object's name to its name in the checkpoint, or to None, by class and order.
+
+    Objects are numbered across all classes, so the numbers may differ: the second GradScaler matches the second
+    GradScaler.
+    """
+    left = defaultdict[str, list[str]](list)
+    for name in there:
+        left[_kind_of(name)].append(name)
+    return {name: left[_kind_of(name)].pop(0) if left[_kind_of(name)] else None for name in here}
+
+
+def _kind_of(name: str) -> str:
+    return name if name.startswith(EXTRA_STATE) else re.sub(r" \d+$", "", name)
+
+
+def _other_model(name: str, there: Tensor | None, here: Tensor | None) -> ConfigurationError:
+    return ConfigurationError(
+        f"it is of another model: {name} is {described(there)} in the checkpoint and {described(here)} in your script; "
+        f"{ADVICE}"
+    )

@@ -1,0 +1,71 @@
+"""The options that a script sets before its loops begin: learning rates, weight decay, schedules, frozen layers.
+
+Every checkpoint records them as JSON. A resumed job can therefore distinguish a value that was edited in the script
+from one that training has changed: see :mod:`orch_runtime.worker.resume.adapt_state`.
+"""
+
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler
+
+from orch_runtime.worker.resume.lr_schedules import counts_steps, plain, schedulers_of, settings_of
+from orch_runtime.worker.state.capture import without_params
+from orch_runtime.worker.state.digests import raw
+from orch_runtime.worker.state.prepared import Prepared
+
+MOST_KEYS = 1000
+
+
+def options_of(prepared: Prepared) -> dict[str, Any]:
+    """Return the initial options of the prepared objects as JSON. Call this before any training."""
+    return {
+        "optimizers": [
+            {
+                "kinds": kinds_of(optimizer),
+                "groups": [
+                    [[prepared.name_of[id(parameter)] for parameter in group["params"]], plain(without_params(group))]
+                    for group in optimizer.param_groups
+                ],
+                "schedules": {name: settings_of(s) for name, s in schedulers_of(prepared, optimizer).items()},
+            }
+            for optimizer in prepared.optimizers
+        ],
+        "others": {
+            n: plain(other.state_dict()) for n, other in prepared.named_others().items() if has_options_in_state(other)
+        },
+        "frozen": [name for name, p in zip(prepared.names, prepared.parameters, strict=True) if not p.requires_grad],
+        "buffers": {buffer.name: zlib.crc32(raw(buffer.tensor)) for buffer in prepared.buffers},
+        "kept": {name: keys_of(obj) for name, obj in prepared.kept.items()},
+    }
+
+
+def has_options_in_state(other: Any) -> bool:
+    """Return whether `other` is a GradScaler or a metric-driven scheduler, whose state mixes options and history."""
+    return isinstance(other, LRScheduler | torch.amp.GradScaler) and not counts_steps(other)
+
+
+def kinds_of(optimizer: torch.optim.Optimizer) -> list[str]:
+    """Return the names of an optimizer's class and its optimizer base classes, whose states are compatible."""
+    found = [kind.__name__ for kind in type(optimizer).__mro__ if issubclass(kind, torch.optim.Optimizer)][:-1]
+    # AdamW subclasses Adam only from torch 2.7
+    return [*found, "Adam"] if "AdamW" in found and "Adam" not in found else found
+
+
+def changed(own: Mapping[str, Any], initial: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options in `own` that differ from `initial`, their JSON values when the checkpoint's run began."""
+    return {key: value for key, value in own.items() if key in initial and plain(value) != initial[key]}
+
+
+def describe_change(who: str, key: str, value: Any, before: Any, why: str = "") -> str:
+    """Return the message that `who` resumes with `value` for the option `key`, instead of the checkpoint's `before`."""
+    now, then = (f"{one:.6g}" if type(one) is float else one for one in (plain(value), plain(before)))
+    return f"{who} goes on with {key} {now}, {why or 'as your script sets it now'}; the checkpoint has {then}"
+
+
+def keys_of(kept: Any) -> list[str] | None:
+    """Return the keys or attribute names of a kept object, or None if there are so many that they must be data."""
+    keys = kept if isinstance(kept, dict) else getattr(kept, "__dict__", ())
+    return [str(key) for key in keys] if len(keys) <= MOST_KEYS else None

@@ -1,0 +1,165 @@
+"""Detection of edited learning rate schedules on resume, and fast-forwarding of the new schedule.
+
+A scheduler's `state_dict()` mixes its constructor arguments with its progress, and its rates depend on all earlier
+steps. So after the script has changed, the only way to find the state of a schedule is to step through it again.
+"""
+
+import inspect
+import math
+import warnings
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeGuard
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
+
+from orch_runtime.worker.resume.saved_state import InitialOptions, Options
+from orch_runtime.worker.state.packing import copied
+from orch_runtime.worker.state.prepared import Prepared
+
+SCHEDULED = ("lr", "momentum", "betas")  # the options of a parameter group that PyTorch's schedulers change
+_PROGRESS = ("last_epoch", "_step_count", "_last_lr", "_is_initial", "_get_lr_called_within_step", "T_cur", "T_i")
+
+
+def schedulers_of(prepared: Prepared, optimizer: torch.optim.Optimizer) -> dict[str, LRScheduler]:
+    """Return the step-driven schedulers of `optimizer`, keyed by their names in a captured state."""
+    others = prepared.named_others().items()
+    return {name: other for name, other in others if counts_steps(other) and other.optimizer is optimizer}
+
+
+def counts_steps(other: Any) -> TypeGuard[LRScheduler]:
+    """Return whether `other` is a scheduler whose `step()` needs no argument, unlike that of `ReduceLROnPlateau`."""
+    if not isinstance(other, LRScheduler):
+        return False
+    takes = inspect.signature(other.step).parameters.values()
+    starred = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+    return all(one.default is not inspect.Parameter.empty or one.kind in starred for one in takes)
+
+
+def plain(value: Any) -> Any:
+    """Convert `value` to what a JSON round trip would give, for comparison. Other objects become their class name."""
+    match value:
+        case None | bool() | int() | str():
+            return value
+        case float():
+            return value if math.isfinite(value) else repr(value)
+        case Tensor() if value.numel() == 1:
+            return plain(value.item())
+        case np.generic():
+            return plain(value.item())
+        case Mapping():
+            return {str(key): plain(item) for key, item in value.items()}
+        case list() | tuple():
+            return [plain(item) for item in value]
+    return type(value).__name__
+
+
+def settings_of(scheduler: LRScheduler) -> Any:
+    """Return a scheduler's class name and settings as JSON, leaving out its progress. Functions are not captured."""
+    found = {key: plain(value) for key, value in scheduler.state_dict().items() if key not in _PROGRESS}
+    found["kind"] = type(scheduler).__name__
+    if "_schedulers" in found:
+        found["_schedulers"] = [settings_of(inner) for inner in getattr(scheduler, "_schedulers", ())]
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleState:
+    """The state in which an optimizer's learning rate schedulers resume."""
+
+    states: Mapping[str, Options]  # scheduler states, by their names in the current script
+    options: Sequence[Options] = ()  # the scheduled options of each parameter group; (): use the checkpoint's
+    where: str = ""  # the schedule's position, as a phrase for messages
+
+
+def resume_schedules(
+    prepared: Prepared, optimizer: torch.optim.Optimizer, saved: Sequence[Options], initial: InitialOptions | None
+) -> ScheduleState:
+    """Return the state in which the optimizer's schedulers resume, given their `saved` states.
+
+    If the script has changed the schedule, the new one is advanced by the same number of steps, as if it had always
+    been used. Call this inside `loaded_temporarily`, with schedulers that have not been stepped.
+    """
+    schedulers = schedulers_of(prepared, optimizer)
+    if not _is_new([*schedulers.values()], optimizer, saved, initial):
+        return ScheduleState(dict(zip(schedulers, saved, strict=True)))
+    steps = [*map(_steps_of, saved), *(0 for _ in schedulers)][: len(schedulers)]
+    states = dict(zip(schedulers, _fast_forward([*schedulers.values()], steps), strict=True))
+    where = f"which the schedule that your script sets now has after {max(steps)} steps" if steps else ""
+    return ScheduleState(states, [*map(_scheduled, optimizer.param_groups)], where)
+
+
+def _is_new(
+    schedulers: Sequence[LRScheduler],
+    optimizer: torch.optim.Optimizer,
+    saved: Sequence[Options],
+    initial: InitialOptions | None,
+) -> bool:
+    """Return whether the script's schedule for `optimizer` differs from the one in the checkpoint."""
+    if len(schedulers) != len(saved):
+        return True
+    if initial is None:
+        return any(len(state["_last_lr"]) != len(optimizer.param_groups) for state in saved)
+    if not schedulers:
+        return False
+    now = [plain(_scheduled(group)) for group in optimizer.param_groups]
+    then = [_scheduled(group.options) for group in initial.groups]
+    if now != then or _differ([*map(settings_of, schedulers)], [*initial.schedules.values()]):
+        return True
+    return any(map(_returns_another_rate, schedulers, saved))
+
+
+def _returns_another_rate(scheduler: Any, saved: Options) -> bool:
+    """Return whether the function of a `LambdaLR` now gives a different rate for the saved step.
+
+    Functions are not part of a state, but the last rate is. Callable objects are not called: they may count their
+    calls, and their attributes are in the state.
+    """
+    if any(map(_returns_another_rate, getattr(scheduler, "_schedulers", ()), saved.get("_schedulers", ()))):
+        return True
+    step = saved.get("last_epoch", 0)
+    if not isinstance(scheduler, LambdaLR) or step < 1:
+        return False
+    rows = zip(scheduler.lr_lambdas, saved["lr_lambdas"], saved["base_lrs"], saved["_last_lr"], strict=True)
+    return any(plain(base * function(step)) != plain(rate) for function, held, base, rate in rows if not held)
+
+
+def _scheduled(group: Mapping[str, Any]) -> Options:
+    return {key: group[key] for key in SCHEDULED if key in group}
+
+
+def _differ(one: Any, other: Any) -> bool:
+    """Return whether two results of :func:`settings_of` differ.
+
+    Attributes that only one side has are ignored, because they vary between PyTorch versions.
+    """
+    match one, other:
+        case dict(), dict():
+            return any(_differ(one[key], other[key]) for key in one.keys() & other.keys())
+        case list(), list():
+            return len(one) != len(other) or any(map(_differ, one, other))
+    return bool(one != other)
+
+
+def _steps_of(state: Mapping[str, Any]) -> int:
+    """Return how often a scheduler was stepped, given its `state_dict()`."""
+    inner: Iterable[Mapping[str, Any]] = state.get("_schedulers", ())
+    return int(state["last_epoch"]) if "last_epoch" in state else max(map(_steps_of, inner), default=0)
+
+
+def _fast_forward(schedulers: Sequence[LRScheduler], steps: Sequence[int]) -> list[Options]:
+    """Step each fresh scheduler the given number of times, return the states reached, and reset the schedulers."""
+    before = [copied(scheduler.state_dict()) for scheduler in schedulers]
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # torch warns that the optimizer is not stepped, as intended
+        for step in range(max(steps, default=0)):
+            for scheduler, count in zip(schedulers, steps, strict=True):
+                if step < count:
+                    scheduler.step()
+    reached = [copied(scheduler.state_dict()) for scheduler in schedulers]
+    for scheduler, state in zip(schedulers, before, strict=True):
+        scheduler.load_state_dict(state)
+    return reached

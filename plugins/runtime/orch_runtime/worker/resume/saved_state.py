@@ -1,0 +1,105 @@
+"""The contents of another run's checkpoint, unpacked for :mod:`orch_runtime.worker.resume.adapt_state`."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_runtime.local.parameter_names import bare, true_names
+from orch_runtime.worker.accelerator import present
+from orch_runtime.worker.checkpoint.storage_format import Stored
+from orch_runtime.worker.sharded.local_shards import sharded_like
+from orch_runtime.worker.state.packing import unpack
+from orch_runtime.worker.state.prepared import EXTRA_STATE
+
+Options = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """An optimizer's parameter group: the names of its parameters, and its options."""
+
+    members: Sequence[str]
+    options: Options
+
+
+@dataclass(frozen=True, slots=True)
+class InitialOptions:
+    """The settings that the script gave an optimizer when the checkpoint's run began, as JSON values."""
+
+    kinds: Sequence[str]
+    groups: Sequence[Group]
+    schedules: Mapping[str, Any]  # the settings of each of its schedulers
+
+
+@dataclass(frozen=True, slots=True)
+class SavedOptimizer:
+    """One optimizer's parameter groups and state, as stored in a checkpoint."""
+
+    groups: Sequence[Group]
+    state: Mapping[str, Any]  # by parameter name
+    own: Options | None  # replaces `state` if the optimizer overrides state_dict(), which numbers parameters
+    initial: InitialOptions | None  # None: written by an older version of orch, which did not record this
+
+    @property
+    def members(self) -> set[str]:
+        """The names of its parameters."""
+        return {name for group in self.groups for name in group.members}
+
+
+class SavedState:
+    """The unpacked weights, optimizers and other objects of a checkpoint, with wrapper prefixes removed from names."""
+
+    def __init__(self, stored: Stored) -> None:
+        state = stored.snapshot.state
+        self._tensors = list(state.tensors)
+        for index, parameter in stored.like.items():
+            if index >= len(stored.model):  # the weights stay plain, and on the CPU
+                self._tensors[index] = sharded_like(self._tensors[index], parameter)
+        self._true_names = true_names(stored.model)
+        self.model: Mapping[str, Tensor] = {self._true_names[name]: tensor for name, tensor in stored.model.items()}
+        in_state_dicts = {name for model in stored.facts["models"] for name in model.values()}
+        self.persistent = {self._true_names[name] for name in self._true_names if name in in_state_dicts}
+        self.resting: list[str] = state.header.get("eval", [])  # older checkpoints lack it
+        flags = zip(state.header["requires_grad"], state.header["grads"], strict=True)
+        self.trained: Mapping[str, tuple[bool, Tensor | None]] = {
+            name: (requires_grad, None if left is None else self._tensors[left])
+            for name, (requires_grad, left) in zip(self.model, flags, strict=False)  # parameters come first
+        }
+        names = [*self.model]
+        self.omitted_grads = {names[position] for position in state.header.get("omitted_grads", ())}
+        self.habit: str = state.header.get("old_grads_are", "")
+        arrived = self._tensors[state.header["others_from"] :]
+        self.others = {
+            _true_name(name): unpack(packed, arrived, there=present())
+            for name, packed in state.header["others"].items()
+        }
+        # initial options; None in older checkpoints
+        self.options: Mapping[str, Any] | None = stored.facts.get("options")
+        self.optimizers = [self._optimizer(index, packed) for index, packed in enumerate(state.header["optimizers"])]
+
+    def _optimizer(self, index: int, packed: Mapping[str, Any]) -> SavedOptimizer:
+        initial = None
+        if self.options is not None:
+            noted = self.options["optimizers"][index]
+            initial = InitialOptions(noted["kinds"], self._groups(noted["groups"]), noted["schedules"])
+        return SavedOptimizer(
+            groups=self._groups([members, unpack(options, self._tensors)] for members, options in packed["groups"]),
+            state={self._true_names[name]: unpack(held, self._tensors) for name, held in packed.get("state", ())},
+            own=unpack(packed["own"], self._tensors) if "own" in packed else None,
+            initial=initial,
+        )
+
+    def dtype(self, name: str) -> torch.dtype:
+        return self.model[name].dtype
+
+    def _groups(self, rows: Iterable[Any]) -> list[Group]:
+        return [Group([self._true_names.get(name, name) for name in members], options) for members, options in rows]
+
+
+def _true_name(other: str) -> str:
+    """Remove wrapper prefixes from the module path in the name of a module's extra state. Other names are unchanged."""
+    path = other.removeprefix(EXTRA_STATE)
+    return other if path == other else f"{EXTRA_STATE}{bare(f'{path}.').rstrip('.') or path}"

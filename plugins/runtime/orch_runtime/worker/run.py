@@ -1,0 +1,540 @@
+"""The training API: ``orch.init()`` and the :class:`Run` that it returns. See docs/training-api.md."""
+
+from collections.abc import Callable, Iterable, Mapping
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker.loops.evaluation_loop import Evaluation
+from orch_runtime.worker.loops.iterables import Batches, Epochs
+from orch_runtime.worker.loops.training_loader import TrainingLoader
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import read_settings
+from orch_runtime.worker.state.carried_values import Carried
+from orch_runtime.worker.streams.mixing import mixed
+from orch_runtime.worker.streams.shuffling import shuffled
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+
+__all__ = ["Run", "attach", "init", "mixed", "shuffled"]
+
+Item = TypeVar("Item")
+T = TypeVar("T")
+
+_run: "Run | None" = None
+
+
+def init() -> "Run":
+    """Start the training run of this process and return it.
+
+    Call this before you build the model: it seeds torch, numpy and random with the job's seed. Under ``orch run`` the
+    process is one of the job's workers. Under plain ``python`` it is a job with a single worker. Later calls return the
+    same run and do not seed again.
+
+    Returns:
+        The one :class:`Run` of this process.
+
+    Raises:
+        ConfigurationError: An ``ORCH_*`` environment variable has an invalid value.
+    """
+    run = current()
+    run._session.begin()
+    return run
+
+
+def current() -> "Run":
+    """Return this process's run without starting it. Under plain Python, create it on the first call."""
+    global _run
+    if _run is None:
+        _run = Run(Session.alone(read_settings()))
+    return _run
+
+
+def attach(session: Session) -> None:
+    """Make :func:`init` return a run that is backed by `session`. A worker calls this before it starts the script."""
+    global _run
+    _run = Run(session)
+
+
+class Run:
+    """A training script's interface to its job. Get it from ``orch.init()``.
+
+    Each global batch is split into *shards* (micro-batches), which the workers divide among themselves. A *pass* is the
+    forward and backward computation of one shard, and may be repeated after a failure. The *post-backward code*, such
+    as ``optimizer.step()``, runs once per step on every worker.
+
+    Example::
+
+        run = orch.init()
+        model = Net().to(run.device)
+        optimizer = torch.optim.AdamW(model.parameters())
+        run.prepare(model, optimizer)
+        for epoch in run.epochs(10):
+            for x, y in run.loader(dataset, batch_size=64, shuffle=True):
+                optimizer.zero_grad()
+                loss = F.cross_entropy(model(x), y)
+                loss.backward()
+                optimizer.step()
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    @property
+    def name(self) -> str:
+        """The job's name. It is equal on all workers, so it can be used to name an output folder."""
+        return str(self._session.setting.spec.name)
+
+    @property
+    def started_at(self) -> datetime:
+        """The time at which the job started, in UTC. It is equal on all workers."""
+        return datetime.fromtimestamp(self._session.setting.started_at, UTC)
+
+    @property
+    def device(self) -> torch.device:
+        """The accelerator that this worker uses, else the CPU."""
+        return self._session.claimed_device
+
+    @property
+    def seed(self) -> int:
+        """The job's random seed, equal on all workers."""
+        return self._session.seed
+
+    @property
+    def shards(self) -> int:
+        """The number of shards (micro-batches) into which each global batch is currently split."""
+        return self._session.steps.cursor.shards
+
+    @property
+    def generator(self) -> torch.Generator:
+        """A CPU generator for the script's use, reseeded together with the global generators.
+
+        Reseeding happens before each pass and before each step's post-backward code, so the numbers that the generator
+        draws do not depend on the worker.
+        """
+        return self._session.generator
+
+    @property
+    def step(self) -> int:
+        """The number of the current step, counted from 0. Between batches it equals the number of completed steps.
+
+        Before the loops it is the step that the job has reached, which is not 0 in a resumed job or a joining worker.
+        """
+        return self._session.step
+
+    @property
+    def epoch(self) -> int:
+        """The number of the current epoch, counted from 0."""
+        return self._session.loops.epoch
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this is the main worker (`w0`), which should write logs and print messages.
+
+        The value never changes while the process lives. If the main worker dies, the job has none until its replacement
+        has joined. With ``--procs-per-worker`` it is true in only one process of that worker.
+        """
+        return self._session.is_main
+
+    def mesh(self, tp: int = 1) -> "DeviceMesh":
+        """Return this worker's processes as a device mesh, over which PyTorch can shard a model.
+
+        The worker's processes (``--procs-per-worker``) become the world of ``torch.distributed``. With one process, as
+        under plain Python, the mesh has one device. See docs/sharded-models.md::
+
+            mesh = run.mesh()
+            for block in model.blocks:
+                fully_shard(block, mesh=mesh["dp"])
+            fully_shard(model, mesh=mesh["dp"])
+
+        Args:
+            tp: The number of processes that split a layer between them (tensor parallelism).
+
+        Returns:
+            A mesh with the dimensions "dp", for ``fully_shard``, and "tp", for ``parallelize_module``.
+
+        Raises:
+            ConfigurationError: `tp` does not divide the number of processes, or differs from an earlier call's.
+        """
+        return self._session.mesh.device_mesh(self.device, tp)
+
+    def prepare(self, *objects: Any) -> None:
+        """Register the objects that joining workers receive and checkpoints contain. Call this before the loops.
+
+        The objects are not wrapped: keep using them directly.
+
+        Args:
+            *objects: Models, bare parameters, optimizers, schedulers, a GradScaler, or anything else with `state_dict`
+                and `load_state_dict`.
+
+        Raises:
+            ConfigurationError: The state of an object cannot be read and restored.
+            LoopError: The loop over :meth:`epochs` has already begun.
+        """
+        self._session.prepare(*objects)
+
+    def keep(self, *variables: str, **objects: Any) -> None:
+        """Register the script's own state, so that joining workers receive it and checkpoints contain it.
+
+        Call this before the loops. The state is saved and restored as a whole between two steps, without pickle::
+
+            run.keep("steps", history=history)
+
+        Args:
+            *variables: Names of variables, such as counters, in the function that loops over :meth:`loader`.
+            **objects: Dicts, lists, tensors or objects with attributes, each under a name of your choice. Change them
+                only in post-backward code or between epochs.
+
+        Raises:
+            ConfigurationError: A name is invalid or already stands for another object, or an object cannot be saved.
+            LoopError: The loop over :meth:`epochs` has already begun.
+        """
+        self._session.keep(variables, objects)
+
+    def carry(self, *variables: str, **values: Any) -> Carried:
+        """Register values that each pass hands to the next pass of the same shard, such as an RNN's hidden state.
+
+        Call this before the loops. The values follow their shard to whichever worker computes it::
+
+            run.carry("hidden")               # for a loop over run.loader()
+            carried = run.carry(hidden=None)  # for a loop over run.batches()
+
+        Args:
+            *variables: Names of variables in the function that loops over :meth:`loader`. The script keeps using them
+                as ordinary variables.
+            **values: Names of carried values, each with the value that a shard's first pass gets.
+
+        Returns:
+            An object with one attribute per name. In a pass, ``carried.hidden`` is the value of the current shard.
+
+        Raises:
+            ConfigurationError: A name is invalid.
+            LoopError: The loop over :meth:`epochs` has already begun.
+        """
+        return self._session.carry(variables, values)
+
+    def epochs(
+        self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
+    ) -> Epochs:
+        """Return the epoch numbers for the script's outer loop, starting at the job's current epoch.
+
+        A job has one such loop. Give either `count` or `steps`.
+
+        Args:
+            count: The total number of epochs. The last epoch is ``count - 1``.
+            steps: The total number of steps. The loop runs as many epochs as these steps need.
+            start: The epoch at which a new job begins, for continuing training that was done without orch. A resumed
+                job takes its position from the checkpoint instead.
+            samples_read: How many samples of the epoch `start` a new job skips.
+
+        Returns:
+            An iterable of epoch numbers, to be looped over once.
+
+        Raises:
+            ConfigurationError: Both or neither of `count` and `steps` are given, an argument is not a non-negative
+                integer, or the job was started with ``--per-worker-batches``.
+            LoopError: The method has been called before.
+        """
+        if self._session.setting.spec.per_worker_batches:
+            raise ConfigurationError(
+                "--per-worker-batches is for scripts with the Trainer, Accelerate or Lightning: leave it out, and give "
+                "run.loader() or run.batches() the global batch size"
+            )
+        return self._session.loops.make_epochs(count, steps, start, samples_read)
+
+    def loader(
+        self,
+        dataset: Any,
+        batch_size: int | None = None,
+        shuffle: bool | None = None,
+        sampler: Any = None,
+        batch_sampler: Any = None,
+        num_workers: int = 0,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        pin_memory: bool = False,
+        drop_last: bool = False,
+        timeout: float = 0,
+        worker_init_fn: Callable[[int], None] | None = None,
+        multiprocessing_context: Any = None,
+        generator: torch.Generator | None = None,
+        *,
+        prefetch_factor: int | None = None,
+        persistent_workers: bool = False,
+    ) -> TrainingLoader:
+        """Return a replacement for a DataLoader that yields this worker's part of each batch, on :attr:`device`.
+
+        In a loop over the loader, ``loss.backward()`` leaves the mean gradient of the whole batch in `.grad`. If a
+        worker has to compute several shards, orch reruns the code before ``loss.backward()``. Under ``torch.no_grad()``
+        every worker gets all samples. The arguments are those of a DataLoader, in the same order::
+
+            for x, y in run.loader(dataset, batch_size=64, shuffle=True):
+                optimizer.zero_grad()
+                loss = F.cross_entropy(model(x), y)
+                loss.backward()
+                optimizer.step()
+
+        Args:
+            dataset: A map-style or iterable data set, or a DataLoader, whose data set and arguments are then used.
+            batch_size: The global batch size, over all workers. The default is 1; an iterable data set has no default.
+            shuffle: Whether to read a map-style data set in a new random order in each epoch. The default is False.
+            sampler: As for a DataLoader, but seeded from the job's seed. It must not be a DistributedSampler.
+            batch_sampler: Like `sampler`, but yields whole global batches.
+            num_workers: The number of data-loading processes of each worker. With 0 the script's process loads.
+            collate_fn: Combines the samples of one shard.
+            pin_memory: Whether to pin the samples' memory before they are moved to a GPU.
+            drop_last: Whether to skip an epoch's last batch if it is incomplete.
+            timeout: Ignored.
+            worker_init_fn: Called in each data-loading process with that process's number.
+            multiprocessing_context: Ignored: data-loading processes are always forked.
+            generator: Ignored: orch seeds the order and each sample itself.
+            prefetch_factor: Ignored: orch decides what is loaded ahead.
+            persistent_workers: Whether to keep the data-loading processes between epochs.
+
+        Returns:
+            An iterable that can be looped over in every epoch. For a map-style data set, its `len` is the number of
+            batches in an epoch.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            LoopError: `dataset` is not a data set, or a sampler is a DistributedSampler.
+        """
+        options = {
+            "batch_size": batch_size,
+            "shuffle": shuffle,
+            "sampler": sampler,
+            "batch_sampler": batch_sampler,
+            "num_workers": num_workers,
+            "collate_fn": collate_fn,
+            "pin_memory": pin_memory,
+            "drop_last": drop_last,
+            "worker_init_fn": worker_init_fn,
+            "persistent_workers": persistent_workers,
+        }
+        return TrainingLoader(self._session.loops, dataset, {name: value for name, value in options.items() if value})
+
+    def batches(
+        self,
+        dataset: Any,
+        batch_size: int = 1,
+        *,
+        shuffle: bool | None = None,
+        sampler: Any = None,
+        batch_sampler: Any = None,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        num_workers: int = 0,
+        pin_memory: bool = False,
+        drop_last: bool = False,
+        persistent_workers: bool = False,
+        worker_init_fn: Callable[[int], None] | None = None,
+    ) -> Batches:
+        """Return a data set's global batches, for a script that loops over the shards of each batch explicitly.
+
+        Use this instead of :meth:`loader` if a batch needs several backward passes. Each loop over a batch is one step,
+        and leaves the mean gradient of the whole batch in `.grad`::
+
+            for batch in run.batches(dataset, batch_size=64):
+                for x, y in batch:
+                    F.cross_entropy(model(x), y).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+        The arguments that are not listed here are the same as for :meth:`loader`.
+
+        Args:
+            dataset: A map-style or iterable data set, but not a DataLoader.
+            batch_size: The global batch size, over all workers.
+            shuffle: Whether to shuffle. Unlike with a DataLoader, a map-style data set is shuffled unless this is
+                False.
+
+        Returns:
+            An iterable of batches. A loop over a batch yields this worker's shards, collated and on :attr:`device`.
+
+        Raises:
+            ConfigurationError: An argument is invalid.
+            LoopError: `dataset` is not a data set, or a sampler is a DistributedSampler.
+        """
+        return self._session.loops.make_batches(
+            dataset,
+            batch_size,
+            shuffle=shuffle,
+            sampler=sampler,
+            batch_sampler=batch_sampler,
+            collate_fn=collate_fn,
+            num_workers=num_workers,
+            pin_memory=pin_memory,
+            drop_last=drop_last,
+            persistent_workers=persistent_workers,
+            worker_init_fn=worker_init_fn,
+        )
+
+    def evaluate(
+        self,
+        dataset: Any,
+        batch_size: int = 1,
+        *,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        num_workers: int = 0,
+        pin_memory: bool = False,
+    ) -> Evaluation:
+        """Return an evaluation that divides the batches of a data set among the workers, without shuffling.
+
+        Loop over it on all workers, in post-backward code or between the loops over batches, and do not leave the loop
+        early. Outside of :meth:`epochs` every worker evaluates the whole data set::
+
+            held_out = run.evaluate(test_set, batch_size=256)
+            with torch.no_grad():
+                for x, y in held_out:
+                    run.log(accuracy=(model(x).argmax(1) == y).float().mean())
+            print(held_out.means["accuracy"])
+
+        Args:
+            dataset: The data set to evaluate on.
+            batch_size: The number of samples that a worker gets at a time, or at most each of its processes.
+            collate_fn: As for :meth:`loader`.
+            num_workers: As for :meth:`loader`.
+            pin_memory: As for :meth:`loader`.
+
+        Returns:
+            An iterable of this worker's batches. After the loop its `means` has, on every worker, the mean over all
+            samples of each value given to :meth:`log`.
+        """
+        return self._session.loops.make_evaluation(
+            dataset, batch_size, collate_fn=collate_fn, num_workers=num_workers, pin_memory=pin_memory
+        )
+
+    @property
+    def means(self) -> Mapping[str, float]:
+        """The mean of each value that the passes of the current epoch have logged so far, by name.
+
+        The means are over all samples of all workers, and are bit-identical on every worker.
+        """
+        return self._session.steps.epoch.totals.means
+
+    def log(self, **values: Any) -> None:
+        """Record named numbers, such as ``run.log(loss=loss)``.
+
+        In a pass, each value is averaged over the shards that log it, and appears in :attr:`means`. If a pass logs a
+        name twice, the last value counts. In post-backward code and between epochs, a value must be equal on all
+        workers, as a learning rate is. Outside of :meth:`epochs`, only values logged in an evaluation are recorded.
+
+        Args:
+            **values: Numbers, or tensors with one element.
+
+        Raises:
+            LoopError: The method is called in a loop over :meth:`batches` before the loop over the batch.
+        """
+        self._session.loops.log(values)
+
+    def sum(self, value: Any) -> float:
+        """Return the sum of one number over all workers. The result is equal on all of them.
+
+        Call this on all workers, in post-backward code or between the loops over batches. A worker's own count is lost
+        if the worker dies, so use :meth:`log` for results. With ``--procs-per-worker``, each slice adds its number.
+
+        Args:
+            value: This worker's number.
+
+        Returns:
+            The sum, or NaN after :meth:`stop`, when the workers no longer wait for each other.
+
+        Raises:
+            LoopError: The method is called in a pass, before the first step, or outside of the loop over
+                :meth:`epochs`.
+        """
+        return self._session.loops.sum(value)
+
+    def gather(self, value: Any) -> list[Any]:
+        """Collect one value from each worker and return all of them to every worker.
+
+        Call this on all workers, in post-backward code or between the loops over batches. With ``--procs-per-worker``,
+        each slice gives a value.
+
+        Args:
+            value: A number, string or tensor, or a list or dict of these. Tensors arrive on the CPU.
+
+        Returns:
+            The values, in the same order on all workers, so ``run.gather(value)[0]`` is a broadcast. The value of a
+            worker that has died is missing. Once :meth:`stop` has ended training, the list has only this worker's
+            value.
+
+        Raises:
+            LoopError: The method is called in a pass, before the first step, or outside of the loop over
+                :meth:`epochs`.
+        """
+        return self._session.gathering.gather(value)
+
+    def map(self, act: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
+        """Compute ``[act(item) for item in items]``, dividing the calls among the workers.
+
+        Call this on all workers, in post-backward code or between the loops over batches. If a worker dies, others
+        repeat the calls whose results it has not delivered. Before the first step and after training, every worker
+        makes all calls itself.
+
+        Args:
+            act: The function to call. It must return what :meth:`gather` accepts. Its random numbers depend on the
+                item's index, not on the worker.
+            items: The arguments, which must be the same on all workers.
+
+        Returns:
+            All results in the order of `items`, on every worker.
+
+        Raises:
+            LoopError: The method is called in a pass.
+        """
+        return self._session.gathering.map(act, items)
+
+    def once(self, act: Callable[[], T]) -> T | None:
+        """Call a function on one worker while the others wait, for example to write a folder.
+
+        Call this on all workers, in post-backward code or between the loops over batches. If the chosen worker dies
+        before it has finished, another worker calls the function. Of a worker's processes, local rank 0 calls it.
+
+        Args:
+            act: The function to call. It must return what :meth:`gather` accepts.
+
+        Returns:
+            The function's result, on every worker. Where workers do not wait for each other (before the first step,
+            after training, after :meth:`stop`), the main worker calls the function and the others get None.
+
+        Raises:
+            LoopError: The method is called in a pass.
+        """
+        return self._session.gathering.once(act)
+
+    def weigh(self, count: Any) -> None:
+        """Set the weight of the current pass in the batch's mean gradient and in the means of logged values.
+
+        With ``--procs-per-worker``, call this before ``loss.backward()``, with the count of this process's samples.
+        A constant then weighs slices equally, not shards.
+
+        Args:
+            count: The weight, which by default is the pass's number of samples. Give the number of tokens if the loss
+                is a mean over tokens, 1 to weigh all shards equally, or 0 if the pass should not count.
+
+        Raises:
+            LoopError: The method is called outside of a pass, or `count` is negative or not finite.
+        """
+        self._session.loops.weigh(count)
+
+    def stop(self) -> None:
+        """End training after the current step, or after the next one if another worker has already begun that."""
+        self._session.stop()
+
+    def save(self, path: Any, obj: Any) -> None:
+        """Write an object to a file atomically with ``torch.save``. Of the workers that call this, one per host writes.
+
+        The call is skipped while a joining or resumed worker fast-forwards to the middle of an epoch.
+
+        Sharded tensors in dicts, lists and tuples are saved whole. All processes of a worker must then make the call.
+
+        Args:
+            path: The file to write. Unlike in ``torch.save``, the path comes first.
+            obj: The object to save.
+
+        Raises:
+            ConfigurationError: `path` is not a path, its folder does not exist, or the file cannot be written.
+        """
+        self._session.save(path, obj)

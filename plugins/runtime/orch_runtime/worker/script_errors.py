@@ -1,0 +1,210 @@
+"""Failure reports for a script's exceptions, with hints on how to fix common PyTorch errors under orch."""
+
+import logging
+import os
+import re
+import traceback
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun, StrategyError
+from orch_core.contracts.ids import process_name
+from orch_core.filesystem import write_atomically
+from orch_runtime import torchrun_hint
+from orch_runtime.local import local_ranks
+from orch_runtime.local.own_code import is_orch_file, is_orch_module
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.session import Session
+
+_INSTEAD = {  # variables that torchrun sets, and what to use instead
+    "RANK": "run.is_main says which worker writes and prints",
+    "LOCAL_RANK": "run.device is the device of this worker, and run.is_main says which one writes and prints",
+    "WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
+    "LOCAL_WORLD_SIZE": "run.batches() takes the batch size of the whole job, whatever the number of workers",
+}
+_OF_TORCHRUN = re.compile(r"(LOCAL_|GROUP_|ROLE_)?(RANK|WORLD_SIZE)|MASTER_(ADDR|PORT)|TORCHELASTIC_\w+")
+_WANTS_GROUP = re.compile(r"process group has not been initialized|init_process_group|only works in distributed")
+_OF_SIZES = re.compile(r"Expected hidden|is invalid for input of size|must match the size of tensor")
+_RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>")
+
+logger = logging.getLogger(__name__)
+
+
+def add_hints(error: BaseException, session: "Session | None") -> None:
+    """Add notes to an exception whose likely cause is the way in which orch runs the script."""
+    text = str(error)
+    if isinstance(error, ValueError) and "more than 1 value per channel" in text:
+        size = f"{session.steps.cursor.shards} shards" if session is not None else "shards"
+        _note(
+            error,
+            f"orch: BatchNorm sees one shard at a time (the batch is cut into {size}), and this one has a single "
+            f"sample: use a larger batch_size, fewer --shards, or another normalization",
+        )
+    if isinstance(error, RuntimeError) and "backward through the graph a second time" in text:
+        _note(
+            error,
+            "orch: in a loop over run.loader() each batch has a loss.backward() of its own: to accumulate gradients, "
+            "call it in every iteration, and optimizer.step() in every n-th one",
+        )
+    if isinstance(error, RuntimeError) and _OF_SIZES.search(text) and session and session.steps.cursor.shards > 1:
+        _note(
+            error,
+            f"orch: a pass sees one of {session.steps.cursor.shards} parts of the batch, so take sizes from the "
+            f"samples, as in x.size(0), and not from the batch size",
+        )
+    if "invalid device ordinal" in text:
+        _note(
+            error,
+            "orch: a worker sees only its own GPU: choose the device by run.device, LOCAL_RANK, accelerator.device or "
+            "local_process_index, and not by RANK or process_index",
+        )
+    if _wants_process_group(error):
+        _note(
+            error,
+            "orch: `orch run` provides no process group: docs/from-ddp.md shows how to port a script that needs one. "
+            "For FSDP, call run.mesh() first: see docs/sharded-models.md",
+        )
+    if instead := _INSTEAD.get(_missing_variable(error)):
+        _note(error, f"orch: there is no {_missing_variable(error)} here: {instead}")
+    if isinstance(error, ValueError | TypeError | AttributeError) and session and session.loops.had_no_gradient:
+        _note(
+            error,
+            "orch: no backward ran in this batch: write `for x, y in run.loader(...):` in place of a DataLoader's; "
+            "run.batches() gives batches, and each is a loop of its own: `for x, y in batch:`",
+        )
+    if isinstance(error, NameError) and session is not None and session.loops.ran_no_pass:
+        _note(
+            error,
+            f"orch: this worker had no shard of step {session.step}, so the inner loop's body did not run here: "
+            f"set the name before the loop, or use batch.means after it",
+        )
+
+
+def report(error: BaseException, session: "Session | None", worker: str, at: float) -> Failure:
+    """Build the failure report for an exception, to be sent to the leader and written to a file."""
+    step, shard, samples = session.loops.where if session is not None else (None, None, ())
+    message = _sentence(error)
+    if session is not None and _is_for_torchrun(error):
+        command = torchrun_hint.for_job(
+            session.setting.spec, error.processes if isinstance(error, NeedsTorchrun) else 0
+        )
+        message = f"{message.removesuffix('.')}. To run the script unchanged: {command}"
+    return Failure(
+        worker=worker,  # type: ignore[arg-type]
+        kind=_kind(error),
+        message=message,
+        traceback=_script_line(error) if isinstance(error, ConfigurationError) else user_traceback(error),
+        step=step,
+        shard=shard,
+        samples=samples,
+        exit_code=2 if isinstance(error, ConfigurationError) else 1,
+        at=at,
+        local_rank=ranks.rank if (ranks := local_ranks.current()).size > 1 else None,
+    )
+
+
+def write_failure(folder: Path, failure: Failure) -> None:
+    """Write the report to ``failures/<process>.json`` in the job folder, unless that file already exists.
+
+    An error, such as a full disk, is only logged, because the worker must still exit with its own message.
+    """
+    path = folder / "failures" / f"{process_name(failure.worker, local_ranks.current().rank)}.json"
+    try:
+        path.parent.mkdir(exist_ok=True)
+        if not path.exists():
+            write_atomically(path, codec.encode(failure))
+    except OSError as error:
+        logger.warning("event=failure-not-recorded why=%r", str(error))
+
+
+def user_traceback(error: BaseException) -> str:
+    """Format an exception as Python does, including its notes but without orch's own frames."""
+    formatted = traceback.TracebackException.from_exception(error)
+    _trim(formatted, set())
+    return "".join(formatted.format()).rstrip()
+
+
+def shown(failure: Failure) -> str:
+    """Return the text that a worker prints for a failure."""
+    if failure.kind == "configuration":
+        return f"orch: {failure.message}" + (f"\n{failure.traceback}" if failure.traceback else "")
+    return failure.traceback or failure.message
+
+
+def _script_line(error: BaseException) -> str:
+    """Format only the script's line that raised the error: a configuration error needs no full traceback."""
+    frames = [
+        f for f in traceback.extract_tb(error.__traceback__) if not _ours(f.filename) and f.filename.endswith(".py")
+    ]
+    own = [frame for frame in frames if "site-packages" not in frame.filename] or frames
+    if not own:
+        return ""
+    last = own[-1]
+    return f'  File "{last.filename}", line {last.lineno}, in {last.name}\n    {last.line}'
+
+
+def _trim(formatted: traceback.TracebackException, seen: set[int]) -> None:
+    if id(formatted) in seen:
+        return
+    seen.add(id(formatted))
+    kept = [frame for frame in formatted.stack if not _ours(frame.filename)]
+    if kept:
+        formatted.stack = traceback.StackSummary.from_list(kept)
+    for other in (formatted.__cause__, formatted.__context__):
+        if other is not None:
+            _trim(other, seen)
+
+
+def _ours(filename: str) -> bool:
+    return is_orch_file(filename) or filename in _RUNPY
+
+
+def _kind(error: BaseException) -> str:
+    match error:
+        case ConfigurationError():
+            return "configuration"
+        case StrategyError():
+            return "strategy"
+        case SystemExit():
+            return "exit"
+    return "drift" if type(error).__name__ == "StatesDiffer" else "script"
+
+
+def _sentence(error: BaseException) -> str:
+    if isinstance(error, SystemExit):
+        return f"the script ended itself: sys.exit({error.code!r})"
+    text = str(error).strip().splitlines()
+    if is_orch_module(type(error).__module__):
+        return text[0] if text else type(error).__name__
+    return f"{type(error).__name__}: {text[0]}" if text else type(error).__name__
+
+
+def _is_for_torchrun(error: BaseException) -> bool:
+    return isinstance(error, NeedsTorchrun) or _wants_process_group(error) or bool(_missing_variable(error))
+
+
+def _wants_process_group(error: BaseException) -> bool:
+    names = {frame.f_code.co_qualname for frame, _ in traceback.walk_tb(error.__traceback__)}
+    is_of_mesh = "LocalMesh.device_mesh" in names
+    return not is_of_mesh and ("init_process_group" in names or bool(_WANTS_GROUP.search(str(error))))
+
+
+def _missing_variable(error: BaseException) -> str:
+    """Return the name of the variable of torchrun whose absence has caused `error`, or "".
+
+    `os.environ[NAME]` raises a KeyError, and `int(os.getenv(NAME))` a TypeError that only the source line explains.
+    """
+    if isinstance(error, KeyError) and error.args and _OF_TORCHRUN.fullmatch(str(error.args[0])):
+        return str(error.args[0])
+    if isinstance(error, TypeError | AssertionError) and (frames := traceback.extract_tb(error.__traceback__)):
+        names = re.findall(r"""["'](\w+)["']""", frames[-1].line or "")
+        return next((name for name in names if _OF_TORCHRUN.fullmatch(name) and name not in os.environ), "")
+    return ""
+
+
+def _note(error: BaseException, text: str) -> None:
+    if text not in getattr(error, "__notes__", ()):
+        error.add_note(text)

@@ -1,0 +1,88 @@
+"""Loading of the user's script or module as ``__main__``, in the way that Python itself does it."""
+
+import builtins
+import importlib.machinery
+import importlib.util
+import io
+import linecache
+import os
+import sys
+import types
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.local import script_location
+
+Program = Callable[[], None]
+
+
+def program(argv: Sequence[str]) -> Program:
+    """Set up the process as Python would for the script or module in `argv`, and return a function that runs it.
+
+    Raises ConfigurationError or SyntaxError.
+    """
+    if argv[:1] == ["-m"] and len(argv) > 1:
+        run = _module(argv[1], argv[2:])
+    elif argv:
+        run = _script(script_location.script_path(argv[0]), argv[1:])
+    else:
+        raise ConfigurationError("there is no script to run: give its path, or -m and a module")
+    os.environ.pop(script_location.VARIABLE, None)  # it does not apply to jobs that the script starts
+    return run
+
+
+def _script(path: str, arguments: Sequence[str]) -> Program:
+    full = os.path.abspath(path)
+    try:
+        with io.open_code(full) as file:
+            source = file.read()
+    except OSError as error:
+        raise ConfigurationError(
+            f"the script {path} cannot be read: {error.strerror or error}; a worker has looked for {full}"
+        ) from error
+    sys.argv = [path, *arguments]
+    sys.path.insert(0, os.path.dirname(os.path.realpath(full)))
+    lines = importlib.util.decode_source(source).splitlines(keepends=True)
+    linecache.cache[full] = (
+        len(source),
+        None,
+        lines,
+        full,
+    )  # replays need the original source, even if the file is edited later
+    loader = importlib.machinery.SourceFileLoader("__main__", full)
+    module = _main_module(full, None, None, loader)
+    return lambda: exec(compile(source, full, "exec", dont_inherit=True), module.__dict__)
+
+
+def _module(name: str, arguments: Sequence[str]) -> Program:
+    sys.path.insert(0, script_location.module_folder())
+    sys.argv = ["-m", *arguments]  # as in Python while it searches for the module
+    try:
+        spec = importlib.util.find_spec(name)
+        if spec is not None and spec.submodule_search_locations is not None:
+            name = f"{name}.__main__"
+            spec = importlib.util.find_spec(name)
+    except ModuleNotFoundError as error:
+        raise ConfigurationError(f"there is no module {name}: {error}") from error
+    if spec is None or not isinstance(spec.loader, importlib.machinery.SourceFileLoader):
+        raise ConfigurationError(f"there is no module {name} to run: check its spelling and the current folder")
+    code = spec.loader.get_code(name)
+    assert spec.origin is not None
+    sys.argv = [spec.origin, *arguments]
+    module = _main_module(spec.origin, spec.parent, spec, spec.loader)
+    return lambda: exec(code, module.__dict__)  # type: ignore[arg-type]  # a source file always has code
+
+
+def _main_module(path: str, package: str | None, spec: Any, loader: Any) -> types.ModuleType:
+    """Install a new ``__main__`` module for the script, so that pickle and child processes can find its classes."""
+    module = types.ModuleType("__main__")
+    module.__dict__.update(
+        __file__=path, __package__=package, __spec__=spec, __loader__=loader, __builtins__=builtins, __cached__=None
+    )
+    _kept.append(sys.modules["__main__"])
+    sys.modules["__main__"] = module
+    return module
+
+
+_kept: list[types.ModuleType] = []

@@ -1,0 +1,120 @@
+"""Random seeds that do not depend on which worker does the work.
+
+Before each epoch, each pass, each step's post-backward code and the code after a loop over batches, the global
+generators of torch, numpy and Python are reseeded. The seed depends on the job's seed and on what is computed, so a
+shard gets the same dropout on every worker.
+
+A seed is the first 8 bytes of a SHA-256, big-endian. torch and Python's ``random`` take all of it. numpy's legacy
+generator takes only 32 bits, and gets the upper half.
+"""
+
+import hashlib
+import random
+import sys
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.worker import accelerator
+
+VERSION = 1
+
+
+def seed_of(*parts: object) -> int:
+    """Derive a 64-bit seed from `parts`. For example, ``seed_of("pass", 7, 3, 4)`` hashes ``orch/1/pass/7/3/4``."""
+    text = "/".join(map(str, ("orch", VERSION, *parts)))
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")
+
+
+def pass_seed(seed: int, step: GlobalStep, shard: Shard) -> int:
+    return seed_of("pass", seed, step, shard)
+
+
+def slice_seed(seed: int, number: int) -> int:
+    """Return the seed for slice `number` of the shard whose seed is `seed`."""
+    return seed_of("slice", seed, number) if number else seed
+
+
+def step_seed(seed: int, step: GlobalStep) -> int:
+    """Return the seed for a step's post-backward code."""
+    return seed_of("step", seed, step)
+
+
+def epoch_seed(seed: int, epoch: int) -> int:
+    """Return the seed for the code at the start of an epoch."""
+    return seed_of("epoch", seed, epoch)
+
+
+def after_seed(seed: int, epoch: int, turn: int) -> int:
+    """Return the seed for the code after loop number `turn` over batches in an epoch. A resumed job may start there."""
+    return seed_of("after", seed, epoch, turn)
+
+
+def sample_seed(seed: int, epoch: int, index: int) -> int:
+    """Return the seed for loading and augmenting one sample."""
+    return seed_of("sample", seed, epoch, index)
+
+
+def seed_all(value: int, own: torch.Generator | None = None) -> None:
+    """Seed torch (the CPU and an accelerator in use), numpy, random, and the generator `own` if it is given.
+
+    This avoids ``torch.manual_seed``, which takes 100 us because it checks every backend that torch knows.
+    """
+    torch.default_generator.manual_seed(value)
+    accelerator.seed(value)
+    np.random.seed(value >> 32)
+    random.seed(value)
+    if own is not None:
+        own.manual_seed(value)
+
+
+def seed_sample(value: int) -> None:
+    """Seed the CPU generators of torch, numpy and random. Loading a sample does not use the accelerator."""
+    torch.default_generator.manual_seed(value)
+    np.random.seed(value >> 32)
+    random.seed(value)
+
+
+class Generators(NamedTuple):
+    """The state of this process's global generators on the CPU."""
+
+    torch: torch.Tensor
+    numpy: Any
+    python: Any
+
+    @classmethod
+    def now(cls) -> "Generators":
+        return cls(torch.default_generator.get_state(), np.random.get_state(), random.getstate())
+
+    @classmethod
+    def seeded(cls, seed: int) -> "Generators":
+        """Return the state that the generators would have after seeding, and leave them as they are."""
+        before = cls.now()
+        seed_sample(seed % 2**64)
+        found = cls.now()
+        before.put_back()
+        return found
+
+    def moved(self, other: "Generators") -> set[str]:
+        """Return the names of the generators whose state differs in `other`."""
+        same_numpy = all(np.array_equal(one, two) for one, two in zip(self.numpy, other.numpy, strict=True))
+        same = torch.equal(self.torch, other.torch), same_numpy, self.python == other.python
+        return {name for name, is_same in zip(self._fields, same, strict=True) if not is_same}
+
+    def put_back(self) -> None:
+        torch.default_generator.set_state(self.torch)
+        np.random.set_state(self.numpy)
+        random.setstate(self.python)
+
+
+def fingerprint(device: torch.device) -> str:
+    """Describe the versions and hardware that determine this process's exact results. A job's members must agree."""
+    parts = [
+        f"torch {torch.__version__}",
+        f"numpy {np.__version__}",
+        f"python {sys.version_info[0]}.{sys.version_info[1]}",
+    ]
+    parts.append(f"cpu {torch.backends.cpu.get_cpu_capability()}")
+    return ", ".join([*parts, *accelerator.kernels(device)])

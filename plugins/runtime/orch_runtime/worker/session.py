@@ -1,0 +1,352 @@
+"""The implementation of :class:`Run`: one script's training in one process, and what it reports to the job."""
+
+import atexit
+import functools
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from orch_core import failpoints, plugins
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Note
+from orch_runtime.checkpoints import manifests
+from orch_runtime.dataplane.device.transport import TransportOptions
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
+from orch_runtime.local import local_ranks
+from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.protocol.keep_best import Metric
+from orch_runtime.worker import accelerator, script_errors
+from orch_runtime.worker.checkpoint.save_once import FileSaver
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter, Policy
+from orch_runtime.worker.device_guard import DeviceGuard
+from orch_runtime.worker.loops.gathering import Gathering
+from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
+from orch_runtime.worker.seeds import fingerprint, seed_all
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.sharded.failure_save import FailureSave
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
+from orch_runtime.worker.standalone import SummaryFile, standalone_bridge
+from orch_runtime.worker.state.carried_values import Carried, CarriedValues, Values
+from orch_runtime.worker.state.loop_variables import LoopVariables, check_names
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.curve_recorder import CurveRecorder
+from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
+
+FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
+
+
+class Session:
+    """The training state of one worker process, which connects the script's API calls to the loops and the job."""
+
+    def __init__(self, setting: WorkerSettings, bridge: ControlBridge, guard: DeviceGuard | None = None) -> None:
+        self.setting = setting
+        self.guard = guard  # None under plain Python
+        self.seed = setting.spec.seed
+        self.generator = torch.Generator()
+        self.failed = False  # the script has raised an exception, so do not wait for the end of training
+        self.prepared = Prepared()
+        self.mesh = LocalMesh(local_ranks.current())
+        spec = setting.spec
+        self._facts = {
+            "job": spec.name,
+            "started_at": setting.started_at,
+            "seed": spec.seed,
+            "script": spec.script,
+            "args": manifests.digest(spec.args),
+            "torch": torch.__version__,
+            "keep_best": spec.keep_best,
+            "per_worker_batches": spec.per_worker_batches,
+        }
+        curves = CurveRecorder(setting, bridge)
+        self._checkpoints = CheckpointWriter(
+            self._open_checkpoints if spec.checkpoint else None,
+            Policy(
+                self._facts,
+                Rule(spec.keep_last, spec.keep_older, Metric.of(spec.keep_best) if spec.keep_best else None),
+                one_host=setting.on_one_host,
+                of_command=spec.auto_resume if setting.alone else None,
+                every_steps=spec.checkpoint_every_steps,
+                every_s=spec.checkpoint_every_s if setting.alone else 0.0,
+            ),
+            bridge.tell_now,
+            lambda: bridge.news,
+            curves.flush,
+            lambda: bridge.read().told.unwritten,
+        )
+        self.carried = CarriedValues(lambda: self.device)
+        self.variables = LoopVariables()
+        self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
+        self.failure_save = FailureSave(bridge, self.steps, self._checkpoints, FAILING_S)
+        self.loops = LoopSetup(self)
+        self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)
+        self._bridge = bridge
+        self._saver = FileSaver(setting.folder)
+        self._notes = NoteWriter(setting.folder / "notes" / setting.process) if setting.folder is not None else None
+        self._summary = SummaryFile(setting)
+        self._announced = False
+        self._begun = False
+        self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
+        self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
+
+    @classmethod
+    def alone(cls, setting: WorkerSettings) -> "Session":
+        """Create the session of a script that runs under plain Python, and install its exception and exit hooks."""
+        session = cls(setting, standalone_bridge(setting))
+        session._summary.check()
+        previous = sys.excepthook
+
+        def explain(kind: type[BaseException], error: BaseException, trace: Any) -> None:
+            session.failed = True
+            if isinstance(error, PluginError):  # no line of the script is to blame
+                print(f"orch: {error}", file=sys.stderr)
+                return
+            script_errors.add_hints(error, session)
+            previous(kind, error, trace)
+            session.save_before_failing(error)
+
+        sys.excepthook = explain
+        atexit.register(session._at_exit)
+        return session
+
+    def begin(self, *, seeds: bool = True) -> None:
+        """Start the session, for ``orch.init()``. Framework adapters pass `seeds=False` to keep the script's seed."""
+        if not self._begun:
+            self._begun = True
+            self._facts["source"] = _source()
+            torch.set_num_threads(self.setting.spec.threads)
+            if self.guard is not None:
+                self.guard.check()
+            if seeds:
+                self.seed_all()
+            if (ranks := local_ranks.current()).size > 1:  # `run.step` must be equal on all, and may be read on one
+                self._agreed_start = ranks.decided("orch.init()", self._read_start)
+            self._bridge.tell(doing="building the model")
+
+    def seed_all(self) -> None:
+        """Seed all generators with the job's seed, as every worker does when it starts."""
+        seed_all(self.seed % 2**64, self.generator)
+        accelerator.seed(self.seed % 2**64, early=True)
+
+    # ---------------------------------------------------------------- for the script
+
+    @functools.cached_property
+    def device(self) -> torch.device:
+        """This worker's device. It is looked up on first use, because the script may first import a device backend."""
+        return accelerator.own(self.setting.slot) if self.guard is None else self.guard.for_batches(self._parameters())
+
+    @functools.cached_property
+    def claimed_device(self) -> torch.device:
+        """The device for the script's own use. Unlike `device`, it is never the CPU in place of a failed device."""
+        return self.device if self.guard is None else self.guard.claim()
+
+    def _parameters(self) -> list[torch.nn.Parameter]:
+        return [*self.prepared.loose, *(one for model in self.prepared.models for one in model.parameters())]
+
+    @property
+    def step(self) -> GlobalStep:
+        step = self.loops.where[0]
+        if step is None and self.steps.applied is None and not self.loops.in_epochs:
+            return self._begins_with()
+        return self.steps.made if step is None else step
+
+    def _begins_with(self) -> GlobalStep:
+        """Return the job's step before this worker has received any state, so that progress bars can start there."""
+        names, step = self._agreed_start or self._read_start()
+        return self._checkpoints.first_step(names) if names else step
+
+    def _read_start(self) -> tuple[tuple[str, ...], GlobalStep]:
+        """Return the checkpoints from which the job resumes, if any, and otherwise the step at which it stands."""
+        if not self._bridge.job_runs():
+            return (), GlobalStep(0)
+        with self._bridge as stepper:
+            return stepper.restore, self._bridge.stands_at
+
+    @property
+    def is_main(self) -> bool:
+        return self.setting.place == 0 and self.setting.local_rank == 0
+
+    def prepare(self, *objects: Any) -> None:
+        self.loops.check()
+        if self.prepared.closed:
+            raise self.loops.wrong(self._too_late("run.prepare()"))
+        for obj in objects:
+            self.prepared.add(obj)
+            if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
+                # create its tensors, which a step without shards also needs
+                obj.scale(torch.zeros((), device=self.device))
+
+    def keep(self, variables: Sequence[str], objects: Mapping[str, Any]) -> None:
+        self.loops.check()
+        if self.prepared.closed:
+            raise self.loops.wrong(self._too_late("run.keep()"))
+        for name, obj in objects.items():
+            self.prepared.keep(name, obj)
+        if variables:
+            self.variables.names = check_names("keep", (*self.variables.names, *variables))
+            self.prepared.add(self.variables)
+
+    def carry(self, variables: Sequence[str], values: Values) -> Carried:
+        self.loops.check()
+        if self.prepared.closed:
+            raise self.loops.wrong(self._too_late("run.carry()"))
+        self.carried.add({**dict.fromkeys(check_names("carry", variables)), **values})
+        self.carried.variables = (*self.carried.variables, *variables)
+        self.prepared.add(self.carried)
+        return Carried(self.carried, self.loops.wrong)
+
+    def _too_late(self, call: str) -> str:
+        if self.loops.ended:
+            return f"{call} after the end of training: {ONE_TRAINING}"
+        return f"{call} after run.epochs() has begun: prepare and keep everything before the loops"
+
+    def stop(self) -> None:
+        self.loops.check()
+        self.steps.stop_wanted = True
+
+    def save(self, path: Any, obj: Any) -> None:
+        self.loops.check()
+        if self.steps.repeats:
+            return
+        self._saver.save(path, obj, self.step if self._announced or self.steps.applied is not None else -1)
+
+    # ---------------------------------------------------------------- for the loops
+
+    @property
+    def loss_scale(self) -> float:
+        """The factor by which the script's GradScaler multiplies losses, or 1.0 without an enabled scaler."""
+        for other in self.prepared.others:
+            if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
+                return other.get_scale()
+        return 1.0
+
+    @property
+    def job_runs(self) -> bool:
+        """Whether other workers have begun to train."""
+        return self._bridge.job_runs()
+
+    @property
+    def main_prepares(self) -> bool:
+        """Whether the main worker's script has yet to reach its training loop."""
+        self._bridge.job_runs()  # waits for the first cluster state
+        return self._bridge.main_prepares
+
+    def joins(self) -> bool:
+        """Return whether this worker is joining a running job. If so, announce the worker so that it can catch up."""
+        if not local_ranks.current().decided("joining", self._bridge.job_runs):
+            return False
+        self._announce(None)
+        return True
+
+    def get_ready(self, training: Training) -> None:
+        """Announce this worker and its training setup to the job, unless it has been announced already."""
+        if not self._announced:
+            self._announce(training)
+
+    def _announce(self, training: Training | None) -> None:
+        self._announced = True
+        model: tuple[str, ...] = ()
+        if training is not None:
+            numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"
+            model = (numbers, *self.prepared.describe())
+        device = self.device if self.guard is None else self.guard.for_training(self._parameters())
+        announcement = Announcement(fingerprint(device), model, training, self._checkpoints.open())
+        self._bridge.tell_now(announcement=announcement, training=training, doing="")
+        failpoints.reach("before-first-view", 0)
+
+    def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
+        """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
+        if self.guard is not None and step is not None:
+            self.guard.computes(step)
+        if self._notes is not None:
+            self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
+
+    def tell_doing(self, activity: str) -> None:
+        """Report what the script is doing, for the display, until the next step begins."""
+        self._bridge.tell_now(doing=activity)
+
+    def tell_epoch(self, epoch: int) -> None:
+        self._bridge.tell(epoch=epoch)
+
+    def finished(self) -> None:
+        """Handle the committed end of training: under plain Python, write the summary."""
+        if self.guard is not None:
+            self.guard.training_ended()
+        told = self._bridge.read().told
+        if told.done is not None:
+            self._write_summary(JobStatus.FINISHED)  # the status "stopped" is reserved for `orch stop`
+
+    def _open_checkpoints(self) -> CheckpointStore:
+        folder = self.setting.folder
+        home = "" if folder is None else str(folder.parent)  # under plain Python the path is complete
+        return plugins.installed().make_checkpoint_store(self.setting.spec.checkpoint_url(home))
+
+    def _make_engine(self) -> GradientReducer:
+        spec = self.setting.spec
+        strategy = plugins.installed().make_sync(spec.sync, spec.sync_options)
+        parameters = zip(self.prepared.names, map(local_shards.local, self.prepared.parameters), strict=True)
+        layout = Layout.of(parameters, spec.bucket_bytes, aligned=strategy.is_mean)
+        buffers = BufferLayout.of((buffer.name, buffer.tensor) for buffer in self.prepared.buffers)
+        transport = "links" if spec.procs_per_worker > 1 else spec.transport
+        overlap = "off" if self.prepared.is_sharded or spec.procs_per_worker > 1 else spec.overlap
+        return GradientReducer(
+            strategy,
+            spec.sync,
+            layout,
+            buffers,
+            seed=spec.seed,
+            shards=spec.shards,
+            carries=bool(self.carried.names),
+            options=TransportOptions(transport, overlap, self.setting.insecure, str(self.setting.folder)),
+        )
+
+    # ---------------------------------------------------------------- the end of the process
+
+    def save_before_failing(self, error: BaseException, report: Callable[[], None] = lambda: None) -> None:
+        """Call `report` and try to write a checkpoint after the script has raised `error`, within FAILING_S."""
+        self.loops.batch_loop.note_failure(error)
+        self.failure_save.run(report)
+
+    def settle(self) -> None:
+        """Finish after the script has ended normally: run the callbacks, and wait for training to end if necessary."""
+        for callback in self.at_script_end:
+            callback()
+        self.loops.settle()
+
+    def _at_exit(self) -> None:
+        """Finish the session and write the summary when a script under plain Python exits."""
+        if not self.failed:
+            try:
+                self.settle()
+            except OrchError as error:
+                print(f"orch: {error}", file=sys.stderr, flush=True)
+                self.failed = True
+        self._write_summary(JobStatus.FAILED if self.failed else JobStatus.INTERRUPTED)
+
+    def _write_summary(self, status: JobStatus) -> None:
+        told = self._bridge.read().told
+        try:
+            self._summary.write(status, told, self.steps.resumed_at)
+        except OSError as error:
+            raise ConfigurationError(
+                f"the summary cannot be written: {error}; give ORCH_SUMMARY another path"
+            ) from error
+
+
+def _source() -> str | None:
+    """Return the digest of the running script's source file, or None if there is no such file."""
+    try:
+        return manifests.digest(Path(sys.modules["__main__"].__file__ or "").read_bytes())
+    except (AttributeError, OSError):
+        return None  # for example, Python reads the script from a terminal

@@ -1,0 +1,159 @@
+"""A worker's settings, read once from the environment and the job file. Plain Python is a job with one worker."""
+
+import os
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from orch_core.contracts import codec, device_messages
+from orch_core.contracts.cursor import Reshardings, parse_reshardings
+from orch_core.contracts.device_messages import DeviceBrief
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, process_name, slot_and_incarnation, worker_id
+from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
+from orch_core.plugins import checkpoint_location
+from orch_runtime.curves import shared_buffer
+from orch_runtime.local import exit_report, local_ranks
+
+SOLO_NAME = JobName("solo")
+SOLO_WORKER = worker_id(SlotId("w0"), 1)
+LOOPBACK = "127.0.0.1"
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    spec: JobSpec
+    worker: WorkerId = SOLO_WORKER
+    folder: Path | None = None  # the job folder; None under plain Python
+    coordinators: tuple[str, ...] = ()  # host:port
+    whereabouts: str = ""  # see `JobFile`
+    token: str = ""
+    host: str = LOOPBACK  # the address at which other workers reach this one
+    tls_token: str = ""  # the token if connections to other hosts are encrypted, else empty
+    slot: int = 0  # the local index of this process on its host, which selects its device
+    summary: Path | None = None  # where to write the summary under plain Python
+    started_at: float = field(default_factory=time.time)
+    exit_report: str = ""  # the path of the file for a last report to the agent
+    devices: DeviceBrief = field(default_factory=DeviceBrief)
+    local_rank: int = 0  # among the processes of this worker
+    local_address: str = ""  # where they meet
+    curves: str = ""  # the address of the buffer through which the agent receives logged values
+    local_exits: str = ""  # the path of the file in which the agent names a local rank that has exited with code 0
+
+    @property
+    def alone(self) -> bool:
+        return self.folder is None
+
+    @property
+    def process(self) -> str:
+        """The name of this process's files in the job folder."""
+        return process_name(self.worker, self.local_rank)
+
+    @property
+    def insecure(self) -> bool:
+        """Whether the user has accepted unencrypted connections between hosts."""
+        return bool(self.token) and not self.tls_token
+
+    @property
+    def on_one_host(self) -> bool:
+        """Whether the whole job runs on this host. Otherwise each agent has its own job folder."""
+        return self.folder is None or self.folder.name == self.spec.name
+
+    @property
+    def place(self) -> int:
+        """The worker's rank, which is its slot's number: 0 is the main worker. Servers follow the initial workers."""
+        place = slot_and_incarnation(self.worker)[0]
+        return int(place[1:]) + self.spec.workers * is_server(place)
+
+
+def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings:
+    """Read this process's settings from the environment and the job file. Raises ConfigurationError."""
+    if "ORCH_WORKER" not in environment:
+        return _alone(environment)
+    try:
+        worker = WorkerId(environment["ORCH_WORKER"])
+        slot_and_incarnation(worker)
+        folder = Path(environment["ORCH_JOB_FOLDER"])
+        job = codec.decode(JobFile, (folder / "job.json").read_bytes())
+        brief = codec.decode(DeviceBrief, environment.get(device_messages.VARIABLE, "{}"))
+    except (KeyError, ValueError, OSError, MalformedMessage) as error:
+        raise ConfigurationError(
+            f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "
+            f"for plain Python unset ORCH_WORKER"
+        ) from error
+    if job.spec.mode:  # every process would train alone
+        raise ConfigurationError(
+            f"orch.init() does not work under orch {job.spec.mode}: start this script with orch run"
+        )
+    given = [address for address in environment.get("ORCH_COORDINATORS", "").split(",") if address]
+    return WorkerSettings(
+        spec=job.spec,
+        worker=worker,
+        folder=folder,
+        coordinators=tuple(given or [coordinator.address for coordinator in job.coordinators]),
+        whereabouts=job.whereabouts,
+        token=job.token,
+        host=environment.get("ORCH_WORKER_HOST", LOOPBACK),
+        tls_token=job.tls_token,
+        slot=_integer(environment, "ORCH_SLOT", 0),
+        started_at=job.started_at,
+        exit_report=environment.get(exit_report.VARIABLE, ""),
+        devices=brief,
+        local_rank=_integer(environment, local_ranks.RANK_VARIABLE, 0),
+        local_address=environment.get(local_ranks.ADDRESS_VARIABLE, ""),
+        local_exits=environment.get(local_ranks.EXITS_VARIABLE, ""),
+        curves=environment.get(shared_buffer.VARIABLE, ""),
+    )
+
+
+def _alone(environment: Mapping[str, str]) -> WorkerSettings:
+    summary = environment.get("ORCH_SUMMARY")
+    cuts = _reshardings(environment)
+    place = environment.get("ORCH_CHECKPOINT", "")
+    resumes = [name for name in ("ORCH_RESUME", "ORCH_AUTO_RESUME") if environment.get(name, "") not in ("", "0")]
+    if resumes and not place:
+        raise ConfigurationError(f"{resumes[0]} is set: set ORCH_CHECKPOINT, too, to where the checkpoints are")
+    if len(resumes) > 1:
+        raise ConfigurationError(f"{' and '.join(resumes)} exclude each other: unset one of them")
+    steps, seconds = _interval(environment.get("ORCH_CHECKPOINT_EVERY") or "60s")
+    spec = JobSpec(
+        name=SOLO_NAME,
+        seed=_integer(environment, "ORCH_SEED", 0),
+        shards=cuts[0][1],
+        cuts=cuts[1:],
+        checkpoint=checkpoint_location(place) if place else "",
+        checkpoint_every_steps=steps,
+        checkpoint_every_s=seconds,
+        resume=(NEWEST,) if resumes else (),
+        auto_resume="ORCH_AUTO_RESUME" in resumes,
+        script=sys.argv[0],
+        args=tuple(sys.argv[1:]),
+    )
+    return WorkerSettings(spec=spec, summary=Path(summary) if summary else None)
+
+
+def _interval(text: str) -> tuple[int, float]:
+    """Parse ORCH_CHECKPOINT_EVERY into (steps, seconds), of which only one is set."""
+    try:
+        return read_interval(text)
+    except ValueError as error:
+        raise ConfigurationError(f"ORCH_CHECKPOINT_EVERY is {text!r}: {error}") from error
+
+
+def _reshardings(environment: Mapping[str, str]) -> Reshardings:
+    text = environment.get("ORCH_SHARDS") or "1"
+    try:
+        return parse_reshardings(text)
+    except ValueError as error:
+        raise ConfigurationError(f"ORCH_SHARDS is {text!r}: {error}; give a number of shards") from error
+
+
+def _integer(environment: Mapping[str, str], name: str, default: int) -> int:
+    text = environment.get(name, "")
+    try:
+        value = int(text) if text else default
+    except ValueError as error:
+        raise ConfigurationError(f"{name} is {text!r}: it should be an integer") from error
+    return value

@@ -1,0 +1,111 @@
+"""The checkpoint work between an exception in the script and the exit of its worker.
+
+Each process finishes the checkpoints that it is writing. After an exception in a pass, it also saves the state with
+which the step began. A separate thread does this, because the store may hang, and because the scripts of the other
+local ranks may be blocked in a collective::
+
+    the rank that has raised    sends Failing to rank 0, and then its failure, for which the leader now waits
+    rank 0                      claims the checkpoint, and sends Failing to all
+    every rank                  waits until its script has caught up, writes its files, and sends Drained to rank 0
+    rank 0                      tells the leader that the saving is over, and sends Released to all
+
+Only the first Failing counts. A rank that has raised exits after Released or a time limit, and the agent then kills the
+others.
+
+The other scripts keep running, but cannot change the state of a step whose pass has failed: they cannot apply the step
+before all ranks have met at the end of its rounds. If a rank writes no file, the checkpoint gets no manifest.
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from orch_runtime.local import local_ranks
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.sharded.local_rank_messages import Drained, Failing, Released
+from orch_runtime.worker.step.step_driver import POLL_S, StepDriver
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+T = TypeVar("T")
+
+logger = logging.getLogger(__name__)
+
+
+class FailureSave:
+    """The thread that writes this process's checkpoint files after an exception. An exit waits `limit_s` for it."""
+
+    def __init__(self, bridge: ControlBridge, steps: StepDriver, checkpoints: CheckpointWriter, limit_s: float) -> None:
+        self._bridge, self._steps, self._checkpoints, self._limit_s = bridge, steps, checkpoints, limit_s
+        self._ranks = local_ranks.current()
+        self._has_raised = threading.Event()
+        work = self._follow if self._ranks.rank else self._lead
+        self._thread = threading.Thread(target=work, name="orch-saves-before-failing", daemon=True)
+
+    def start(self) -> None:
+        """Start to wait for a failure of any process of this worker. Idempotent."""
+        if self._thread.ident is None:
+            self._thread.start()
+
+    def run(self, report: Callable[[], None]) -> None:
+        """Save what can be saved after this process's script has raised an exception, and wait for that.
+
+        Neither an error nor a slow or hanging store may hide the script's exception. So `report` is called first to
+        notify the leader, which ends the job once the state is saved.
+        """
+        if self._ranks.has_lost_one():  # no checkpoint can be completed
+            report()
+            return
+        self._has_raised.set()
+        steps, checkpoints = self._steps, self._checkpoints
+        writers = steps.lone_writer() if steps.is_in_pass or self._ranks.size == 1 else None
+        send = self._ranks.post if self._ranks.rank else self._bridge.deliver_failing
+        send(Failing(checkpoints.begun, steps.next_step, writers, checkpoints.times_alone + 1))
+        report()
+        self.start()
+        self._thread.join(self._limit_s)
+        self._bridge.tell_now(is_saving=False)
+
+    def _lead(self) -> None:
+        failing = self._receive(Failing)
+        writers = failing.writers if self._catch_up(failing) else None
+        if writers is None or not self._checkpoints.claim(self._steps.made, writers.view):
+            failing = replace(failing, writers=None)
+        self._ranks.post(failing)
+        self._write(failing)
+        for _ in range(1, self._ranks.size):
+            self._receive(Drained)
+        self._bridge.tell_now(is_saving=False)
+        self._ranks.post(Released())
+
+    def _follow(self) -> None:
+        self._write(self._receive(Failing))
+        self._ranks.post(Drained())
+        self._receive(Released)
+
+    def _write(self, failing: Failing) -> None:
+        try:
+            if self._catch_up(failing) and failing.writers is not None:
+                self._checkpoints.save_alone(failing.writers, self._steps.snapshot, attempt=failing.attempt)
+        except Exception as error:  # noqa: BLE001 - the script's objects may be in any state
+            logger.warning("event=not-saved-before-failing why=%r", str(error) or type(error).__name__)
+        self._checkpoints.close(self._limit_s)
+
+    def _catch_up(self, failing: Failing) -> bool:
+        """Wait until this script has come as far as the one that failed. Return False if it has failed earlier."""
+
+        def is_level() -> bool:
+            with self._bridge:  # the script may be applying the step before
+                is_in_step = self._steps.next_step == failing.step and self._steps.lone_writer() is not None
+            return self._checkpoints.begun >= failing.saves and (failing.writers is None or is_in_step)
+
+        while not is_level():
+            if self._has_raised.wait(POLL_S):
+                return is_level()
+        return True
+
+    def _receive(self, kind: type[T]) -> T:
+        while not isinstance(message := self._bridge.failing_messages.get(), kind):
+            pass  # the Failing of another rank that has raised, too
+        return message

@@ -1,0 +1,127 @@
+"""The agreement of a worker's processes on whether an exchange over their links has succeeded for all of them.
+
+Each local rank has its own links, so a view can end after one rank has received everything and before another has. The
+worker must then act as if no rank had. In particular, rank 0 enters a step's barrier only when every rank has its sums:
+a member that is one step behind receives only the barrier's result.
+"""
+
+import operator
+import zlib
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import reduce
+from itertools import zip_longest
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from orch_core import failpoints
+from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.ids import Step
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.wire.peer_group import LinkLost
+from orch_runtime.local.local_ranks import LocalRanks
+
+T = TypeVar("T")
+
+Parts = tuple[BarrierPart, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class _Broken:
+    """A ViewBroken in a form that can be sent to another rank."""
+
+    why: str
+    peer: int | None = None
+    silent: bool = False
+    is_mismatch: bool = False
+
+    @classmethod
+    def of(cls, error: ViewBroken) -> "_Broken":
+        if isinstance(error, CursorMismatch):
+            return cls(str(error), error.member, is_mismatch=True)
+        return cls(str(error), error.peer, error.silent) if isinstance(error, LinkLost) else cls(str(error))
+
+    def error(self) -> ViewBroken:
+        if self.peer is None:
+            return ViewBroken(self.why)
+        return CursorMismatch(self.peer) if self.is_mismatch else LinkLost(self.peer, self.why, silent=self.silent)
+
+
+class LocalAgreement:
+    """The meetings that end a worker's exchanges with other workers. Every local rank must make the same calls.
+
+    `report(error)` must end the view for the whole worker, because other ranks may wait on links that are intact.
+    """
+
+    def __init__(self, ranks: LocalRanks, report: Callable[[ViewBroken], None]) -> None:
+        self._ranks, self._report = ranks, report
+
+    def together(self, place: str, exchange: Callable[[], T]) -> T:
+        """Return the result of this rank's `exchange`, or raise ViewBroken on all ranks if it does so on any."""
+        if self._ranks.size == 1:
+            return exchange()
+        outcome = self._attempt(exchange)
+        if broken := _cause(self._ranks.gather(place, outcome if isinstance(outcome, _Broken) else None)):
+            raise broken.error()
+        assert not isinstance(outcome, _Broken)
+        return outcome
+
+    def finish_step(
+        self, step: Step, run_rounds: Callable[[], BarrierPart], run_barrier: Callable[[BarrierPart], Parts]
+    ) -> Parts:
+        """Run the rounds on every rank and then the barrier on rank 0, and return the barrier's parts on every rank.
+
+        This takes one message from each rank and one to it. Raises ViewBroken on all ranks or on none.
+        """
+
+        def decide(outcomes: Sequence[BarrierPart | _Broken]) -> Parts | _Broken:
+            parts = [outcome for outcome in outcomes if isinstance(outcome, BarrierPart)]
+            if (broken := _cause(outcomes)) is not None:
+                return broken
+            return self._attempt(lambda: run_barrier(merged(parts)))
+
+        own = self._attempt(run_rounds)
+        if self._ranks.rank:
+            failpoints.reach("barrier-sent", step)  # the nearest point on a rank that takes no part in the barrier
+        outcome = self._ranks.combined("the end of a step's rounds", own, decide)
+        if isinstance(outcome, _Broken):
+            raise outcome.error()
+        return outcome
+
+    def _attempt(self, exchange: Callable[[], T]) -> T | _Broken:
+        try:
+            return exchange()
+        except ViewBroken as error:
+            self._report(error)
+            return _Broken.of(error)
+
+
+def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
+    """Return a worker's barrier part: that of rank 0, with what only the other ranks can know."""
+    first, digests = parts[0], None
+    if first.digests is not None:
+        columns = zip_longest(*(part.digests or () for part in parts))
+        digests = tuple(zlib.crc32(str(column).encode()) for column in columns)
+    return replace(
+        first,
+        presence=reduce(operator.or_, (part.presence for part in parts)),
+        stop=any(part.stop for part in parts),
+        digests=digests,
+        taste=combined_checksum([part.taste for part in parts]),
+        leftovers=max(part.leftovers for part in parts),
+        saves=min(part.saves for part in parts),
+        inexact=next((part.inexact for part in parts if part.inexact), ""),
+    )
+
+
+def combined_checksum(checksums: Sequence[int]) -> int:
+    """Return one checksum for the data that all ranks have read, or 0 if that of any rank is unknown."""
+    return reduce(lambda total, one: zlib.crc32(str((total, one)).encode()) or 1, checksums) if all(checksums) else 0
+
+
+def _cause(outcomes: Sequence[object]) -> _Broken | None:
+    """Return the most specific failure among the ranks' `outcomes`; the others may only be its consequences."""
+    broken = [outcome for outcome in outcomes if isinstance(outcome, _Broken)]
+    return max(broken, key=lambda one: (one.is_mismatch, one.silent, one.peer is not None), default=None)

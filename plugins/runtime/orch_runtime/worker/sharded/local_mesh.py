@@ -1,0 +1,105 @@
+"""The ``torch.distributed`` world of one worker's processes, over which PyTorch shards the model."""
+
+import os
+import socket
+from collections.abc import Sequence
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.dataplane.device.backends import HOST_ONLY
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.worker.internals import distributed_patches
+from orch_runtime.worker.settings import LOOPBACK
+from orch_runtime.worker.sharded.write_watch import WriteWatch
+
+T = TypeVar("T")
+
+
+class LocalMesh:
+    """The arrangement of a worker's processes in the dimensions "dp" and "tp".
+
+    Each process reads one *slice* of a shard's samples. Processes that split a layer between them (tensor parallelism)
+    read the same slice.
+    """
+
+    def __init__(self, ranks: LocalRanks) -> None:
+        self.ranks = ranks
+        self._mesh: DeviceMesh | None = None
+        self.tp = 1
+        self.writes = WriteWatch()
+        self.unaveraged: Sequence[str] = ()  # the frozen parameters whose gradients FSDP would not average
+
+    @property
+    def exists(self) -> bool:
+        """Whether the script has called ``run.mesh``."""
+        return self._mesh is not None
+
+    @property
+    def slices(self) -> int:
+        return self.ranks.size // self.tp
+
+    @property
+    def slice(self) -> int:
+        """The index of the slice that this process reads."""
+        return self.ranks.rank // self.tp
+
+    @property
+    def ranks_of_other_slices(self) -> Sequence[int]:
+        """The local ranks that hold the same part of each layer as this one, and read the other slices."""
+        rank = self.ranks.rank
+        return [other for other in range(rank % self.tp, self.ranks.size, self.tp) if other != rank]
+
+    def gather_slices(self, place: str, value: T) -> list[T]:
+        """Return one process's `value` for each slice. All local ranks must call this."""
+        return self.ranks.gather(place, value)[:: self.tp]
+
+    def device_mesh(self, device: torch.device, tp: int) -> DeviceMesh:
+        """Return the mesh, and at the first call create the default process group. All local ranks must call this."""
+        if type(tp) is not int or tp < 1 or self.ranks.size % tp:
+            raise ConfigurationError(
+                f"run.mesh(tp={tp!r}): tp must divide the {self.ranks.size} processes of a worker (--procs-per-worker)"
+            )
+        if self._mesh is None:
+            if dist.is_initialized():
+                raise ConfigurationError("run.mesh() creates the process group itself: leave out init_process_group()")
+            self._init_process_group(device)
+            distributed_patches.install(lambda place: self.ranks.gather(place, None))
+            self.writes.install()
+            self.tp, self._mesh = tp, _mesh_of(torch.arange(self.ranks.size, device="cpu").view(-1, tp), device)
+            distributed_patches.track_random_numbers(self._mesh, device)
+        if tp != self.tp:
+            raise ConfigurationError(f"run.mesh(tp={tp}) after run.mesh(tp={self.tp}): a job has only one mesh")
+        return self._mesh
+
+    def _init_process_group(self, device: torch.device) -> None:
+        ranks, store = self.ranks, None
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        if device.type == "cuda" and ranks.size > 1:
+            os.environ.update({name: value for name, value in HOST_ONLY.items() if name not in os.environ})
+
+        def serve() -> int:
+            nonlocal store
+            listener = socket.create_server((LOOPBACK, 0))  # TCPStore by itself would listen on all interfaces
+            port: int = listener.getsockname()[1]
+            store = dist.TCPStore(
+                LOOPBACK, port, None, True, wait_for_workers=False, master_listen_fd=listener.detach()
+            )
+            return port
+
+        port = ranks.decided("run.mesh()", serve)
+        backend = dist.Backend.default_device_backend_map[device.type]
+        if device.type != "cpu":  # gloo serves offloaded local shards, and barriers, for which NCCL guesses the device
+            backend = f"cpu:gloo,{device.type}:{backend}"
+        dist.init_process_group(
+            backend, store=store or dist.TCPStore(LOOPBACK, port), rank=ranks.rank, world_size=ranks.size
+        )
+
+
+def _mesh_of(ranks: torch.Tensor, device: torch.device) -> DeviceMesh:
+    """Return a mesh with process groups of its own. ``init_device_mesh`` may use WORLD, which a script must not."""
+    groups = [dist.new_subgroups_by_enumeration(rows.tolist())[0] for rows in (ranks.T, ranks)]
+    return DeviceMesh.from_group(groups, device.type, ranks, mesh_dim_names=("dp", "tp"))

@@ -1,0 +1,196 @@
+"""The control thread of a local rank above 0, which keeps that process's links to the same rank of other workers.
+
+It knows no leader and exchanges no hellos. When rank 0 opens a view, it creates a group without any links, and dials
+them as :mod:`.peers` does on demand. So a view opens as fast as with one process per worker. A link that breaks or
+cannot be made is reported to rank 0, for which that ends the view like a broken link of its own.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Set
+from typing import Any, assert_never
+
+from orch_core import failpoints
+from orch_core.contracts.address import joined, split
+from orch_core.contracts.cluster_state import Failure, ViewMember
+from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.local.local_ranks import KILLED_WITHIN_S, LocalRanks
+from orch_runtime.local.priority import raise_priority
+from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
+from orch_runtime.protocol.worker.member_events import Event, LinkAccepted, LinkOpened, LinkWanted
+from orch_runtime.protocol.worker.stall_clock import StallClock
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.sharded.local_rank_messages import (
+    Closed,
+    DeviceStalled,
+    Failing,
+    Follow,
+    Heard,
+    Opened,
+    Order,
+    Released,
+    Terminated,
+    Unfollow,
+    read_messages,
+)
+from orch_runtime.worker.sharded.local_rank_receiver import LocalRankReceiver
+from orch_runtime.worker.sharded.lockstep_bridges import OtherRankBridge
+from orch_runtime.worker.view.control_thread import ExitProcess
+from orch_runtime.worker.view.device_watch import DeviceWatch
+from orch_runtime.worker.view.peers import Listener, Peers
+
+POLL_S = 0.1  # how often the links' deadlines, the device and the parent process are checked
+
+logger = logging.getLogger(__name__)
+
+
+class LocalRankThread:
+    """The counterpart of :class:`ControlThread` in the processes of a worker that are not its member."""
+
+    _peers: Peers  # this and `port` exist after start()
+    port: int
+
+    def __init__(self, setting: WorkerSettings, bridge: OtherRankBridge, ranks: LocalRanks, leave: ExitProcess) -> None:
+        self._setting, self._bridge, self._ranks = setting, bridge, ranks
+        self._leave_process = bridge.leave = leave
+        self._parent = os.getppid()
+        self._started = threading.Event()
+        self._receiver = LocalRankReceiver(setting, bridge, ranks)
+        self._plan: Plan | None = None  # of the open view
+        self._group: PeerGroup | None = None
+        self._deadlines = LinkDeadlines(ON_DEMAND_DEADLINE_S)
+        self._device_watch: DeviceWatch | None = None
+        self._stall_clock, self._stalled_s = StallClock(), 0.0
+
+    def start(self, signals: socket.socket) -> None:
+        """Start the thread and wait until it listens. `signals` is as for :meth:`ControlThread.start`."""
+        threading.Thread(target=self._run, args=(signals,), name="orch-keeper", daemon=True).start()
+        self._started.wait()
+
+    def fail(self, failure: Failure) -> None:
+        """Report the script's exception to rank 0, which reports it to the leader."""
+        self._ranks.post(failure)
+
+    # ---------------------------------------------------------------- the loop
+
+    def _run(self, signals: socket.socket) -> None:
+        try:
+            raise_priority(inherit=True)
+            asyncio.run(self._main(signals))
+        except BaseException as error:  # noqa: BLE001 - the thread's root: it is logged, and the process ends
+            self._failed(error)
+
+    def _failed(self, error: BaseException) -> None:
+        logger.error("event=keeper-failed worker=%s rank=%d", self._setting.worker, self._ranks.rank, exc_info=error)
+        self._leave_process(1, "this worker's control thread has failed, which is a bug in orch: see the worker's log")
+
+    def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if "handle" in context and "exception" in context:
+            self._failed(context["exception"])
+        else:
+            loop.default_exception_handler(context)
+
+    async def _main(self, signals: socket.socket) -> None:
+        setting, loop = self._setting, asyncio.get_running_loop()
+        loop.set_exception_handler(self._unhandled)
+        listener = Listener(self._happened, self._broken, lambda: None, self._failed)
+        self._peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
+        self._peers.start()
+        self.port = split(self._peers.address)[1]
+        loop.add_reader(signals.fileno(), self._signalled, signals)
+        read_messages(self._ranks.controls[0], self._obey, self._orphaned)
+        self._started.set()
+        while os.getppid() == self._parent:
+            await asyncio.sleep(POLL_S)
+            self._watch_device(time.monotonic())
+            if self._plan is not None and (overdue := self._deadlines.overdue(time.monotonic())):
+                self._report(self._plan, overdue[0], silent=True, quiet={*overdue})
+        os._exit(1)  # rank 0 reports that the agent is gone
+
+    def _watch_device(self, now: float) -> None:
+        """Report to rank 0 while this process's device makes no progress, which counts for the whole worker."""
+        if self._device_watch is None:
+            if (device := self._bridge.read().told.device) is None:
+                return
+            self._device_watch = DeviceWatch(device)
+            self._device_watch.start()
+        seconds = self._stall_clock.update(self._device_watch.sample(now), now).seconds
+        if seconds != self._stalled_s:
+            self._stalled_s = seconds
+            self._ranks.post(DeviceStalled(self._ranks.rank, seconds))
+
+    def _orphaned(self) -> None:
+        """Wait to be killed after rank 0 has exited. To exit now would compete with rank 0's exit code."""
+        asyncio.get_running_loop().call_later(KILLED_WITHIN_S, os._exit, 1)
+
+    def _signalled(self, signals: socket.socket) -> None:
+        if signal.SIGTERM in signals.recv(64):
+            self._ranks.post(Terminated())
+
+    def _obey(self, order: Order) -> None:
+        match order:
+            case Heard(orders, job_runs, news, stands_at):
+                self._bridge.stands_at = stands_at
+                self._bridge.hear(orders, job_runs=job_runs, living=news.living, awaits=news.awaits)
+            case Opened(plan):
+                self._open(plan)
+            case Closed():
+                self._close()
+            case Follow():
+                self._receiver.follow(order)
+            case Unfollow():
+                self._receiver.follow(None)
+            case Failing() | Released():
+                self._bridge.deliver_failing(order)
+            case _:
+                assert_never(order)
+
+    # ---------------------------------------------------------------- links
+
+    def _open(self, plan: Plan) -> None:
+        self._close()
+        if len(plan.view.members) > 1:
+            self._plan, self._deadlines = plan, LinkDeadlines(ON_DEMAND_DEADLINE_S)
+            self._peers.drop(plan.view.number)
+            self._group = self._peers.open_group(plan, is_greeted=False)
+            for neighbour in plan.tree.indices.neighbours(plan.index):
+                self._group.ends.sender(neighbour)  # dials while the script runs its passes
+        self._bridge.offer(plan, self._group)
+
+    def _close(self) -> None:
+        if self._plan is not None and self._group is not None:
+            self._peers.drop(ViewNumber(self._plan.view.number + 1))
+            self._group.abort()
+        self._plan = self._group = None
+
+    def _happened(self, event: Event) -> None:
+        plan, now = self._plan, time.monotonic()
+        if plan is None:
+            return
+        match event:
+            case LinkWanted(plan.view.number, peer):
+                index = plan.index_of(peer)
+                address = joined(plan.view.hosts[index], plan.ports[index][self._ranks.rank - 1])
+                self._deadlines.wait_for((peer,), now, both_ways=False)
+                self._peers.dial(event.view, ViewMember(peer, address))
+            case LinkAccepted(plan.view.number, peer):
+                self._deadlines.accepted(peer, now)
+            case LinkOpened(plan.view.number, peer):
+                self._deadlines.linked_to(peer, now)
+                failpoints.reach("hello-sent", event.view)
+
+    def _broken(self, view: ViewNumber, peer: WorkerId, silent: bool) -> None:
+        """Report the end of a link. If its view has not opened here yet, the script finds that out when it does."""
+        if self._plan is not None and self._plan.view.number == view:
+            self._report(self._plan, peer, silent=silent, quiet=self._peers.silent(view))
+
+    def _report(self, plan: Plan, peer: WorkerId, *, silent: bool, quiet: Set[WorkerId]) -> None:
+        indices = frozenset(map(plan.index_of, quiet))
+        self._bridge.lose(plan.view.number, plan.index_of(peer), silent=silent, quiet=indices)

@@ -1,0 +1,205 @@
+"""The control bridges of a worker with several processes, which give all of its scripts the same tasks.
+
+Only local rank 0 asks its :class:`Stepper`. It sends each task to the other ranks without its payload, because links,
+states and results differ by rank. Their steppers are replicas that no control thread closes or advances: they change
+only through those tasks and through the script's own calls, which are the same on all ranks. Where such a call can be
+refused because the view has ended, rank 0's answer counts (:meth:`ControlBridge.agreed`).
+
+A view's plan is sent once, by the control thread. After that the size of a task does not depend on the view's size.
+"""
+
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from typing import Any, TypeAlias
+
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_core.contracts.job import JobSpec
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.stepper import (
+    ApplyBeside,
+    End,
+    EnterView,
+    Instructions,
+    Open,
+    Reduce,
+    Stepper,
+    TakeBeside,
+    Task,
+)
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.sharded.local_rank_messages import Closed, Heard, Opened, StatusFields
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.view.control_bridge import ARRIVED_BYTES, ControlBridge, Ended, Lost
+
+NEXT_TASK = "the next task"
+FORWARDED = ("unsaved", "unwritten", "warnings")  # the fields of `Told` that any rank's checkpoint writer may set
+
+PlanKey: TypeAlias = tuple[ViewNumber, bool]  # a worker that finishes alone reuses its view's number
+
+
+class FirstRankBridge(ControlBridge):
+    """The bridge of local rank 0, which passes tasks, views and the leader's instructions on to the other ranks."""
+
+    def __init__(self, spec: JobSpec, ranks: LocalRanks) -> None:
+        super().__init__(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
+        self._ranks = ranks
+        self._heard: Heard | None = None
+        self._arrived_limit = ARRIVED_BYTES // ranks.size
+
+    def next_within(self, patience_s: float | None) -> Task | None:
+        try:
+            task = super().next_within(patience_s)
+        except Ended:
+            self._ranks.decided(NEXT_TASK, lambda: (End(), False))
+            raise
+        self.feeds.in_use = self.feeds.has_joiners
+        self._ranks.decided(NEXT_TASK, lambda: (_without_payload(task), self.feeds.in_use))
+        return task
+
+    def agreed(self, place: str, change: Callable[[Stepper], bool]) -> bool:
+        with self as stepper:
+            accepted = change(stepper)
+        return self._ranks.decided(place, lambda: accepted)
+
+    def offer(self, plan: Plan, group: PeerGroup | None = None) -> None:
+        self._ranks.post(Opened(plan))
+        super().offer(plan, group)
+
+    def close(self) -> Position:
+        self._ranks.post(Closed())  # first, so that they stop watching their links before the peers close them
+        return super().close()
+
+    def hear(
+        self, orders: Instructions, *, job_runs: bool, living: Collection[WorkerId] | None = None, awaits: bool = False
+    ) -> None:
+        super().hear(orders, job_runs=job_runs, living=living, awaits=awaits)
+        if (heard := Heard(orders, job_runs, self.news, self.stands_at)) != self._heard:
+            self._heard = heard
+            self._ranks.post(heard)
+
+
+class OtherRankBridge(ControlBridge):
+    """The bridge of a local rank above 0, which receives rank 0's tasks and adds this process's payloads to them."""
+
+    def __init__(self, spec: JobSpec, ranks: LocalRanks) -> None:
+        super().__init__(spec.shards)
+        self._ranks = ranks
+        self._opened: dict[PlanKey, tuple[Plan, PeerGroup | None]] = {}  # not entered yet, oldest first
+        self._states: dict[Step, Snapshot] = {}  # received as a joiner
+        self._results: dict[Step, Results] = {}
+        self._is_member = False
+        self._arrived_limit = ARRIVED_BYTES // ranks.size
+
+    # ---------------------------------------------------------------- the script's thread
+
+    def next_within(self, patience_s: float | None) -> Task | None:
+        sent, self.feeds.in_use = self._ranks.decided(NEXT_TASK, _never)
+        if isinstance(sent, End):
+            raise Ended
+        if sent is None:
+            return None
+        with self as stepper:
+            return stepper.adopt(self._with_payload(sent))
+
+    def agreed(self, place: str, change: Callable[[Stepper], bool]) -> bool:
+        if not self._ranks.decided(place, _never):
+            return False
+        with self as stepper:
+            accepted = change(stepper)
+        assert accepted, f"local rank {self._ranks.rank} cannot follow rank 0 at {place}"
+        return True
+
+    def lose(
+        self, view: ViewNumber, peer: int | None, *, silent: bool = False, quiet: frozenset[int] = frozenset()
+    ) -> None:
+        """Report a broken link to rank 0, which ends the view for the whole worker. Any thread may call this."""
+        self._ranks.post(Lost(view, peer, silent, quiet))
+
+    def tell(self, **news: object) -> None:
+        super().tell(**news)
+        if forwarded := {name: news[name] for name in FORWARDED if name in news}:
+            self._ranks.post(StatusFields(forwarded))
+
+    def _with_payload(self, sent: Task | PlanKey) -> Task:
+        match sent:
+            case tuple():
+                self._stop_keeping()
+                return EnterView(*self._await_view(sent))
+            case TakeBeside(step):
+                return TakeBeside(step, self._states.pop(step))
+            case Open(step, has_results):
+                return Open(step, self._results[step] if has_results else None)
+            case ApplyBeside(step):
+                del self._sizes[step]
+                return ApplyBeside(step, self._results.pop(step))
+        return sent
+
+    def _stop_keeping(self) -> None:
+        """Drop what this rank has received in vain: a joiner applies all that it accepts before its first view."""
+        self._is_member, self._states, self._results, self._sizes = True, {}, {}, {}
+
+    def _await_view(self, key: PlanKey) -> tuple[Plan, PeerGroup | None]:
+        """Wait for the control thread's plan and group of a view, and close the groups of the views that it skips."""
+        while key not in self._opened:
+            self._wait()
+        while (oldest := next(iter(self._opened))) != key:
+            if (group := self._opened.pop(oldest)[1]) is not None:
+                group.close()
+        return self._opened.pop(key)
+
+    # ---------------------------------------------------------------- the other threads
+
+    def offer(self, plan: Plan, group: PeerGroup | None = None) -> None:
+        """Keep a view's plan and group until rank 0's script enters that view or a later one."""
+        with self:
+            self._opened[_key_of(plan)] = plan, group
+
+    def keep_received(self, item: Snapshot | Results, size: int) -> None:
+        """Keep this rank's part of a state or of a step's results, until rank 0 sends the task that needs it."""
+        with self:
+            if self._is_member:
+                return
+            if isinstance(item, Snapshot):
+                self._states[item.step] = item
+            else:
+                self._results[item.step], self._sizes[item.step] = item, size
+
+    def drop_received_after(self, had: Step | None) -> None:
+        """Drop what rank 0 has not accepted, before a new attempt. No task would ever free the room that it takes."""
+        with self:
+            for step in [step for step in self._results if had is None or step > had]:
+                del self._results[step], self._sizes[step]
+            if had is None:
+                self._states.clear()
+
+    def await_room_unless(self, is_cancelled: Callable[[], bool]) -> None:
+        """Wait until the results that the script has not consumed yet fit into their limit, or `is_cancelled()`."""
+        with self._changed:
+            while sum(self._sizes.values()) > self._arrived_limit and not is_cancelled():
+                self._wait()
+
+
+def _key_of(plan: Plan) -> PlanKey:
+    return plan.view.number, plan.alone
+
+
+def _without_payload(task: Task | None) -> Task | PlanKey | None:
+    match task:
+        case EnterView(plan):
+            return _key_of(plan)
+        case TakeBeside():
+            return replace(task, state=None)
+        case Open(step, results):
+            return Open(step, results is not None)
+        case ApplyBeside():
+            return replace(task, results=None)
+        case Reduce(step, _, index):
+            return Reduce(step, (), index)
+    return task
+
+
+def _never() -> Any:
+    raise AssertionError("only local rank 0 decides")

@@ -1,0 +1,86 @@
+"""Deciding which tensors of a checkpoint a sharded script needs only a local shard of.
+
+Another run may have sharded the model in another way, or not at all. So the script's present objects decide: a gradient
+and an optimizer's state follow their parameter, and a tensor in another object follows the one in its place now.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from orch_runtime.checkpoints.manifests import WEIGHTS
+from orch_runtime.local.parameter_names import true_names
+from orch_runtime.worker.checkpoint.storage_format import OtherModel
+from orch_runtime.worker.resume.adapt_state import ADVICE, counterparts
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.sharded.local_layout import sharded_like
+from orch_runtime.worker.state.capture import Start, capture
+from orch_runtime.worker.state.prepared import Prepared
+
+Path = tuple[str, ...]
+
+
+def sharded_now(
+    prepared: Prepared, manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]], is_foreign: bool
+) -> dict[str, Any]:
+    """Return, by key, the script's sharded parameter whose sharding a stored tensor gets. The others stay whole.
+
+    `shapes` has the whole shape of each stored tensor. Raises OtherModel.
+    """
+    keys, state = manifest["tensors"], manifest["header"]["state"]
+    names = [key.removeprefix(WEIGHTS) for key in keys if key.startswith(WEIGHTS)]
+    called = true_names(names)
+    sharded = {n: p for n, p in zip(prepared.names, prepared.parameters, strict=True) if local_shards.is_sharded(p)}
+    _check_shapes(sharded, {called[name]: tuple(shapes[f"{WEIGHTS}{name}"]) for name in names})
+    like: dict[str, str | None] = {keys[index]: name for index, name in sharded_like(state, names).items()}
+    if is_foreign:
+        like |= {keys[index]: name for index, name in _owners(state["optimizers"])}
+        like |= {keys[state["others_from"] + index]: name for index, name in _in_place(prepared, state["others"])}
+        for (_, name, packed), inside in (row for part in manifest["parts"] for row in part.get("apart", ())):
+            like |= {inside[leaf["tensor"]]: name for _, leaf in _leaves(packed)}
+    found = {key: sharded.get(called.get(name, name)) for key, name in like.items() if name is not None}
+    return {key: p for key, p in found.items() if p is not None and tuple(shapes[key]) == tuple(p.shape)}
+
+
+def _check_shapes(sharded: Mapping[str, Any], stored: Mapping[str, tuple[int, ...]]) -> None:
+    """Refuse another model before its tensors are read, because they may not fit into one process."""
+    for name, parameter in sharded.items():
+        if (there := stored.get(name, "missing")) != (here := tuple(parameter.shape)):
+            raise OtherModel(
+                f"it is of another model: {name} is {there} in the checkpoint and {here} in your script; {ADVICE}"
+            )
+
+
+def _owners(optimizers: Sequence[Mapping[str, Any]]) -> Iterator[tuple[int, str]]:
+    """Yield the index of each tensor that an optimizer keeps for a parameter, and that parameter's name."""
+    for optimizer in optimizers:
+        for name, packed in optimizer.get("state", ()):
+            yield from ((leaf["tensor"], name) for _, leaf in _leaves(packed))
+        members = (name for names, _ in optimizer["groups"] for name in names)
+        numbered = {(json.dumps("state"), json.dumps(number)): name for number, name in enumerate(members)}
+        for path, leaf in _leaves(optimizer.get("own")):  # it overrides state_dict()
+            if (owner := numbered.get((*path[:2],))) is not None:  # type: ignore[arg-type]
+                yield leaf["tensor"], owner
+
+
+def _in_place(prepared: Prepared, saved: Mapping[str, Any]) -> Iterator[tuple[int, str | None]]:
+    """Yield the index of each saved tensor in whose place the script has one, and the parameter that it is like."""
+    own = capture(prepared, Start.of(prepared)).header["others"]
+    for name, there in counterparts(own, saved).items():
+        present = dict(_leaves(own[name]))
+        for path, leaf in _leaves(None if there is None else saved[there]):
+            if path in present:
+                yield leaf["tensor"], present[path].get("like")
+
+
+def _leaves(packed: Any, path: Path = ()) -> Iterator[tuple[Path, Mapping[str, Any]]]:
+    """Yield each tensor's entry in a packed value, with the keys and positions that lead to it."""
+    match packed:
+        case {"tensor": int()}:
+            yield path, packed
+        case {"dict": items} | {"ordered": items}:
+            for key, item in items:
+                yield from _leaves(item, (*path, json.dumps(key)))
+        case {"tuple": items} | {"deque": items} | [*items]:
+            for position, item in enumerate(items):
+                yield from _leaves(item, (*path, str(position)))

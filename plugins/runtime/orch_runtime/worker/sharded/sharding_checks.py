@@ -1,0 +1,141 @@
+"""Checks that a script shards its model in a way that gives the gradient of the whole batch.
+
+Each check raises an error that says what to change. :func:`check_setup` runs before training.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError, LoopError, NeedsTorchrun
+from orch_core.contracts.job import JobSpec
+from orch_runtime.worker import accelerator
+from orch_runtime.worker.internals.distributed_patches import is_uninitialized
+from orch_runtime.worker.sharded import fsdp_state, local_shards
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
+from orch_runtime.worker.state.capture import Start, capture
+from orch_runtime.worker.state.digests import digests_of
+from orch_runtime.worker.state.prepared import Prepared
+
+DOCS = "See docs/sharded-models.md"
+FEWEST_RANDOM = 4  # equal local shards with fewer distinct values than this are not taken for random numbers
+
+
+def check_setup(spec: JobSpec, mesh: LocalMesh, prepared: Prepared, carried: Sequence[str]) -> None:
+    """Raise ConfigurationError if the job cannot train the prepared objects as they are sharded.
+
+    `carried` has the names given to ``run.carry``. All local ranks must call this.
+    """
+    if not (prepared.is_sharded or mesh.ranks.size > 1):
+        return
+    if spec.sync != "allreduce":
+        raise NeedsTorchrun(f"--sync {spec.sync} does not work with a sharded model yet: leave it out")
+    if mesh.ranks.size > 1 and not (mesh.exists and prepared.is_sharded):
+        raise ConfigurationError(
+            f"--procs-per-worker is {mesh.ranks.size}, but the script shards no prepared model: call "
+            f'fully_shard(model, mesh=run.mesh()["dp"]) before it creates the optimizer, or use more --workers '
+            f"instead. {DOCS}"
+        )
+    for buffer in prepared.buffers:
+        if local_shards.is_sharded(buffer.tensor):
+            raise NeedsTorchrun(f"buffer {buffer.name} is a DTensor, which orch cannot recover yet: keep it whole")
+    mesh.writes.check()
+    for name, tensor in prepared.model.items():
+        if is_uninitialized(tensor):
+            raise ConfigurationError(
+                f"{name} has not been initialized since to_empty(): reset_parameters() does not cover bare "
+                f"parameters, buffers and nn.MultiheadAttention. {DOCS}"
+            )
+    if mesh.slices > 1:
+        if carried:
+            raise NeedsTorchrun(f"run.carry({carried[0]}) does not work with --procs-per-worker and FSDP yet")
+        mesh.unaveraged = _check_averaging(mesh, prepared)
+    if mesh.ranks.size > 1:
+        _check_initialization(mesh, prepared)
+        if name := first_difference(mesh, prepared):
+            raise ConfigurationError(
+                f"the processes of a worker differ in {name}: do not seed by rank, and after to_empty() "
+                f"initialize every parameter and buffer. {DOCS}"
+            )
+
+
+def check_replicas(mesh: LocalMesh, prepared: Prepared) -> None:
+    """Raise LoopError if the processes have come to differ in a part of the state of which each has a copy.
+
+    With tensor parallelism, kernels that are not deterministic may cause such differences, so nothing is checked then.
+    """
+    if (mesh.tp == 1 or accelerator.is_exact(prepared.parameters)) and (name := first_difference(mesh, prepared)):
+        raise LoopError(
+            f"the processes of a worker differ in {name}: post-backward code must not depend on the process's "
+            f"own samples, loss or rank; give values to run.log() and read their means. {DOCS}"
+        )
+
+
+def first_difference(mesh: LocalMesh, prepared: Prepared) -> str:
+    """Return the name of something that several local ranks hold with different values, or "" if there is none."""
+    captured = capture(prepared, Start.of(prepared))
+    regions = dict(zip(prepared.names, map(local_shards.region, prepared.parameters), strict=True))
+    rows = enumerate(zip(captured.entries(), captured.digests(), strict=True))
+    own = [(index, name, regions.get(captured.like.get(index, "")), digest) for index, (name, digest) in rows]
+    seen: dict[object, int] = {}
+    for theirs in mesh.ranks.gather("the comparison of the state", own):
+        for index, name, region, digest in theirs:
+            if seen.setdefault((index, region), digest) != digest:
+                return name
+    return ""
+
+
+def _check_averaging(mesh: LocalMesh, prepared: Prepared) -> list[str]:
+    """Check that FSDP averages every gradient over all slices. Return the frozen parameters that it does not manage."""
+    averaged_over, needed = fsdp_state.averaged_over(prepared.fsdp_modules), {*mesh.ranks_of_other_slices}
+    frozen = []
+    for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
+        if needed <= averaged_over.get(id(parameter), set()):
+            continue
+        if local_shards.is_sharded(parameter) and (parameter.requires_grad or needed & _ranks_of(parameter)):
+            raise ConfigurationError(
+                f'{name} is sharded, but not by FSDP over the mesh\'s dimension "dp": give fully_shard() mesh["dp"] '
+                f'and parallelize_module() mesh["tp"], where mesh is run.mesh(tp=...). {DOCS}'
+            )
+        if parameter.requires_grad:
+            raise ConfigurationError(
+                f"{name} is outside of FSDP, so each process would train it on its own samples: after the layers, also "
+                f"apply fully_shard() to the whole model, with all trained parameters in it. {DOCS}"
+            )
+        frozen.append(name)
+    if fsdp_state.has_own_divisor(prepared.fsdp_modules):
+        raise ConfigurationError(
+            "set_gradient_divide_factor() changes the mean that orch computes: leave it out, and call run.weigh()"
+        )
+    return frozen
+
+
+def _ranks_of(parameter: Tensor) -> set[int]:
+    """Return the other local ranks with which this one shares a DTensor."""
+    mesh = parameter.device_mesh  # type: ignore[attr-defined]
+    return {*mesh.mesh.flatten().tolist()} - {mesh.get_rank()}
+
+
+def _check_initialization(mesh: LocalMesh, prepared: Prepared) -> None:
+    """Raise ConfigurationError if different local shards of a parameter hold the same random numbers."""
+    shards = [local_shards.local(parameter).detach() for parameter in prepared.parameters]
+    rows = zip(prepared.names, prepared.parameters, shards, digests_of(shards), strict=True)
+    own = [(name, digest, local_shards.region(whole)) for name, whole, shard, digest in rows if _varies(shard)]
+    holders = defaultdict(set)
+    for theirs in mesh.ranks.gather("the comparison of the initial weights", own):
+        for name, digest, region in theirs:
+            holders[name, digest].add(region)
+    for (name, _), regions in holders.items():
+        if len(regions) > 1:
+            raise ConfigurationError(
+                f"the local shards of {name} hold the same numbers, because all processes have the same seed: "
+                f"initialize the parameter itself with torch.nn.init, not its to_local(). {DOCS}"
+            )
+
+
+def _varies(shard: Tensor) -> bool:
+    """Return whether a tensor looks random, unlike a constant or a row that is repeated."""
+    rows = shard.reshape(len(shard), -1) if shard.dim() and shard.numel() else shard.new_zeros(1, 1)
+    is_repeated = len(rows) > 1 and bool((rows[0] == rows[-1]).all())
+    return not is_repeated and len({*rows[:64, :64].flatten().tolist()}) >= FEWEST_RANDOM

@@ -1,0 +1,209 @@
+"""The combination of the slices that a worker's processes compute into one pass over a shard.
+
+FSDP takes the plain mean of the slices' gradients inside the backward pass. Slices may differ in weight, so just before
+that, each gradient is multiplied by its slice's weight over the mean weight. When the pass ends, the processes merge
+what they have logged, and take the buffers of local rank 0. From then on they differ only in their local shards.
+"""
+
+import functools
+import math
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.internals.backward_patch import Losses, wrap_backward
+from orch_runtime.worker.internals.torch_private import is_alias, is_in_backward
+from orch_runtime.worker.loops.loop_guard import LoopGuard
+from orch_runtime.worker.sharded import fsdp_state, local_shards
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
+from orch_runtime.worker.state.digests import digests_of
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.logged_means import LoggedMeans
+from orch_runtime.worker.streams.checksums import checksum
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.loops.passes import CurrentPass, PassReport
+
+UNWEIGHED = (
+    "a gradient was computed by a backward pass that orch has not seen, so the slices of the worker's processes were "
+    "not weighed: call loss.backward() or torch.autograd.backward(), in the script's main thread"
+)
+WEIGHED_LATE = (
+    "run.weigh() has changed the weight after loss.backward(), in which FSDP has already averaged the gradients of the "
+    "worker's processes: call it once, before the pass's first backward()"
+)
+OTHER_DATA_ON_RANKS = (
+    "the processes of one worker have different data sets or samplers: give all of them the whole data set, because "
+    "orch gives each process its slice"
+)
+WEIGHED_BY_SOME = (
+    "only some of a worker's processes have called run.weigh() in this pass, so its counts would be mixed with counts "
+    "of samples: call it in every pass, with 0 if there is nothing to count"
+)
+OWN_FACTORS = (
+    "the processes of a worker have scaled their local shards by different numbers, {factors}: do not divide gradients "
+    "by a count of the process's own tokens; let the loss be a mean, and give the count to run.weigh()"
+)
+WEIGHED_EQUALLY = (
+    "orch: run.weigh(1) gives the same weight to slices with different numbers of samples, so the result depends on "
+    "--procs-per-worker: give it a count of samples or tokens"
+)
+OTHER_PARAMETERS = (
+    "{name} got a gradient on some of a worker's processes only, so FSDP has added up different parameters: let every "
+    "pass use the same parameters for all samples, for example by adding 0 * parameter.sum() to the module's output"
+)
+
+
+class SliceReport(NamedTuple):
+    """The report that each process of a worker sends to the others at the end of a pass."""
+
+    logged: Mapping[str, float]
+    weight: float
+    samples: int
+    is_weighed: bool  # the weight is from ``run.weigh``
+    has_gradient: bytes  # for each parameter
+    buffers: Sequence[int]  # checksums
+
+
+class SlicedPasses:
+    """One process's part in the passes of a worker that has several."""
+
+    def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: "CurrentPass", guard: LoopGuard) -> None:
+        self._mesh, self._ranks, self._prepared = mesh, mesh.ranks, prepared
+        self._pass, self._guard = current_pass, guard
+        self._factor: float | None = None  # for this process's gradients, during a backward pass
+        self._has_weighed = self._has_warned = False
+
+    def start(self) -> None:
+        """Install the hooks, once the prepared objects are fixed."""
+        wrap_backward(self._backward)
+        if self._mesh.slices > 1:
+            fsdp_state.before_reduction(self._weigh)
+        self._mesh.writes.is_state = self._is_state
+        names = {id(module): name for name, module in self._prepared.modules}
+        for module in self._prepared.fsdp_modules:
+            place = f"the forward pass of {names[id(module)] or 'the model'} ({type(module).__name__})"
+            meet: Any = torch.compiler.disable(functools.partial(self._meet, place))
+            module.register_forward_pre_hook(meet, prepend=True)
+        for index, optimizer in enumerate(self._prepared.optimizers):
+            optimizer.register_step_pre_hook(torch.compiler.disable(functools.partial(self._meet_to_step, index)))
+
+    def check_data(self, loader: Loader) -> None:
+        """Raise LoopError if the processes differ in their order of samples, or in a repeatable first sample."""
+        first, again = (checksum(loader.first_sample(), 0) for _ in range(2))
+        own = (loader.order.checksum, loader.order.span), first if first == again else None
+        orders, firsts = zip(*self._ranks.gather("the start of a loop", own), strict=True)
+        if len({*orders}) > 1 or (None not in firsts and len({*firsts}) > 1):
+            raise self._guard.wrong(OTHER_DATA_ON_RANKS)
+
+    def _is_state(self, shard: Tensor) -> bool:
+        """Return whether a local shard may be a parameter or a gradient, and not an activation."""
+        report = self._pass.report
+        if report is None or (report.backward_weight is not None and self._factor is None):
+            return True
+        return any(is_alias(shard, local_shards.local(parameter)) for parameter in self._prepared.parameters)
+
+    def _meet_to_step(self, index: int, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Fail if only some processes update their local shards, or if they do so with different factors."""
+        rates = [float(group.get("lr") or 0) for group in optimizer.param_groups]
+        place = f"step() of optimizer {index} with the learning rates {rates}"
+        for factors in zip_longest(*self._ranks.gather(place, self._mesh.writes.take_factors()), fillvalue=1.0):
+            if not np.allclose(factors, factors[0], rtol=1e-5, atol=0, equal_nan=True):
+                raise self._guard.wrong(OWN_FACTORS.format(factors=" and ".join(map(str, dict.fromkeys(factors)))))
+
+    def _meet(self, place: str, *_: object) -> None:
+        """Fail if the processes run different modules. FSDP would hang, or gather a mixture of their weights."""
+        if not is_in_backward():  # activation checkpointing repeats what has been compared
+            self._ranks.gather(place, None)
+
+    # ---------------------------------------------------------------- the backward pass
+
+    def _backward(self, losses: Losses, run: Callable[[Losses], None]) -> None:
+        report = self._pass.report
+        if report is None or self._factor is not None:  # reentrant checkpointing calls backward() inside another
+            run(losses)
+            return
+        weight = report.backward_weight = self._weight(report)
+        weights = self._mesh.gather_slices("loss.backward()", weight)
+        self._factor = weight * len(weights) / math.fsum(weights) if len({*weights}) > 1 else float(weight > 0)
+        try:
+            run(losses)
+        finally:
+            self._factor = None
+
+    def _weigh(self, gradients: list[Tensor]) -> None:
+        if self._pass.report is None:
+            return
+        if self._factor is None:
+            raise self._guard.wrong(UNWEIGHED)
+        self._has_weighed = True
+        if self._factor == 0:  # a mean over no tokens is NaN, and so is 0 times its gradient
+            torch._foreach_zero_(gradients)
+        elif self._factor != 1:
+            gradients[:] = torch._foreach_mul(gradients, self._factor)  # two of them may share memory
+
+    def _weight(self, report: "PassReport") -> float:
+        """Return the weight of this process's slice. Raises LoopError if a backward pass has used another one."""
+        weight = report.counted if report.weight is None or not report.counted else report.weight
+        if self._mesh.slices > 1 and report.backward_weight not in (None, weight):
+            raise self._guard.wrong(WEIGHED_LATE)
+        return weight
+
+    # ---------------------------------------------------------------- the end of a pass
+
+    def merge(self, report: "PassReport", gradients: Sequence[Tensor | None] | None = None) -> LoggedMeans:
+        """Make `report` that of the whole shard, equal on all processes, and return the totals of its logged values.
+
+        An evaluation has no `gradients`.
+        """
+        has_gradient = bytes(gradient is not None for gradient in gradients or ())
+        buffers = [] if gradients is None else digests_of(self._prepared.buffer_tensors())
+        is_weighed = report.weight is not None
+        own = SliceReport(report.logged, self._weight(report), report.counted, is_weighed, has_gradient, buffers)
+        everyone = self._ranks.gather("the end of a pass", own)
+        if gradients is not None:
+            self._check_gradients(report, everyone)
+            self._share_buffers(everyone)
+        slices, totals = everyone[:: self._mesh.tp], LoggedMeans()
+        self._check_weights([one for one in slices if one.samples])
+        total = math.fsum(one.weight for one in slices)
+        for one in slices:
+            if one.weight:
+                totals.log(one.logged, one.weight)
+        report.logged = totals.means if total else dict(slices[0].logged)
+        report.weight = total if any(one.is_weighed for one in slices) else None
+        return totals if total else LoggedMeans(dict.fromkeys(report.logged, (0.0, 0.0)))
+
+    def _check_weights(self, slices: Sequence[SliceReport]) -> None:
+        if len({one.is_weighed for one in slices}) > 1:
+            raise self._guard.wrong(WEIGHED_BY_SOME)
+        is_constant = all(one.weight == 1 for one in slices) and len({one.samples for one in slices}) > 1
+        if is_constant and not (self._has_warned or self._ranks.rank):
+            self._has_warned = True
+            print(WEIGHED_EQUALLY, file=sys.stderr, flush=True)
+
+    def _check_gradients(self, report: "PassReport", everyone: Sequence[SliceReport]) -> None:
+        if len({one.has_gradient for one in everyone}) > 1:
+            columns = zip(self._prepared.names, *(one.has_gradient for one in everyone), strict=True)
+            name = next(name for name, *column in columns if len({*column}) > 1)
+            raise self._guard.wrong(OTHER_PARAMETERS.format(name=name))
+        if self._mesh.slices > 1 and any(everyone[0].has_gradient):
+            if report.backward_weight is None or not self._has_weighed:
+                raise self._guard.wrong(UNWEIGHED)
+            for name in self._mesh.unaveraged:
+                if everyone[0].has_gradient[self._prepared.names.index(name)]:
+                    raise self._guard.wrong(f"{name} was unfrozen, but is outside of FSDP: apply fully_shard() to it")
+
+    def _share_buffers(self, everyone: Sequence[SliceReport]) -> None:
+        """Give the buffers in which the processes differ the values of local rank 0, as DDP does."""
+        columns = zip(self._prepared.buffers, *(one.buffers for one in everyone), strict=True)
+        if differing := [buffer for buffer, *column in columns if len({*column}) > 1]:
+            values = self._ranks.decided("the buffers", lambda: [one.tensor.detach().cpu() for one in differing])
+            for buffer, value in zip(differing, values, strict=True) if self._ranks.rank else ():
+                buffer.put(value)

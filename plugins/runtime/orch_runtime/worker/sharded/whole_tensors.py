@@ -1,0 +1,102 @@
+"""Gathering the DTensors in an object that the script passes to ``run.save``, so that the file has whole tensors."""
+
+import copy
+import pickle
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any
+
+import torch
+
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.packing import tensors_in
+
+OTHERS_WITHIN_S = 600.0  # the ranks run in lockstep, so one that takes longer is waiting in a collective
+PLACE = "run.save() of a sharded model (do not put it under `if run.is_main`)"  # a rank that waits elsewhere shows this
+ALL_MUST_CALL = (
+    "run.save() of a sharded model gathers its tensors, so all processes of a worker must call it with the same "
+    "arguments: do not put it under `if run.is_main`; the file is written only once anyway"
+)
+
+
+def sharded_in(obj: Any) -> list[Any]:
+    """Return the DTensors in `obj`, searching nested lists, tuples and mappings."""
+    return [*filter(local_shards.is_sharded, tensors_in([obj]))] if _may_exist() else []
+
+
+def meet(ranks: LocalRanks, path: str, sharded: list[Any]) -> None:
+    """Raise LoopError unless all local ranks are saving the same tensors to `path`."""
+    if not ranks.have_arrived(PLACE, OTHERS_WITHIN_S):
+        raise LoopError(ALL_MUST_CALL)
+    mine = path, [tuple(tensor.shape) for tensor in sharded]
+    try:
+        everybody = ranks.gather(PLACE, mine)
+    except LoopError as error:
+        raise LoopError(ALL_MUST_CALL) from error
+    if any(theirs != mine for theirs in everybody):
+        raise LoopError(ALL_MUST_CALL)
+
+
+def gathered(ranks: LocalRanks, obj: Any, sharded: list[Any], *, is_wanted: bool) -> Any:
+    """On rank 0, return `obj` with whole CPU tensors in place of the DTensors `sharded`. All ranks must call this.
+
+    The device holds one whole tensor at a time. Tied weights stay tied. Returns None unless rank 0 passes `is_wanted`.
+    """
+    # Rank 0 decides which are tied: the empty local shards of later ranks all have the same address.
+    firsts = ranks.decided("run.save() of whole tensors", lambda: _firsts(sharded) if is_wanted else [])
+    if not firsts:
+        return None
+    whole = {}
+    for index in sorted({*firsts}):
+        tensor = local_shards.whole(sharded[index])
+        whole[index] = None if ranks.rank else tensor.cpu()
+    by_id = {id(tensor): whole[first] for tensor, first in zip(sharded, firsts, strict=True)}
+    return _replaced(obj, lambda value: by_id.get(id(value), value))
+
+
+def pickle_module() -> ModuleType:
+    """Return a `pickle_module` for `torch.save` that refuses DTensors, of which it would store one local shard."""
+    if not _may_exist():
+        return pickle
+    module = ModuleType(pickle.__name__)
+    vars(module).update(vars(pickle), Pickler=_PlainPickler)
+    return module
+
+
+class _PlainPickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        if local_shards.is_sharded(obj):
+            raise ConfigurationError(
+                "run.save() can gather sharded tensors only from dicts, lists and tuples: save model.state_dict(), not "
+                "the model or another object that holds them"
+            )
+        return NotImplemented
+
+
+def _may_exist() -> bool:
+    """Return whether the script may have DTensors. Otherwise its objects are not inspected at all."""
+    return "torch.distributed.tensor" in sys.modules and torch.distributed.is_initialized()
+
+
+def _firsts(sharded: list[Any]) -> list[int]:
+    """Return, for each DTensor, the index of the first one that is the same view of the same memory."""
+    seen: dict[object, int] = {}
+    views = ((local_shards.local(tensor), local_shards.sharding(tensor)) for tensor in sharded)
+    keys = ((local.data_ptr() or object(), local.dtype, local.stride(), sharding) for local, sharding in views)
+    return [seen.setdefault(key, index) for index, key in enumerate(keys)]
+
+
+def _replaced(value: Any, replace: Callable[[Any], Any]) -> Any:
+    match value:
+        case dict() if sharded_in(value):
+            made = copy.copy(value)  # keeps the class, and the `_metadata` of a state dict
+            for key, item in value.items():
+                made[key] = _replaced(item, replace)
+            return made
+        case list() | tuple() if sharded_in(value):
+            items = [_replaced(item, replace) for item in value]
+            return getattr(value, "_make", type(value))(items)
+    return replace(value)

@@ -1,0 +1,147 @@
+"""The handling of writes to DTensors that PyTorch accepts, but that do not do what they would do to a whole tensor.
+
+* A view along a sharded dimension, such as ``weight[0]``, is a gathered copy, so a write to it is lost. The writes
+  that initialize a model are passed on to the local shard, and others are refused.
+* An assignment to ``.data`` does not reach the local shard.
+* ``grad /= count`` scales each local shard by its own process's `count`.
+"""
+
+import functools
+import sys
+import zlib
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import LoopError
+from orch_runtime.worker.internals.distributed_patches import TORCH, Function, replace
+from orch_runtime.worker.internals.torch_private import is_alias
+
+SCALING = ("mul_", "div_", "__imul__", "__itruediv__")
+INITIALIZING = ("zero_", "fill_", "copy_", "normal_", "uniform_")
+FACTORS_KEPT = 4096
+LOST = (
+    "the script has written to a part of a sharded tensor of shape {shape}, such as weight[0] or a chunk, but PyTorch "
+    "returns such a part as a copy. Change whole = weight.full_tensor() instead, and then call "
+    "weight.copy_(distribute_tensor(whole, weight.device_mesh, weight.placements))"
+)
+ASSIGNED = "an assignment to .data has no effect on a sharded tensor: call tensor.data.copy_(value)"
+
+
+class _Copy:
+    """The gathered copy `tensor` of a local shard, of which the script got a view. `specs` has the layout of both."""
+
+    def __init__(self, tensor: Tensor, shard: Tensor, specs: tuple[Any, Any]) -> None:
+        self.tensor, self._shard, self._specs = tensor.data, shard, specs  # .data, because a view keeps its base alive
+        self._checksums = _checksum(tensor), _checksum(shard)
+
+    @property
+    def has_views(self) -> bool:
+        """Whether anything else refers to the copy's memory. A collective may, for a moment after it has finished."""
+        return _users(self.tensor) > _users(torch.empty(1, device="cpu"))
+
+    def check(self) -> None:
+        """Raise LoopError if the copy has been written to."""
+        if _checksum(self.tensor) != self._checksums[0]:
+            raise LoopError(LOST.format(shape=tuple(self._specs[1].shape)))
+
+    def write_back(self) -> None:
+        """Give the local shard its part of the copy. Raises LoopError if that would undo another write."""
+        from torch.distributed.tensor._redistribute import redistribute_local_tensor
+
+        if _checksum(self._shard) != self._checksums[1]:
+            raise LoopError(LOST.format(shape=tuple(self._specs[1].shape)))
+        self._shard.detach().copy_(redistribute_local_tensor(self.tensor.detach(), *self._specs))
+        self._checksums = _checksum(self.tensor), _checksum(self._shard)
+
+
+class WriteWatch:
+    """The record of what a script has done to DTensors. `is_state` returns False for an activation's local shard."""
+
+    def __init__(self) -> None:
+        self.is_state: Callable[[Tensor], bool] = lambda _: True
+        self._copies: list[_Copy] = []
+        self._factors: deque[Any] = deque(maxlen=FACTORS_KEPT)
+
+    def install(self) -> None:
+        from torch.distributed.tensor import DTensor
+
+        replace(DTensor._op_dispatcher, "redistribute_local_args", self._noting_copies)
+        for owner, names in ((DTensor, SCALING), (torch, ("_foreach_mul_", "_foreach_div_"))):
+            for name in names:
+                replace(owner, name, self._noting_factors)
+        for name in INITIALIZING:
+            replace(DTensor, name, self._writing_back)
+        DTensor.data = property(Tensor.data.__get__, _assign_data)  # type: ignore[attr-defined]
+
+    def check(self) -> None:
+        """Raise LoopError if the script has written to a copy. Free the copies of which no view is left."""
+        for copy in self._copies:
+            copy.check()
+        self._copies = [copy for copy in self._copies if copy.has_views]
+
+    def take_factors(self) -> list[float]:
+        """Return the numbers by which the script has multiplied or divided DTensors in place since the last call."""
+        factors = [float(self._factors.popleft()) for _ in range(len(self._factors))]
+        return [factor for factor in factors if factor != 1]
+
+    def _noting_copies(self, redistribute: Function) -> Function:
+        def noted(call: Any, wanted: Any, *args: Any, **options: Any) -> None:
+            shard = call.local_args[0]
+            redistribute(call, wanted, *args, **options)
+            if wanted.op.is_view and not torch.compiler.is_compiling() and self.is_state(shard):
+                gathered = call.local_args[0]
+                gathered = gathered.wait() if hasattr(gathered, "wait") else gathered
+                if not (gathered.is_meta or is_alias(gathered, shard)):  # one process needs no copy
+                    self.check()
+                    self._copies.append(_Copy(gathered, shard, (wanted.args_schema[0], call.flat_args_schema[0])))
+
+        return noted
+
+    def _writing_back(self, write: Function) -> Function:
+        @functools.wraps(write)
+        def written(view: Any, *args: Any, **options: Any) -> Any:
+            result = write(view, *args, **options)
+            for copy in () if torch.compiler.is_compiling() else self._copies:
+                if is_alias(copy.tensor, view._local_tensor):
+                    copy.write_back()
+            return result
+
+        return written
+
+    def _noting_factors(self, scale: Function) -> Function:
+        @functools.wraps(scale)
+        def noted(*args: Any, **options: Any) -> Any:
+            if not (torch.compiler.is_compiling() or sys._getframe(1).f_code.co_filename.startswith(TORCH)):
+                self._note_factor(*(*args, *options.values())[:2])
+            return scale(*args, **options)
+
+        return noted
+
+    def _note_factor(self, targets: Any, factor: Any) -> None:
+        first = targets if isinstance(targets, Tensor) else next(iter(targets), None)
+        is_number = isinstance(factor, int | float) or (type(factor) is Tensor and factor.numel() == 1)
+        if is_number and (shard := getattr(first, "_local_tensor", None)) is not None and self.is_state(shard):
+            self._factors.append(factor.detach().clone() if isinstance(factor, Tensor) else factor)
+
+
+def _assign_data(tensor: Tensor, value: Tensor) -> None:
+    if not sys._getframe(1).f_code.co_filename.startswith(TORCH) and not _is_same(tensor, value):
+        raise LoopError(ASSIGNED)
+    Tensor.data.__set__(tensor, value)  # type: ignore[attr-defined]
+
+
+def _is_same(tensor: Any, value: Any) -> bool:
+    """Return whether `value` is the DTensor's own data, which ``tensor.data *= 2`` assigns after changing it."""
+    return hasattr(value, "_local_tensor") and bool(tensor._local_tensor.is_set_to(value._local_tensor))
+
+
+def _checksum(tensor: Tensor) -> int:
+    return zlib.crc32(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+
+
+def _users(tensor: Tensor) -> int:
+    return torch._C._storage_Use_Count(tensor.untyped_storage()._cdata)

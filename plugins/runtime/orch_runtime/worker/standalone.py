@@ -1,0 +1,106 @@
+"""Support for plain ``python train.py``: a job with one worker, which has no coordinator and writes its own summary."""
+
+import sys
+import time
+
+from orch_core.contracts.cluster_state import Cause, ClusterState, View, ViewMember
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import GlobalStep, ViewNumber
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Progress
+from orch_core.filesystem import write_atomically
+from orch_runtime.protocol.job_summary import summarize, summary_json
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.stepper import Instructions
+from orch_runtime.protocol.worker.view_plan import make_plan
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.view.control_bridge import ControlBridge, Told
+
+REASON = "a job of one"
+
+
+def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
+    """Return a control bridge that makes the coordinator's decisions locally, for a job with one worker.
+
+    The plan never changes, and the end of training needs no commit. A resumed job gets its plan once the checkpoint has
+    been read.
+    """
+    view, me, spec = _view(setting), setting.worker, setting.spec
+    bridge = ControlBridge.of(spec)
+    resuming = bool(spec.resume)
+    printed: tuple[str, ...] = ()
+
+    def begin(position: Position) -> None:
+        plan = make_plan(view, me, {me: position}, spec.shards)
+        assert plan is not None
+        bridge.offer(plan)
+
+    def decide() -> None:
+        nonlocal resuming, printed
+        reading = bridge.read()
+        for warning in reading.told.warnings:
+            if warning not in printed:
+                print(f"orch: {warning}", file=sys.stderr, flush=True)
+        printed = reading.told.warnings
+        if reading.told.done is not None:
+            bridge.end()
+        elif reading.told.stops is not None:
+            bridge.hear(Instructions(end_at=reading.told.stops + 1), job_runs=False)
+        elif resuming and reading.told.starts_anew:
+            resuming = False
+            if why := reading.told.unread:
+                raise ConfigurationError(f"no checkpoint in {spec.checkpoint} can be read: {why}")
+            if not spec.auto_resume:
+                raise ConfigurationError(
+                    f"there is no complete checkpoint in {spec.checkpoint} that this job can resume from: start without"
+                    f" ORCH_RESUME, or set ORCH_AUTO_RESUME=1 instead"
+                )
+            begin(Position())
+        elif resuming and reading.position.applied is not None:
+            resuming = False
+            begin(bridge.close())
+
+    bridge.wake = decide
+    bridge.hear(Instructions(restore=spec.resume), job_runs=resuming)
+    if not resuming:
+        begin(Position())
+    return bridge
+
+
+def _view(setting: WorkerSettings) -> View:
+    me = setting.worker
+    members = (ViewMember(me, ""),)
+    return View(ViewNumber(1), members, Cause.START, REASON, at_step=GlobalStep(0), at_s=0.0, fresh=True, origin=(me,))
+
+
+class SummaryFile:
+    """The file named by ORCH_SUMMARY, which is written once: when training ends or when the process exits."""
+
+    def __init__(self, setting: WorkerSettings) -> None:
+        self._setting = setting
+        self._began = time.time()
+        self._written = False
+
+    def check(self) -> None:
+        """Raise ConfigurationError if the file's folder is missing, now rather than after hours of training."""
+        path = self._setting.summary
+        if path is not None and not path.absolute().parent.is_dir():
+            raise ConfigurationError(f"ORCH_SUMMARY is {path}: there is no folder {path.absolute().parent}")
+
+    def write(self, status: JobStatus, told: Told, resumed_at: GlobalStep = GlobalStep(0)) -> None:
+        path, spec = self._setting.summary, self._setting.spec
+        if path is None or self._written:
+            return
+        self._written = True
+        views = (_view(self._setting),)
+        cluster_state = ClusterState(
+            spec,
+            self._began,
+            first_step_at=told.first_step_at,
+            views=views,
+            finished=told.done,
+            resumed_at=resumed_at,
+        )
+        progress = Progress(evaluated=told.evaluated, evaluated_at=told.evaluated_at)
+        summary = summarize(spec, cluster_state, progress, status, self._began, time.time())
+        write_atomically(path, summary_json(summary))

@@ -1,0 +1,443 @@
+"""Capturing, restoring and comparing State(s): the contents of the prepared objects when ``batches()`` yields step s.
+
+A capture refers to the tensors without copying them, because parameters and optimizer state do not change until the
+inner loop ends. What passes do change (buffers, ``.grad``) is passed in as it was when the step began. A state is
+restored in place into the same objects, so tied weights stay tied and schedulers keep their optimizers.
+"""
+
+import hashlib
+import json
+import zlib
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.accelerator import present
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.digests import digests_of, raw
+from orch_runtime.worker.state.leftover_gradients import unwatched
+from orch_runtime.worker.state.packing import Frozen, Packer, copied, sharded_in, shifted, tensors_in, unpack
+from orch_runtime.worker.state.prepared import Prepared, state_dicts
+
+VERSION = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Captured:
+    """A captured training state, as a JSON header and a list of tensors. `names` labels the tensors for messages.
+
+    All tensors are plain. `like` has an entry for each one that is a local shard: by its index, the name of a parameter
+    whose local shard has the same region. Everything else, the header included, is equal on all local ranks.
+    """
+
+    header: dict[str, Any]
+    tensors: list[Tensor]
+    names: list[str]
+    like: dict[int, str] = field(default_factory=dict)
+
+    def blob(self) -> Blob:
+        return Blob(self.header, self.tensors)
+
+    @property
+    def _others(self) -> dict[str, Any]:
+        """The packed objects, other than models and optimizers, that must be equal on all members."""
+        mine = self.header.get("mine", ())  # older checkpoints have none
+        others = {name: value for name, value in sorted(self.header["others"].items()) if name not in mine}
+        return _without_positions(others) if mine else others
+
+    @property
+    def _shared(self) -> list[tuple[str, Tensor]]:
+        """The tensors that must be equal on all members, with their names."""
+        mine = tuple(self.header.get("mine", ()))
+        named = zip(self.names or [""] * len(self.tensors), self.tensors, strict=True)
+        return [(name, tensor) for name, tensor in named if not name.startswith(mine)]
+
+    @property
+    def _compared(self) -> dict[str, Any]:
+        """The part of the header that must be equal on all members.
+
+        Eval mode is excluded: a member that evaluates alone may leave its model in eval mode until the next epoch.
+        """
+        return {name: value for name, value in self.header.items() if name != "eval"} | {"others": self._others}
+
+    def digests(self) -> list[int]:
+        """Return a checksum for each compared tensor and object, and one for the rest, mostly optimizer options."""
+        values = [*self._others.values(), {**self._compared, "others": None}]
+        digests = (zlib.crc32(json.dumps(value, sort_keys=True).encode()) for value in values)
+        return [*digests_of([tensor for _, tensor in self._shared]), *digests]
+
+    def entries(self) -> list[str]:
+        """Return a label for each checksum in :meth:`digests`, for messages."""
+        return [*(name for name, _ in self._shared), *self._others, "an optimizer's options, such as a learning rate"]
+
+    def sha256(self) -> str:
+        digest = hashlib.sha256(json.dumps(self._compared, sort_keys=True).encode())
+        for _, tensor in self._shared:
+            digest.update(raw(tensor))
+        return digest.hexdigest()
+
+
+def _without_positions(packed: Any) -> Any:
+    """Remove the tensor indices from packed values: they depend on how many tensors the uncompared objects hold."""
+    if isinstance(packed, list):
+        return [*map(_without_positions, packed)]
+    if isinstance(packed, dict):
+        is_tensor = type(packed.get("tensor", packed.get("array"))) is int
+        return None if is_tensor else {key: _without_positions(value) for key, value in packed.items()}
+    return packed
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The values that the inner loop may change, as they were when ``batches()`` yielded the batch."""
+
+    buffers: Sequence[Tensor]  # copies: passes change them
+    grads: list[Tensor | None]
+    requires_grad: Sequence[bool]
+    resting: Sequence[str]  # modules that were in eval mode
+    options: Sequence[Sequence[Mapping[str, Any]]]  # per optimizer and group
+    others: Frozen  # all other prepared and kept objects, except those that are read late
+    omitted: Collection[int] = ()  # the positions of the `grads` that a state leaves out: see `leftover_gradients.py`
+    habit: str = ""  # what the script does with `grads`
+
+    @classmethod
+    def of(cls, prepared: Prepared, buffers: Sequence[Tensor] | None = None) -> "Start":
+        """Record the present values. `buffers` are copies of the models' buffers, if the caller has some."""
+        return cls(
+            [buffer.detach().clone() for buffer in prepared.buffer_tensors()] if buffers is None else buffers,
+            [parameter.grad for parameter in prepared.parameters],
+            [parameter.requires_grad for parameter in prepared.parameters],
+            [name for name, module in prepared.modules if not module.training],
+            [[*map(without_params, optimizer.param_groups)] for optimizer in prepared.optimizers],
+            _frozen(prepared, late=False),
+            prepared.leftovers.omitted,
+            prepared.leftovers.habit,
+        )
+
+
+def _frozen(prepared: Prepared, *, late: bool, known: Collection[str] = ()) -> Frozen:
+    """Pack the kept objects and the prepared objects other than models and optimizers, except those in `known`.
+
+    `late` selects either the objects that are read only when a state is captured, or all the others.
+    """
+    others = ((name, obj, obj.state_dict) for name, obj in prepared.named_others().items())
+    kept = ((f"keep({name})", obj, partial(value_of, obj)) for name, obj in sorted(prepared.kept.items()))
+    wanted = [(n, read) for n, obj, read in chain(others, kept) if _is_read_late(obj) == late and n not in known]
+    return Frozen.of(((name, read()) for name, read in wanted), prepared.sharded_like)
+
+
+def _is_read_late(obj: Any) -> bool:
+    """Return whether `obj` declares that passes do not change it, so that it need not be read in every step."""
+    return getattr(obj, "changes_in_passes", None) is False
+
+
+def capture(prepared: Prepared, start: Start, apart: Collection[str] = ()) -> Captured:
+    """Capture the training state as it was at the `start` of the current step.
+
+    The optimizer state of the sharded parameters named in `apart` is left out. Raises ConfigurationError for a value
+    that cannot be serialized.
+    """
+    packer = Packer(lambda tensor: prepared.name_of.get(id(tensor)), prepared.sharded_like)
+    for name, parameter in zip(prepared.names, prepared.parameters, strict=True):
+        packer.add(parameter, name)
+    for buffer, value in zip(prepared.buffers, start.buffers, strict=True):
+        packer.add(value, buffer.name)
+    omitted = {*start.omitted}
+    left = [
+        None if grad is None or position in omitted else packer.add(unwatched(grad), f"{name}.grad")
+        for position, (name, grad) in enumerate(zip(prepared.names, start.grads, strict=True))
+    ]
+    others = start.others
+    late = _frozen(prepared, late=True, known=others.values)
+    header = {
+        "version": VERSION,
+        "grads": left,
+        "omitted_grads": sorted(omitted),
+        "old_grads_are": start.habit,
+        "requires_grad": list(start.requires_grad),
+        "eval": list(start.resting),
+        "optimizers": [
+            _capture_optimizer(prepared, optimizer, options, packer, apart)
+            for optimizer, options in zip(prepared.optimizers, start.options, strict=True)
+        ],
+        "others": {**others.values, **shifted(late.values, len(others.tensors))},
+        "others_from": len(packer.tensors),
+        "mine": [f"keep({name})" for name, obj in sorted(prepared.kept.items()) if getattr(obj, "may_differ", False)],
+    }
+    others.check()
+    tensors, names = [*others.tensors, *late.tensors], [*others.names, *late.names]
+    like = packer.like | {len(packer.tensors) + index: name for index, name in others.like.items()}
+    like |= {len(packer.tensors) + len(others.tensors) + index: name for index, name in late.like.items()}
+    return Captured(header, [*packer.tensors, *tensors], [*packer.names, *names], like)
+
+
+def install(prepared: Prepared, blob: Blob) -> None:
+    """Restore a captured state in place into the prepared objects.
+
+    For a sharded parameter, its gradient and its optimizer state, the state may have the local shard or the whole.
+
+    Raises MalformedMessage if the state cannot be parsed, and ConfigurationError if it does not fit the objects.
+    """
+    header, tensors = blob.header, list(blob.tensors)
+    count, first = len(prepared.parameters), len(prepared.parameters) + len(prepared.buffers)
+    try:
+        if header["version"] != VERSION:
+            raise MalformedMessage(f"a state has version {header['version']}; this program speaks version {VERSION}")
+        _check_shapes(prepared, tensors)
+        if prepared.is_sharded:
+            _restore_sharding(prepared, header, tensors)
+        with torch.no_grad():
+            for parameter, value in zip(prepared.parameters, tensors[:count], strict=True):
+                parameter.copy_(local_shards.sharded_like(value, parameter))
+        for buffer, value in zip(prepared.buffers, tensors[count:first], strict=True):
+            buffer.put(value)
+        for parameter, requires, left in zip(
+            prepared.parameters, header["requires_grad"], header["grads"], strict=True
+        ):
+            if parameter.requires_grad != requires:
+                parameter.requires_grad_(requires)
+            parameter.grad = None if left is None else _copy_like(tensors[left], parameter, parameter.dtype)
+        omitted = [prepared.parameters[position] for position in header.get("omitted_grads", ())]
+        for parameter in omitted:
+            parameter.grad = torch.full_like(parameter, torch.nan, requires_grad=False)
+        prepared.leftovers.adopt(header.get("old_grads_are", ""), are_stand_ins=bool(omitted))
+        if "eval" in header:  # older checkpoints lack it
+            resting = {*header["eval"]}
+            for name, module in prepared.modules:
+                module.training = name not in resting
+        for optimizer, raw in zip(prepared.optimizers, header["optimizers"], strict=True):
+            _install_optimizer(prepared, optimizer, raw, tensors)
+        own = prepared.named_others()
+        kept = {f"keep({name})": obj for name, obj in prepared.kept.items()}
+        if sorted(header["others"]) != sorted([*own, *kept]):
+            raise ConfigurationError(
+                f"this worker has prepared and keeps {sorted([*own, *kept])}, the others {sorted(header['others'])}: "
+                f"call run.prepare() and run.keep() in the same way on every worker, before run.epochs()"
+            )
+        arrived = tensors[header["others_from"] :]
+        in_place = {name for name, obj in kept.items() if _copies_in_place(obj)}
+        others = {
+            name: unpack(raw, arrived, there=None if name in in_place else present())
+            for name, raw in header["others"].items()
+        }
+    except (KeyError, IndexError, TypeError) as error:
+        raise MalformedMessage(f"a state cannot be read: {error!r}") from error
+    except ValueError as error:
+        raise ConfigurationError(
+            f"the state of the other workers does not fit this worker's objects ({error}): prepare the same ones "
+            f"everywhere"
+        ) from error
+    for name, value in others.items():
+        try:
+            if name in own:
+                _load(own[name], value)
+            elif name in in_place and isinstance(kept[name], nn.Module):
+                kept[name].load_state_dict(value)
+            else:
+                _put_back(kept[name], value)
+        except Exception as error:  # whatever the script's own load_state_dict raises
+            raise ConfigurationError(f"{name} does not take the state that it had: {error!r}") from error
+
+
+def weights_sha256(models: Sequence[nn.Module]) -> str:
+    """Return the SHA-256 of the names, dtypes, shapes and bytes of the models' state dicts, sorted by name.
+
+    Sharded tensors are gathered one at a time, so all local ranks must call this.
+    """
+    digest = hashlib.sha256()
+    for name, value in state_dicts(models):
+        digest.update(f"{name} {str(value.dtype).removeprefix('torch.')} {list(value.shape)}\n".encode())
+        digest.update(raw(local_shards.whole(value)))
+    return digest.hexdigest()
+
+
+def _restore_sharding(prepared: Prepared, header: Mapping[str, Any], tensors: list[Tensor]) -> None:
+    """Replace the local shards of optimizers and other objects in `tensors` with DTensors."""
+    prepared.reshard()
+    by_name = dict(zip(prepared.names, prepared.parameters, strict=True))
+    for part, first in ((header["optimizers"], 0), (header["others"], header["others_from"])):
+        for index, name in sharded_in(part).items():
+            tensors[first + index] = local_shards.sharded_like(tensors[first + index], by_name[name])
+
+
+def _copy_like(value: Tensor, parameter: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a copy of `value` with the device, memory format and sharding of `parameter`."""
+    made = torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+    return made.copy_(local_shards.sharded_like(value, parameter)).detach()
+
+
+def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:
+    named = list(zip(prepared.names, prepared.parameters, strict=True))
+    for (name, parameter), value in zip(named, tensors, strict=False):
+        if not local_shards.fits(value, parameter) or parameter.dtype != value.dtype:
+            raise ConfigurationError(
+                f"parameter {name} is {parameter.dtype} {tuple(parameter.shape)} here and {value.dtype} "
+                f"{tuple(value.shape)} on the other workers: build the same model everywhere"
+            )
+
+
+# ---- optimizers
+
+
+def without_params(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of an optimizer's parameter group, that is, every entry but "params"."""
+    return {key: value for key, value in group.items() if key != "params"}
+
+
+def _capture_optimizer(
+    prepared: Prepared,
+    optimizer: torch.optim.Optimizer,
+    options: Sequence[Mapping[str, Any]],
+    packer: Packer,
+    apart: Collection[str],
+) -> dict[str, Any]:
+    kind = type(optimizer).__name__
+    groups = []
+    for index, (group, values) in enumerate(zip(optimizer.param_groups, options, strict=False)):
+        members = [prepared.name_of[id(parameter)] for parameter in group["params"]]
+        groups.append([members, packer.pack(values, f"{kind} group {index}")])
+    if type(optimizer).state_dict is not torch.optim.Optimizer.state_dict:  # it has more state than a plain one
+        state = {key: value for key, value in optimizer.state_dict().items() if key != "param_groups"}
+        return {"groups": groups, "own": packer.pack(state, kind)}
+    order = {name: index for index, name in enumerate(prepared.names)}
+    held: dict[str, Any] = {}
+    for parameter, values in optimizer.state.items():
+        name = prepared.name_of.get(id(parameter))
+        if name is None:
+            raise ConfigurationError(
+                f"{kind} keeps state for something that is not a prepared parameter, so it cannot recover"
+            )
+        if name not in apart:
+            held[name] = values
+    # Sort in the parameters' order, not the optimizer's: a restored state must give the same digest.
+    by_name = [[name, packer.pack(held[name], f"{kind} {name}")] for name in sorted(held, key=order.__getitem__)]
+    return {"groups": groups, "state": by_name}
+
+
+def _install_optimizer(
+    prepared: Prepared, optimizer: torch.optim.Optimizer, raw: Mapping[str, Any], tensors: list[Tensor]
+) -> None:
+    by_name = dict(zip(prepared.names, prepared.parameters, strict=True))
+    groups = optimizer.param_groups
+    del groups[len(raw["groups"]) :]
+    while len(groups) < len(raw["groups"]):
+        groups.append({})
+    mine = raw.get("mine", [()] * len(groups))  # in a resumed job: the options that stay as the script has set them
+    for group, (members, options), stay in zip(groups, raw["groups"], mine, strict=True):
+        fresh = unpack(options, tensors) | {key: group[key] for key in stay}
+        for key in [key for key in group if key not in fresh and key != "params"]:
+            del group[key]
+        group["params"] = [by_name[name] for name in members]
+        for key, value in fresh.items():
+            group[key] = _owned(value)
+    if "own" in raw:
+        state = unpack(raw["own"], tensors)
+        plain = torch.optim.Optimizer.state_dict(optimizer)
+        optimizer.load_state_dict({**state, "param_groups": plain["param_groups"]})
+        return
+    on_device = {
+        name
+        for group, (members, _) in zip(groups, raw["groups"], strict=True)
+        if group.get("fused") or group.get("capturable")
+        for name in members
+    }
+    optimizer.state.clear()
+    for name, values in raw["state"]:
+        parameter = by_name[name]
+        optimizer.state[parameter] = place_like_parameter(
+            unpack(values, tensors, there=parameter.device), parameter, counts_there=name in on_device
+        )
+
+
+def place_like_parameter(values: Any, parameter: Tensor, *, counts_there: bool) -> Any:
+    """Copy a parameter's optimizer state, putting each tensor on the right device.
+
+    A non-scalar tensor with the parameter's shape gets the parameter's device and memory format. Other tensors stay on
+    their device, with two exceptions. If all tensors are on the CPU, all but `step` move to the parameter's device, as
+    in `load_state_dict`. With `counts_there` (for `fused` and `capturable` optimizers), all of them move.
+    """
+    known = any(not tensor.is_cpu for tensor in tensors_in([values]))
+
+    def placed(value: Any, key: Any = None) -> Any:
+        match value:
+            case Tensor() if local_shards.fits(value, parameter) and value.dim() > 0:
+                return _copy_like(value, parameter, value.dtype)
+            case Tensor() if counts_there or not (known or key == "step"):
+                return value.to(parameter.device, copy=True)
+            case Tensor():
+                return value.clone()
+            case dict():
+                return type(value)((key, placed(item, key)) for key, item in value.items())
+            case list():
+                return [placed(item) for item in value]
+        return value
+
+    return placed(values)
+
+
+def _owned(value: Any) -> Any:
+    return value.clone() if isinstance(value, Tensor) else value
+
+
+# ---- everything else
+
+
+def value_of(obj: Any) -> Any:
+    """Return the value that represents an object passed to ``run.keep`` in the training state."""
+    if isinstance(obj, torch.Generator):
+        return obj.get_state()
+    if isinstance(obj, Tensor | dict | list):
+        return obj
+    if callable(getattr(obj, "state_dict", None)):
+        return obj.state_dict()
+    return vars(obj)
+
+
+def _copies_in_place(obj: Any) -> bool:
+    """Return whether restoring `obj` only copies values into its tensors, which can then come straight from the host.
+
+    Other objects may keep what they are given, so they get copies on the device. For a teacher those may not fit.
+    """
+    if not isinstance(obj, nn.Module):
+        return isinstance(obj, Tensor)
+    methods = ("load_state_dict", "_load_from_state_dict", "set_extra_state")
+    return not any(
+        module._load_state_dict_pre_hooks
+        or any(not getattr(type(module), name).__module__.startswith("torch.nn.modules.") for name in methods)
+        for module in obj.modules()
+    )
+
+
+def _put_back(obj: Any, value: Any) -> None:
+    match obj:
+        case torch.Generator():
+            obj.set_state(value)
+        case Tensor():
+            with torch.no_grad():
+                obj.copy_(local_shards.sharded_like(value, obj))
+        case dict():
+            obj.clear()
+            obj.update(copied(value))
+        case list():
+            obj[:] = copied(value)
+        case _ if callable(getattr(obj, "load_state_dict", None)):
+            _load(obj, value)
+        case _:
+            vars(obj).clear()
+            vars(obj).update(copied(value))
+
+
+def _load(obj: Any, value: Any) -> None:
+    if value or not _is_empty(obj):  # a disabled GradScaler refuses its own empty state
+        obj.load_state_dict(copied(value))
+
+
+def _is_empty(obj: Any) -> bool:
+    return bool(obj.state_dict() == {})

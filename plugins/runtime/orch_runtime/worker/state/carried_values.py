@@ -1,0 +1,282 @@
+"""The implementation of ``run.carry``: values that a pass hands to the next pass of its shard, such as an LSTM's state.
+
+Every member has the values of all shards, as part of the training state. A pass works on copies. Its new values are
+sent with the step's gradient sums and take effect when the step is applied. So any worker that computes a shard next,
+or recomputes it, starts from the same values.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
+from orch_core.contracts.ids import Shard
+from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+from orch_runtime.worker.state import tensorfile
+from orch_runtime.worker.state.packing import Packer, unpack
+
+Values = Mapping[str, Any]  # by name; never modified in place
+
+_PLAIN = "plain"  # the key of the encoded tensor that holds all non-tensor values as JSON
+
+
+class CarriedValues:
+    """A worker's copy of the ``run.carry`` values of all shards. Saved and restored through its `state_dict`."""
+
+    name = "carry()"  # used in states and in messages
+
+    def __init__(self, device: Callable[[], torch.device]) -> None:
+        self._device = device
+        self.variables: Sequence[str] = ()  # names that are variables of the loop over `run.loader`
+        self.holds_results = False  # a framework adapter uses these values to exchange the results of a step's passes
+        self._before_cut: list[Values] = []  # those results, if the shard count has changed since their step
+        self._variables_left: Values = {}  # their values after the last iteration's backward pass
+        self._first: Values = {}  # the initial values of a new shard
+        self._shards: list[Values] = []  # per shard, the values that have been set since
+        self._made: dict[Shard, Values] = {}  # the results of the open step's passes
+        self._began_with: Values | None = None  # the values at the start of the current pass
+        self._present: dict[str, Any] = {}  # the values that the current pass has read or set
+
+    @property
+    def names(self) -> Sequence[str]:
+        return tuple(self._first)
+
+    def add(self, values: Values) -> None:
+        """Register new carried values with their initial values.
+
+        Raises ConfigurationError if there are none, a name is already registered, or a value cannot be serialized.
+        """
+        if not values:
+            raise ConfigurationError(
+                "run.carry() was given nothing: name what it carries, as in run.carry(hidden=None)"
+            )
+        for name, value in values.items():
+            if name in self._first:
+                raise ConfigurationError(f"run.carry({name}=...) was called twice: give each value a name of its own")
+            self._first = {**self._first, name: self._copied(name, value)}
+
+    def cut(self, shards: int) -> None:
+        """Set the shard count, and reset every shard to the initial values."""
+        self._before_cut = self._shards if self.holds_results else []  # the post-backward code has yet to read them
+        self._shards = [{} for _ in range(shards)]
+        self._made.clear()
+
+    # ---------------------------------------------------------------- for the script
+
+    @property
+    def is_in_pass(self) -> bool:
+        return self._began_with is not None
+
+    def get(self, name: str) -> Any:
+        """Return the current pass's own copy of a carried value, which the script may modify. Call only in a pass."""
+        assert self._began_with is not None
+        if name not in self._present:
+            self._present[name] = self._copied(name, self._began_with.get(name, self._first[name]))
+        return self._present[name]
+
+    def set(self, name: str, value: Any) -> None:
+        """Set a carried value for the current pass's shard, or for all shards outside a pass.
+
+        Outside a pass, raises ConfigurationError for a value that cannot be serialized.
+        """
+        if self.is_in_pass:
+            self._present[name] = value
+        elif self._shards:
+            value = self._copied(name, value)
+            self._shards, self._before_cut = [{**values, name: value} for values in self._shards], []
+        else:
+            self._first = {**self._first, name: self._copied(name, value)}
+
+    @property
+    def by_shard(self) -> Sequence[Values]:
+        """The carried values of each shard, as of the last applied step."""
+        return tuple({**self._first, **values} for values in self._before_cut or self._shards)
+
+    # ---------------------------------------------------------------- variables of a loop
+
+    def begin_loop(self, known: Values) -> None:
+        """Apply to all shards the carried variables that the script has reassigned since its last iteration.
+
+        `known` holds the current values of the loop function's variables.
+        """
+        for name in self._changed(known):
+            self.set(name, known[name])
+
+    def begin_iteration(self, known: Values) -> None:
+        """Raise LoopError if post-backward code, which belongs to no shard, has changed a carried variable."""
+        for name in self._changed(known):
+            raise LoopError(
+                f"{name} was changed after loss.backward(): run.carry() hands on what the code before that makes of it"
+            )
+
+    def _changed(self, known: Values) -> list[str]:
+        left = self._variables_left
+        return [name for name in self.variables if name in known and not _is_same(known[name], left.get(name, self))]
+
+    def take_variables(self, known: Values) -> None:
+        """Store the values in `known` of the carried loop variables as the result of the pass that has just run."""
+        self._present.update({name: known[name] for name in self.variables if name in known})
+
+    def leave_variables(self, known: Values) -> None:
+        """Remember the carried loop variables after the script's own backward pass, to detect later changes."""
+        self._variables_left = {name: known[name] for name in self.variables if name in known}
+
+    def give_variables(self) -> Values:
+        """Return the values that the carried loop variables must have in the current pass."""
+        return {name: self.get(name) for name in self.variables}
+
+    # ---------------------------------------------------------------- passes
+
+    def begin_pass(self, shard: Shard) -> None:
+        self.begin(self._shards[shard])
+
+    def end_pass(self, shard: Shard) -> None:
+        """Record the values that the pass over `shard` produced.
+
+        Raise ConfigurationError if they cannot be serialized.
+        """
+        self._made[shard] = self.end()
+
+    def begin(self, values: Values) -> None:
+        """Start a pass over a shard whose carried values are `values`."""
+        self._began_with, self._present = values, {}
+
+    def end(self) -> Values:
+        """End the current pass, and return copies of the ``run.carry`` values that it has read or set."""
+        present = {name: self._copied(name, value) for name, value in self._present.items()}
+        self.leave()
+        return present
+
+    def leave(self) -> None:
+        """Discard the current pass's carried values."""
+        self._began_with, self._present = None, {}
+
+    def sent(self, shard: Shard) -> Tensor:
+        """Return the serialized ``run.carry`` values of this step's pass over `shard`, or an empty tensor."""
+        made = self._made.get(shard)
+        return encode(made) if made else torch.empty(0, dtype=torch.uint8, device="cpu")
+
+    def apply(self, sent: Sequence[Tensor] | None) -> None:
+        """Commit the carried values of a step that is applied.
+
+        `sent` has the encoded values of every shard, or is None if only this worker ran a pass.
+        """
+        self._before_cut = []
+        if sent is not None:
+            self._made = {Shard(shard): self._received(one) for shard, one in enumerate(sent) if len(one)}
+        for shard, made in self._made.items():
+            self._shards[shard] = {**self._shards[shard], **made}
+        self._made.clear()
+
+    # ---------------------------------------------------------------- as a part of State(s)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"shards": [dict(values) for values in self._shards]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the carried values of all shards, unless the state has another shard count.
+
+        That can happen if it comes from a script that carried nothing. The shards then keep their current values.
+        """
+        if len(state["shards"]) == len(self._shards):
+            self._shards = [self._all_copied(values) for values in state["shards"]]
+        self._made.clear()
+
+    # ---------------------------------------------------------------- copies
+
+    def _received(self, sent: Tensor) -> Values:
+        return self._all_copied(decode(sent))
+
+    def _all_copied(self, values: Values) -> Values:
+        return {name: self._copied(name, value) for name, value in values.items()}
+
+    def _copied(self, name: str, value: Any) -> Any:
+        """Return a detached copy of `value` whose tensors are contiguous and on the worker's device."""
+        packer = Packer()
+        raw = packer.pack(value, f"carry({name})")
+        copies = [
+            tensor.to(self._device(), copy=True, memory_format=torch.contiguous_format) for tensor in packer.tensors
+        ]
+        return unpack(raw, copies)
+
+
+class Carried:
+    """The object that ``run.carry`` returns, whose attributes are the carried values of the current pass's shard.
+
+    In a pass, attributes can be read and assigned. Outside a pass, an assignment applies to all shards, and iterating
+    over the object yields one mapping from names to values per shard.
+
+    Raises:
+        AttributeError: The name was not given to ``run.carry``.
+        LoopError: An attribute is read outside a pass, or the object is iterated over inside one.
+    """
+
+    __slots__ = ("_values", "_wrong")
+    _values: CarriedValues
+    _wrong: Callable[[str], LoopError]
+
+    def __init__(self, values: CarriedValues, wrong: Callable[[str], LoopError]) -> None:
+        object.__setattr__(self, "_values", values)
+        object.__setattr__(self, "_wrong", wrong)
+
+    def __getattr__(self, name: str) -> Any:
+        self._check(name)
+        if not self._values.is_in_pass:
+            raise self._wrong(
+                f"{name} was read outside of a pass, but each shard has its own: read what run.carry() returns in the "
+                f"inner loop"
+            )
+        return self._values.get(name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self._check(name)
+        self._values.set(name, value)
+
+    def __iter__(self) -> Iterator[Values]:
+        if self._values.is_in_pass:
+            raise self._wrong(
+                "the values of all shards were read in a pass, which has those of its own: read them after it"
+            )
+        return iter(self._values.by_shard)
+
+    def _check(self, name: str) -> None:
+        if name not in self._values.names:
+            known = ", ".join(self._values.names)
+            raise AttributeError(f"run.carry() was not given {name}, only {known}: name every value there")
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Return whether two values are one object, or equal tensors, numbers, strings, or lists or tuples of them."""
+    if one is other:
+        return True
+    if isinstance(one, Tensor) and isinstance(other, Tensor):
+        return one.shape == other.shape and torch.equal(one, other)
+    if isinstance(one, tuple | list) and type(one) is type(other) and len(one) == len(other):
+        return all(map(_is_same, one, other))
+    return type(one) is type(other) and isinstance(one, int | float | str) and one == other
+
+
+def encode(values: Values, call: str = "") -> Tensor:
+    """Serialize named values into a byte tensor. Raise ConfigurationError for a value that cannot be serialized.
+
+    `call` names the script's call in that error, if it is not ``run.carry()``.
+    """
+    packer = Packer()
+    named = [[name, packer.pack(value, call or f"carry({name})")] for name, value in values.items()]
+    plain = json.dumps(named).encode()
+    tensors = {_PLAIN: torch.frombuffer(bytearray(plain), dtype=torch.uint8)}
+    tensors |= {str(index): tensor.cpu() for index, tensor in enumerate(packer.tensors)}
+    return torch.frombuffer(bytearray().join(tensorfile.pieces(tensors)), dtype=torch.uint8)
+
+
+def decode(sent: Tensor) -> Values:
+    """Deserialize the result of :func:`encode`; tensors may share memory with `sent`. Raises MalformedMessage."""
+    tensors = tensorfile.parse(bytes_of(sent))
+    try:
+        named = json.loads(bytes(bytes_of(tensors.pop(_PLAIN))))
+        return {str(name): unpack(raw, [tensors[str(index)] for index in range(len(tensors))]) for name, raw in named}
+    except (KeyError, TypeError, ValueError) as error:
+        raise MalformedMessage(f"carried values cannot be read: {error!r}") from error

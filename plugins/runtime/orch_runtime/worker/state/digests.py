@@ -1,0 +1,59 @@
+"""Checksums by which members compare their tensors.
+
+Each device sums its own tensors, and the host waits for it once.
+"""
+
+import zlib
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+
+SMALLEST_PIECE, LARGEST_PIECE = 1 << 16, 1 << 20  # words at a time, each with 16 bytes of temporary memory
+SPREAD = -0x61C8864680B583EB  # 2**64 divided by the golden ratio: its multiples are far apart
+
+
+def digests_of(tensors: Sequence[Tensor]) -> list[int]:
+    """Return a 32-bit checksum of each tensor.
+
+    If any tensor is on an accelerator, all use the same algorithm, so the result does not depend on which ones are.
+    """
+    if all(tensor.is_cpu for tensor in tensors):
+        return [zlib.crc32(raw(tensor)) for tensor in tensors]
+    found: dict[int, int] = {}
+    for device in {tensor.device for tensor in tensors}:
+        there = {index: tensor for index, tensor in enumerate(tensors) if tensor.device == device}
+        weights = torch.arange(1, max(map(_piece, there.values())) + 1, device=device).mul_(SPREAD)
+        weights.bitwise_xor_(weights >> 29).bitwise_or_(1)
+        sums = torch.stack([_weighted_sum(tensor, weights) for tensor in there.values()]).cpu().tolist()
+        found.update(zip(there, sums, strict=True))
+    return [zlib.crc32(found[index].to_bytes(8, signed=True)) for index in range(len(tensors))]
+
+
+def raw(tensor: Tensor) -> memoryview:
+    """Return a tensor's bytes, copying them if the tensor is not contiguous or not on the CPU."""
+    return bytes_of(_real(tensor).cpu().contiguous())
+
+
+def _weighted_sum(tensor: Tensor, weights: Tensor) -> Tensor:
+    """Return a weighted sum of the tensor's words modulo 2**64, for which the order of additions does not matter.
+
+    The weights are odd, so a change of one word always changes the sum.
+    """
+    flat, total = _real(tensor).reshape(-1), weights.new_zeros(())
+    words = flat.contiguous().view({1: torch.uint8, 2: torch.int16}.get(flat.itemsize, torch.int32))
+    for piece in words.split(_piece(tensor)):
+        total = total * SPREAD + (piece * weights[: len(piece)]).sum()
+    return total
+
+
+def _piece(tensor: Tensor) -> int:
+    """Return how many of a tensor's words are summed at a time, so that a small model needs little temporary memory."""
+    return min(max(tensor.nbytes // 16, SMALLEST_PIECE), LARGEST_PIECE)
+
+
+def _real(tensor: Tensor) -> Tensor:
+    plain = tensor.detach()
+    return torch.view_as_real(plain.resolve_conj()) if plain.is_complex() else plain

@@ -1,0 +1,64 @@
+"""Fingerprints, by which a process recognizes the content of a tensor without copying it.
+
+Writes through ``.data`` leave no trace, so every checkpoint has to look at every byte while training pauses. SHA-256
+would take a second per gigabyte for that, on the host. A fingerprint is a universal hash with a random key that never
+leaves the process (Carter and Wegman, *Universal Classes of Hash Functions*, 1979). Whatever two contents are, they
+have the same fingerprint with a probability below 2**-90.
+
+* A tensor on the CPU is hashed with GMAC, at about the speed of memory.
+* A tensor on a device is first reduced there to 0.5 % of its size: each row of `WIDTH` 16-bit words is multiplied with
+  `LANES` random vectors of 27-bit integers. Two different rows have the same product with a probability of at most
+  2**-27 for each vector. No sum exceeds 2**53, so float64 computes it exactly, in any order and on any device.
+"""
+
+import secrets
+from collections.abc import Iterable
+
+import numpy as np
+import torch
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
+from torch import Tensor
+
+from orch_runtime.worker.state import tensor_pieces
+
+WIDTH, LANES, LIMIT = 1 << 12, 5, 1 << 26
+
+
+class Fingerprints:
+    """A hash function for tensors with a new random key. Several threads may use it at once."""
+
+    def __init__(self) -> None:
+        self._cipher = Cipher(algorithms.AES(secrets.token_bytes(16)), modes.GCM(bytes(12)))
+        vectors = np.random.default_rng(secrets.randbits(128)).integers(-LIMIT, LIMIT, (WIDTH, LANES))
+        self._vectors = torch.from_numpy(vectors.astype(np.float64))
+
+    def of(self, tensor: Tensor) -> bytes:
+        """Return the fingerprint of `tensor`. Its device needs four times the size of a piece, if it has that free."""
+        try:
+            return self.of_pieces(tensor, tensor_pieces.split(tensor))
+        except torch.cuda.OutOfMemoryError:  # the class of all devices
+            return self.of_pieces(tensor, tensor_pieces.on_host(tensor))
+
+    def of_pieces(self, tensor: Tensor, pieces: Iterable[Tensor]) -> bytes:
+        """Return the fingerprint that `tensor` has if its content is `pieces`, which may have been moved to the CPU."""
+        gmac = self._cipher.encryptor()
+        gmac.authenticate_additional_data(f"{tensor.is_cpu} {tensor.dtype} {tensor.shape} {tensor.stride()}".encode())
+        data: Iterable[Tensor] = map(tensor_pieces.as_bytes, pieces)
+        for piece in data if tensor.is_cpu else [self._reduced(data)]:
+            gmac.authenticate_additional_data(piece.numpy().data.cast("B"))
+        gmac.finalize()
+        return gmac.tag
+
+    def _reduced(self, pieces: Iterable[Tensor]) -> Tensor:
+        vectors, products = self._vectors, []
+        for piece in pieces:
+            vectors = vectors.to(piece.device)
+            products.append(_rows(piece).double() @ vectors)
+        return torch.cat(products).cpu().long()  # integers have no negative zero
+
+
+def _rows(piece: Tensor) -> Tensor:
+    """Return the bytes `piece` as rows of 16-bit words, padded with zeros."""
+    if (padding := -len(piece) % (2 * WIDTH)) or piece.storage_offset() % 2:
+        piece = torch.cat([piece, piece.new_zeros(padding)])
+    return piece.view(torch.int16).view(-1, WIDTH)

@@ -1,0 +1,77 @@
+"""Tensors whose present content is needed later, without a copy, although the script may write to them meanwhile.
+
+Frozen weights are most of a fine-tuned model, and hardly ever change. So a state refers to them where they are, and
+records only their fingerprints. Whoever reads them later gets either the recorded content or an error.
+"""
+
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+from torch import Tensor
+
+from orch_runtime.dataplane.tensors.buffer_pool import empty_once
+from orch_runtime.dataplane.tensors.side_stream import SideStream
+from orch_runtime.worker.state import tensor_pieces
+from orch_runtime.worker.state.fingerprints import Fingerprints
+
+
+class ContentChanged(OSError):
+    """The error for a live tensor that no longer has the recorded content. It ends a transfer like a broken link."""
+
+    def __init__(self) -> None:
+        super().__init__("the script has changed a frozen parameter, of which there is no copy")
+
+
+class LiveTensors:
+    """Some tensors of a state, by index. Create it while the script cannot run; then any thread may read them."""
+
+    def __init__(self, tensors: Mapping[int, Tensor]) -> None:
+        self.tensors = tensors
+        if tensors:
+            self._fingerprints = Fingerprints()
+        self._recorded = {index: self._fingerprints.of(tensor) for index, tensor in tensors.items()}
+
+    def keep(self, indices: Collection[int]) -> None:
+        """Forget all tensors except those at `indices`."""
+        self.tensors = {index: self.tensors[index] for index in indices}
+
+    def check(self, owners: Sequence[Tensor]) -> None:
+        """Raise ContentChanged unless each tensor has its recorded content, and is still the one of `owners` there.
+
+        Otherwise, as after a swap of two parameters' `.data`, installing one tensor could overwrite another.
+        """
+        for index, tensor in self.tensors.items():
+            if tensor.data_ptr() != owners[index].data_ptr() or self._fingerprints.of(tensor) != self._recorded[index]:
+                raise ContentChanged
+
+    def read(self, index: int, consume: Callable[[Tensor], object]) -> None:
+        """Pass a tensor to `consume` as flat host pieces. Afterwards, raise ContentChanged if they were not right.
+
+        The script's thread must not call this, because it changes the thread's device stream.
+        """
+        tensor = self.tensors[index]
+        SideStream(tensor.device)  # taking the fingerprint has waited for the script's earlier work
+
+        def pieces() -> Iterator[Tensor]:
+            for piece in tensor_pieces.split(tensor):
+                private = piece.to("cpu", copy=True).contiguous().view(-1)
+                consume(private)
+                yield private
+
+        if self._fingerprints.of_pieces(tensor, pieces()) != self._recorded[index]:
+            raise ContentChanged
+
+    def copy(self, index: int) -> Tensor:
+        """Return a host copy of a tensor's recorded content. Raises ContentChanged."""
+        copy = empty_once(self.tensors[index].shape, self.tensors[index].dtype)
+        rest = copy.view(-1)
+
+        def append(piece: Tensor) -> None:
+            nonlocal rest
+            rest[: len(piece)] = piece
+            rest = rest[len(piece) :]
+
+        self.read(index, append)
+        return copy
+
+
+NONE = LiveTensors({})

@@ -1,0 +1,74 @@
+"""Serialization of sharded optimizer state, one parameter at a time.
+
+This state is not in `Snapshot.state`. It moves directly from one owner to another, and each member writes its share to
+checkpoints, from which :func:`put_together` rebuilds the whole state.
+"""
+
+import json
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_runtime.checkpoints.manifests import WEIGHTS
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.state.capture import place_like_parameter
+from orch_runtime.worker.state.digests import digests_of
+from orch_runtime.worker.state.packing import Packer, shifted, unpack
+from orch_runtime.worker.state.prepared import Prepared
+
+
+def export(prepared: Prepared, optimizer: int, index: int) -> Blob:
+    """Pack the state that optimizer number `optimizer` keeps for parameter `index`, without copying tensors."""
+    parameter, packer = prepared.parameters[index], Packer()
+    kind, name = type(prepared.optimizers[optimizer]).__name__, prepared.names[index]
+    values = prepared.optimizers[optimizer].state.get(parameter)
+    return Blob([optimizer, name, packer.pack(values, f"{kind} {name}")], packer.tensors)
+
+
+def take(prepared: Prepared, blob: Blob) -> None:
+    """Install a parameter's optimizer state that another member packed with :func:`export`. Raises MalformedMessage."""
+    index, name, packed = blob.header
+    optimizer = prepared.optimizers[int(index)]
+    parameter = prepared.parameters[prepared.names.index(name)]
+    values = unpack(packed, list(blob.tensors), there=parameter.device)
+    if values is None:
+        optimizer.state.pop(parameter, None)
+    else:
+        optimizer.state[parameter] = place_like_parameter(
+            values, parameter, counts_there=counts_on_device(optimizer, parameter)
+        )
+
+
+def digest(blob: Blob) -> int:
+    """Return a CRC-32 of a parameter's exported optimizer state."""
+    crc = zlib.crc32(json.dumps(blob.header, sort_keys=True).encode())
+    return zlib.crc32(str(digests_of(blob.tensors)).encode(), crc)
+
+
+def counts_on_device(optimizer: torch.optim.Optimizer, parameter: torch.Tensor) -> bool:
+    """Return whether the optimizer keeps the parameter's step counter on the parameter's device."""
+    for group in optimizer.param_groups:
+        if group.get("fused") or group.get("capturable"):
+            return any(parameter is other for other in group["params"])
+    return False
+
+
+def put_together(state: Blob, manifest: Mapping[str, Any], found: Mapping[str, Tensor]) -> Blob:
+    """Merge the sharded optimizer state in a checkpoint's parts into its main `state`. `found` maps keys to tensors."""
+    rows = [row for part in manifest["parts"] for row in part.get("apart", ())]
+    if not rows:
+        return state
+    order = {key.removeprefix(WEIGHTS): index for index, key in enumerate(manifest["tensors"])}
+    tensors = list(state.tensors)
+    optimizers: list[dict[str, Any]] = [dict(optimizer) for optimizer in state.header["optimizers"]]
+    states: dict[int, dict[str, Any]] = {i: dict(raw["state"]) for i, raw in enumerate(optimizers) if "state" in raw}
+    for (optimizer, name, packed), keys in rows:
+        if packed is not None and name not in states[int(optimizer)]:  # two owners may have written it in two views
+            states[int(optimizer)][name] = shifted(packed, len(tensors))
+            tensors += [found[key] for key in keys]
+    for index, held in states.items():
+        optimizers[index]["state"] = [[name, held[name]] for name in sorted(held, key=order.__getitem__)]
+    return Blob({**state.header, "optimizers": optimizers}, tensors)

@@ -1,0 +1,181 @@
+"""The training state as a worker sends or stores it: everything needed to resume at a step and to serve joiners.
+
+A snapshot is offered to each :class:`Sink` when a step or an evaluation opens, if a worker could resume there
+(:mod:`orch_runtime.worker.step.training_state`). Checkpoints after a loop over batches or before an exit, and
+state transfers between the members of a view, use the same format.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import astuple, dataclass, field, replace
+from typing import Any, Protocol
+
+import msgspec
+
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.cursor import Cursor, Resharding
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
+from orch_runtime.dataplane.step.barrier import STATE_LOST
+from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.sharding.stream_assignment import Progress
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.live_tensors import NONE, LiveTensors
+
+VERSION = 6
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The complete training state at the start of a protocol step.
+
+    `state` and `strategy` refer to live tensors, which change as soon as the script continues.
+    """
+
+    step: Step
+    history: History  # up to `step`
+    cut_order: int  # the number of the resharding request that is in effect
+    saves: int  # the number of the newest save request that the members have accepted
+    decision: Decision | None  # of the previous step's barrier, for a member that is one step behind
+    over: str  # why there are no more steps, if there are none
+    inexact: str  # why the weights differ from those of an undisturbed run; "" if they do not
+    totals: Mapping[str, tuple[float, float]]  # the sum and weight of each value logged in this epoch's passes
+    heads: tuple[Mapping[str, float | str], ...]  # results of evaluations before the epoch's first step
+    state: Blob  # the contents of the prepared objects
+    strategy: Blob  # the sync strategy's state that is common to all shards
+    shards: Mapping[Shard, Blob] = field(default_factory=dict)  # strategy state of local shards; not packed
+    owned: Collection[str] = ()  # parameters whose optimizer state is not in `state`, because not every member has it
+    apart: Sequence[Blob] = ()  # the sharded optimizer state that this worker writes to checkpoints
+    #: The checkpoints from which this run and its predecessors were resumed, oldest first. They determine which
+    #: checkpoints the run may delete.
+    origins: tuple[str, ...] = ()
+    live: LiveTensors = NONE  # on a joiner: the tensors of `state` that are its script's own; not packed
+
+    @property
+    def made(self) -> GlobalStep:
+        """The number of global steps that were done before this state."""
+        return self.history.cursor.made(self.step)
+
+    @property
+    def cut(self) -> Resharding:
+        return Resharding(self.cut_order, self.history.cursor.shards)
+
+    @property
+    def ended_in(self) -> ViewNumber:
+        """The view in which the previous step's barrier completed, or 0 if there was none."""
+        return ViewNumber(0 if self.decision is None else self.decision.ended_in)
+
+    @property
+    def stateful(self) -> bool:
+        """Whether the sync strategy also keeps per-shard state, which moves with the shards."""
+        return bool(self.strategy.header["kinds"])
+
+    def pack(self) -> Blob:
+        """Return the snapshot as a JSON header and tensors. The tensors are live: copy them before the script
+        continues.
+        """
+        history = self.history
+        assert history.training is not None
+        header = {
+            "version": VERSION,
+            "step": self.step,
+            "cursor": history.cursor.row,
+            "order": self.cut_order,
+            "saves": self.saves,
+            "decision": None if self.decision is None else Decision.encode(self.decision).header,
+            "cuts": [list(cut) for cut in history.cuts],
+            "training": list(astuple(history.training)),
+            "irregular": history.irregular,
+            "trips": history.iterations,
+            "stream": msgspec.to_builtins(history.stream),
+            "over": self.over,
+            "means": history.means,
+            "outer": history.outer,
+            "inexact": self.inexact,
+            "totals": {name: list(row) for name, row in self.totals.items()},
+            "heads": [dict(means) for means in self.heads],
+            "origins": list(self.origins),
+            "state": self.state.header,
+            "strategy": self.strategy.header,
+            "own": len(self.state.tensors),
+        }
+        return Blob(header, [*self.state.tensors, *self.strategy.tensors])
+
+    @classmethod
+    def unpack(cls, sent: Blob, step: Step) -> "Snapshot":
+        """Rebuild a snapshot from the result of :meth:`pack`.
+
+        Raise MalformedMessage if it is invalid or not of `step`.
+        """
+        raw, tensors = sent.header, list(sent.tensors)
+        try:
+            if raw["version"] != VERSION or raw["step"] != step:
+                raise MalformedMessage(
+                    f"a state of step {raw['step']}, version {raw['version']}, came where step {step} was expected"
+                )
+            own, training = int(raw["own"]), _training(raw["training"])
+            history = History(
+                _cursor(raw["cursor"], training),
+                tuple((int(step), int(shards)) for step, shards in raw["cuts"]),
+                training,
+                bool(raw["irregular"]),
+                int(raw.get("trips", 0)),
+                {str(name): float(value) for name, value in raw["means"].items()},
+                {str(name): float(value) for name, value in raw["outer"].items()},
+                msgspec.convert(raw.get("stream"), Progress | None),
+            )
+            return cls(
+                step,
+                history,
+                int(raw["order"]),
+                int(raw["saves"]),
+                None if raw["decision"] is None else Decision.decode(Blob(raw["decision"])),
+                str(raw["over"]),
+                str(raw["inexact"]) if "inexact" in raw else STATE_LOST if raw["reset"] else "",
+                {str(name): (float(total), float(weight)) for name, (total, weight) in raw["totals"].items()},
+                tuple({str(name): _found(value) for name, value in means.items()} for means in raw["heads"]),
+                Blob(raw["state"], tensors[:own]),
+                Blob(raw["strategy"], tensors[own:]),
+                origins=tuple(map(str, raw.get("origins", ()))),
+            )
+        except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
+            raise MalformedMessage(f"a state cannot be read: {error!r}") from error
+
+
+def _found(value: Any) -> float | str:
+    return value if isinstance(value, str) else float(value)
+
+
+def _cursor(row: Sequence[Any], training: Training) -> Cursor:
+    """Decode a cursor, deriving the sample offset for older checkpoints, which only count batches."""
+    cursor = Cursor.of(row)
+    read = min(cursor.batch * training.batch_size, training.samples)
+    return cursor if cursor.size or cursor.offset else replace(cursor, offset=read)
+
+
+def _training(row: Sequence[Any]) -> Training:
+    epochs, samples, batch_size, drop_last, regular, limit, *extra = row
+    most = None if limit is None else int(limit)
+    return Training(int(epochs), int(samples), int(batch_size), bool(drop_last), bool(regular), most, *map(int, extra))
+
+
+class Sink(Protocol):
+    """A consumer of snapshots, and optionally of the results of every later step.
+
+    The script's thread calls its methods, which must not block: a sink that cannot keep up has to drop data or its
+    receiver.
+    """
+
+    @property
+    def wants_results(self) -> bool:
+        """Whether the sink needs the results of the open step, which cost a copy of the gradients."""
+
+    def begin(self, step: Step, snapshot: Callable[[], Snapshot] | None, results: Results | None) -> None:
+        """Notify the sink that `step` begins.
+
+        Call `snapshot` only if it is needed, because it takes time. It is None if no worker could resume from here, so
+        the sink has to wait for a later step. `results` are those of the previous step, if they were wanted.
+        """
+
+    def push(self, results: Results) -> None:
+        """Receive the results of a step that was just applied, if they were wanted."""

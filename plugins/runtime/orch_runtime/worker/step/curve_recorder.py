@@ -1,0 +1,65 @@
+"""The rules for which of a worker's logged values go into the job's curves.
+
+A worker that is catching up runs the script's code without the state that the members had there, or later than they
+did. The members have recorded those values, so such a worker records nothing.
+"""
+
+import logging
+from collections import Counter
+from collections.abc import Mapping
+
+from orch_core.contracts.ids import GlobalStep
+from orch_runtime.curves.shared_buffer import CurveWriter
+from orch_runtime.protocol.worker.stepper import Stepper
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+logger = logging.getLogger(__name__)
+
+
+class CurveRecorder:
+    """The recorder of one worker's curves, for the script's thread. Under plain Python it does nothing."""
+
+    def __init__(self, settings: WorkerSettings, bridge: ControlBridge) -> None:
+        self._bridge = bridge
+        with bridge as stepper:
+            self._stepper: Stepper = stepper
+        self._writer: CurveWriter | None = None
+        self._evaluated_at = GlobalStep(0)
+        self._evaluated: Counter[str] = Counter()  # how often each name has had a value at that step
+        try:
+            self._writer = CurveWriter(settings.curves) if settings.curves else None
+        except OSError as error:
+            logger.warning("event=curves-not-recorded why=%r", str(error))
+
+    def step(self, step: GlobalStep, values: Mapping[str, float], *, leads: bool) -> None:
+        """Record the values of a step whose post-backward code has ended. The first member `leads`."""
+        self._evaluated.clear()
+        if self._writer is not None and (plan := self._stepper.plan) is not None:
+            self._writer.step(plan.view.number, step, values, leads=leads)
+
+    def evaluation(self, steps: GlobalStep, values: Mapping[str, float]) -> None:
+        """Record values that describe the weights after `steps` steps. A repeated name becomes ``NAME#2`` and so on."""
+        if self._writer is None:
+            return
+        if steps != self._evaluated_at:
+            self._evaluated_at, self._evaluated = steps, Counter()
+        counts = self._evaluated
+        counts.update(values.keys())
+        values = {name if counts[name] == 1 else f"{name}#{counts[name]}": value for name, value in values.items()}
+        if (plan := self._stepper.plan) is not None:
+            self._writer.evaluation(plan.view.number, steps, values)
+        elif self._stepper.applied is None and not self._bridge.job_runs():  # before the job's first view
+            self._writer.evaluation(0, steps, values)
+
+    def resume(self, steps: GlobalStep, checkpoint: str) -> None:
+        if self._writer is not None:
+            self._writer.resume(steps, checkpoint)
+
+    def flush(self) -> None:
+        """Wait until the recorded values are on disk, because a resume does not repeat the steps before a checkpoint.
+
+        The checkpoints' writer thread calls this before it writes a part.
+        """
+        if self._writer is not None:
+            self._writer.flush()

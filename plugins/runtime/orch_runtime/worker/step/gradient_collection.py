@@ -1,0 +1,221 @@
+"""The collection of each pass's gradients from ``.grad``, and the detection of misuse of gradients and parameters.
+
+Before each pass ``.grad`` is set to None, so whatever it holds afterwards is that pass's gradient. What the script had
+left in it before the inner loop is restored when the step ends, with the mean added. Misuse raises a LoopError that
+explains what to do: a backward pass outside a pass, an optimizer step inside one, or parameters that changed in one.
+"""
+
+import functools
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.errors import LoopError
+from orch_runtime.worker.accelerator import Streams
+from orch_runtime.worker.internals import zero_grad_patch
+from orch_runtime.worker.sharded import fsdp_state, local_shards
+from orch_runtime.worker.state.prepared import NamedBuffer, Prepared
+
+STEPS_BELONG = (
+    "call optimizer.step() after the inner loop (`for ... in batch:`), where .grad holds the mean of all shards"
+)
+TWO_NETWORKS = (
+    " (with two optimizers, as in a GAN, call both after the inner loop, or train each network on every other batch, "
+    "by run.step % 2)"
+)
+CLOSURES = (
+    " (LBFGS evaluates its closure several times per step, which is not possible here: use an optimizer that needs one "
+    "gradient per step)"
+)
+
+SECOND_BACKWARD = (
+    "a loop over run.loader() has one loss.backward() for each batch; add the losses up before it, or "
+    "write `for batch in run.batches(...):`, where each `for x, y in batch:` has its own"
+)
+
+WITHHELD = (
+    "a pass has ended with gradients that FSDP has not reduced, and they would be added to another shard's: leave out "
+    "set_requires_gradient_sync(False), or set it to True before the pass's last backward(). To accumulate gradients, "
+    "use more --shards"
+)
+
+RememberError = Callable[[LoopError], LoopError]
+
+
+class GradientCollection:
+    """The manager of the prepared parameters' `.grad` during steps, with hooks that detect misuse.
+
+    `remember_error` remembers an error, so that the script's next call raises it again if the script swallows it.
+    """
+
+    def __init__(self, prepared: Prepared, remember_error: RememberError) -> None:
+        self._prepared = prepared
+        self._remember_error = remember_error
+        self._parameters = prepared.parameters
+        self._in_pass = False
+        self._watching = False
+        self._backward: Callable[[], None] | None = None  # called at the pass's first gradient
+        self._each: Callable[[int], None] | None = None
+        self._streams = Streams({parameter.device for parameter in self._parameters})
+        self._versions: list[int] = []
+        self._hooked: list[bool] = [False] * len(self._parameters)
+        self.left: list[Tensor | None] = [None] * len(self._parameters)  # in `.grad` at the step's start
+        self._anything_left = False
+        self.stepped = False  # some optimizer has been stepped since the current batch began
+        self.is_loader_loop = False  # the loop is over run.loader(), where passes and post-backward code share a body
+        for optimizer in prepared.optimizers:
+            optimizer.register_step_pre_hook(self._before_step)
+        for obj in (*prepared.optimizers, *prepared.models):
+            zero_grad_patch.watch(obj, self)
+
+    def begin_step(self) -> None:
+        """Record what the script has left in `.grad`, and the parameters' versions, when the inner loop begins."""
+        self.left = [parameter.grad for parameter in self._parameters]
+        self._anything_left = any(grad is not None for grad in self.left)
+        self._versions = [parameter._version for parameter in self._parameters]
+        self._watching = True
+        if not all(self._hooked):
+            self._hook()
+
+    def begin_pass(self, backward: Callable[[], None], each: Callable[[int], None] | None = None) -> None:
+        """Clear `.grad` for a new pass, and register the pass's callbacks.
+
+        `backward` is called at the first gradient, and `each` with the index of every parameter that gets a gradient.
+        Both run in the thread that computes the gradient, which for an accelerator is autograd's own.
+        """
+        for parameter in self._parameters:
+            parameter.grad = None
+        self._backward, self._each = backward, each
+        self._in_pass = True
+
+    def end_pass(self) -> list[Tensor | None]:
+        """End the pass and return its gradients' local shards. Raises LoopError if a parameter has changed in it."""
+        self._in_pass, self._backward = False, None
+        self._streams.join()
+        if [parameter._version for parameter in self._parameters] != self._versions:
+            raise self._remember_error(self._changed())
+        if not self._prepared.is_sharded:
+            return [parameter.grad for parameter in self._parameters]
+        self._prepared.reshard()
+        if fsdp_state.withholds_gradients(self._prepared.fsdp_modules):
+            raise self._remember_error(LoopError(WITHHELD))
+        return [local_shards.local_gradient(parameter.grad, parameter) for parameter in self._parameters]
+
+    def release(self, gradients: list[Tensor | None], positions: Iterable[int]) -> None:
+        """Drop the gradients at `positions` from `.grad` and from the `gradients` that :meth:`end_pass` returned."""
+        parameters = self._parameters
+        for position in positions:
+            gradients[position] = parameters[position].grad = None
+
+    def write_mean(self, write: Callable[[Sequence[Tensor], Sequence[Tensor | None]], None]) -> None:
+        """Call ``write(parameters, left)``, which sets `.grad` of plain tensors to the step's mean plus `left`.
+
+        Sharded parameters are represented by their local shards, whose gradients they then take over without a copy.
+        """
+        if not self._prepared.is_sharded:
+            write(self._parameters, self.left)
+            return
+        self._prepared.reshard()
+        plain = [local_shards.local(parameter).detach() for parameter in self._parameters]
+        for shard, parameter in zip(plain, self._parameters, strict=True):  # a step's only pass leaves the mean there
+            shard.grad, parameter.grad = local_shards.local_gradient(parameter.grad, parameter), None
+        write(plain, [*map(local_shards.local_gradient, self.left, self._parameters)])
+        for parameter, shard in zip(self._parameters, plain, strict=True):
+            parameter.grad = None if shard.grad is None else local_shards.sharded_like(shard.grad, parameter)
+
+    def leave_pass(self) -> None:
+        """Mark that no pass is running, however the inner loop has ended."""
+        self._in_pass, self._backward = False, None
+
+    def take(self) -> list[Tensor | None]:
+        """Return every parameter's `.grad`, and set it to None."""
+        self._prepared.leftovers.keep()
+        taken = [parameter.grad for parameter in self._parameters]
+        self.put([None] * len(taken))
+        return taken
+
+    def add(self, gradients: Sequence[Tensor | None]) -> None:
+        """Add `gradients` to the parameters' `.grad`, treating None as zero."""
+        self.put(
+            [
+                one if other is None else other if one is None else one + other
+                for one, other in zip(self.take(), gradients, strict=True)
+            ]
+        )
+
+    def put(self, gradients: Sequence[Tensor | None]) -> None:
+        for parameter, gradient in zip(self._parameters, gradients, strict=True):
+            parameter.grad = gradient
+
+    def stop_watching(self) -> None:
+        """Turn off the checks for misuse until the next step begins, as at the end of training."""
+        self._in_pass = self._watching = False
+
+    # Checks for misuse
+
+    def _hook(self) -> None:
+        for index, parameter in enumerate(self._parameters):
+            if parameter.requires_grad and not self._hooked[index]:
+                parameter.register_post_accumulate_grad_hook(functools.partial(self._after_backward, index))
+                self._hooked[index] = True
+
+    def _after_backward(self, index: int, parameter: Tensor) -> None:
+        if self._in_pass or not self._watching:
+            backward, self._backward = self._backward, None
+            if backward is not None:
+                backward()
+            self._streams.follow()
+            if self._each is not None and self._in_pass:
+                self._each(index)
+            return
+        name = self._prepared.name_of.get(id(parameter), "?")
+        if self.is_loader_loop:
+            raise self._remember_error(
+                LoopError(f"a second backward pass has reached {name} in one iteration: {SECOND_BACKWARD}")
+            )
+        lbfgs = any(isinstance(optimizer, torch.optim.LBFGS) for optimizer in self._prepared.optimizers)
+        raise self._remember_error(
+            LoopError(
+                f"a backward outside a pass: a gradient reached {name} outside of the inner loop, where it belongs to "
+                f"no shard; call backward() only in `for ... in batch:`, once per pass, and do not collect the passes "
+                f"in a list first{CLOSURES if lbfgs else ''}"
+            )
+        )
+
+    def _before_step(self, optimizer: torch.optim.Optimizer, *_: Any) -> None:
+        self.stepped = True
+        self._prepared.leftovers.keep()
+        self._prepared.reshard()
+        if not self._in_pass:
+            return
+        kind = type(optimizer).__name__
+        name = next((self._prepared.name_of.get(id(p), "?") for g in optimizer.param_groups for p in g["params"]), "?")
+        hint = CLOSURES if isinstance(optimizer, torch.optim.LBFGS) else ""
+        hint = hint or (TWO_NETWORKS if len(self._prepared.optimizers) > 1 else "")
+        raise self._remember_error(
+            LoopError(f"{kind}.step() in a pass: {name} would have changed within the inner loop; {STEPS_BELONG}{hint}")
+        )
+
+    @property
+    def buffers(self) -> Sequence[NamedBuffer]:
+        """The buffers of the prepared models."""
+        return self._prepared.buffers
+
+    def before_zero_grad(self) -> None:
+        if not self._in_pass or not self._anything_left or self.is_loader_loop:
+            return
+        raise self._remember_error(
+            LoopError(
+                "zero_grad() in a pass, while .grad still holds what the step before left in it: this would clear it "
+                "for one shard only; call zero_grad() after the inner loop, next to optimizer.step()"
+            )
+        )
+
+    def _changed(self) -> LoopError:
+        for name, parameter, version in zip(self._prepared.names, self._parameters, self._versions, strict=True):
+            if parameter._version != version:
+                hint = TWO_NETWORKS if len(self._prepared.optimizers) > 1 else ""
+                return LoopError(f"parameter {name} changed in a pass: {STEPS_BELONG}{hint}")
+        raise AssertionError("unreachable")

@@ -1,0 +1,97 @@
+"""The script thread's connections to the other members of the view, and the handling of the view's end.
+
+A view may end because a connection has broken, or because two members' scripts are at different positions in one step.
+"""
+
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.wire.peer_group import LinkLost, PeerGroup
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.stepper import Stepper
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, describe_peer_position
+from orch_runtime.worker.sharded.local_agreement import LocalAgreement
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+MISMATCH_LIMIT = 3  # cursor mismatches with one member before the job fails; by then the leader knows of them
+
+
+class MemberLinks:
+    """The connections from this worker to the other members of its current view."""
+
+    def __init__(self, bridge: ControlBridge, stepper: Stepper) -> None:
+        self._bridge, self._stepper = bridge, stepper
+        self.group: PeerGroup | None = None  # None: there is no view, or no other member
+        self._ranks = local_ranks.current()
+        self.agreement = LocalAgreement(self._ranks, self._report)
+        # the member whose cursor differed in the open step, and how often
+        self._mismatch: tuple[WorkerId, int] | None = None
+
+    @property
+    def is_first(self) -> bool | None:
+        """Whether this worker is the view's lowest member, which prints messages for all; None before a view."""
+        if self._ranks.rank:
+            return False
+        if self._stepper.plan is None:
+            return False if self._stepper.follows else None
+        return self._stepper.plan.index == 0
+
+    @property
+    def to_others(self) -> PeerGroup:
+        """The group of connections, for callers that know that the view has another member."""
+        assert self.group is not None
+        return self.group
+
+    def enter_view(self, plan: Plan, group: PeerGroup | None) -> None:
+        self.close()
+        self.group = group
+        self._bridge.feeds.joined(plan.view.workers)
+
+    def close(self) -> None:
+        if self.group is not None:
+            self.group.close()
+            self.group = None
+
+    def lose(self, error: ViewBroken) -> list[tuple[int, int]]:
+        """Report the end of the view and close its connections; the control thread will offer new ones.
+
+        Returns the intervals in which this worker has waited for members, for `StepWork.waits`.
+        """
+        if not self._ranks.rank:  # another rank reports only errors of its own, and does so before the ranks meet
+            self._report(error)
+        group, self.group = self.group, None
+        if group is None:
+            return []
+        waits = group.take_waits()
+        group.close()  # only now: until here the control thread may inspect the sockets for silent members
+        return waits
+
+    def _report(self, error: ViewBroken) -> None:
+        if (plan := self._stepper.plan) is not None:
+            peer, silent = (error.peer, error.silent) if isinstance(error, LinkLost) else (None, False)
+            quiet = self.group.quiet() if self.group is not None else frozenset[int]()
+            self._bridge.lose(plan.view.number, peer, silent=silent, quiet=quiet)
+
+    def report_mismatch(self, error: CursorMismatch, step: GlobalStep, here: Cursor) -> None:
+        """Report to the leader that another member's script is at a different position.
+
+        If one of the two has joined in the middle of the epoch, the leader removes it, because its script may leave a
+        loop by a counter of its own that differs from the others'. Otherwise the two compare again in the next view.
+        Raises StatesDiffer after more than `MISMATCH_LIMIT` mismatches in a row.
+        """
+        plan = self._stepper.plan
+        assert plan is not None
+        other = plan.view.workers[error.member]
+        times = 1 if self._mismatch is None or self._mismatch[0] != other else self._mismatch[1] + 1
+        if times > MISMATCH_LIMIT:
+            raise StatesDiffer(describe_peer_position(plan.me, other, step, here))
+        self._mismatch = other, times
+        self._bridge.tell_now(astray=other)
+
+    def agree(self) -> None:
+        """Withdraw any report of a cursor mismatch, because all members were at the same position."""
+        if self._mismatch is not None:
+            self._mismatch = None
+            self._bridge.tell(astray=None)

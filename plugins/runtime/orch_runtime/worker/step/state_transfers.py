@@ -1,0 +1,92 @@
+"""Transfers between the members of a view: barrier decisions, sums, whole states and strategy state.
+
+Every function that uses the connections raises ViewBroken if the view ends.
+"""
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+
+from orch_core import failpoints
+from orch_core.contracts.ids import Step, WorkerId
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Kind
+from orch_runtime.protocol.sharding.shard_assignment import Move
+from orch_runtime.protocol.worker.stepper import Fetch, Give, MoveState
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.state.state_difference import OutgoingState, OwnTensors
+
+logger = logging.getLogger(__name__)
+
+
+def give(links: PeerGroup, task: Give, reducer: GradientReducer, snapshot: Callable[[], Snapshot]) -> None:
+    """Send each member in `task` what it lacks: the last step's decision, its full results, or the state."""
+    decision, results = reducer.decision, reducer.results
+    blobs: dict[int, Blob] = {}
+    if task.behind:
+        assert decision is not None
+        blobs |= dict.fromkeys(task.behind, Decision.encode(decision))
+    if task.lagging:
+        assert results is not None
+        blobs |= dict.fromkeys(task.lagging, results.encode())
+    if blobs:
+        links.exchange_blobs(Kind.RESULTS, task.step - 1, blobs, ())
+    if task.without:
+        _give_state(links, task.step, OutgoingState(snapshot().pack()), task.without)
+
+
+def _give_state(links: PeerGroup, step: Step, state: OutgoingState, to: Sequence[int]) -> None:
+    """Send each of the members `to` the tensors of `state` that it does not have."""
+    answers = links.exchange_blobs(Kind.STATE, step, dict.fromkeys(to, Blob(state.samples)), to)
+    first, second = {}, {}
+    for member, answer in answers.items():
+        blob = state.lacking(answer.header)
+        half = len(blob.tensors) // 2
+        first[member], second[member] = Blob(blob.header, blob.tensors[:half]), Blob(None, blob.tensors[half:])
+    links.exchange_blobs(Kind.STATE, step, first, ())
+    failpoints.reach("state-half-sent", step)
+    links.exchange_blobs(Kind.STATE, step, second, ())
+
+
+def take(links: PeerGroup, step: Step, donor: int, own: OwnTensors) -> Snapshot:
+    """Receive the state that member `donor` sends with :func:`give`, except for what is among `own` tensors."""
+    copies = own.copies_like(links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor].header)
+    first = links.exchange_blobs(Kind.STATE, step, {donor: Blob(copies.answer)}, [donor])[donor]
+    failpoints.reach("state-half-received", step)
+    second = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
+    received = Blob(first.header, [*first.tensors, *second.tensors])
+    logger.info("event=state-received step=%d bytes=%d", step, sum(tensor.nbytes for tensor in received.tensors))
+    return Snapshot.unpack(copies.complete(received), step)
+
+
+def fetch(links: PeerGroup, task: Fetch) -> Blob:
+    """Receive the encoded barrier decision of a step, with the sums if this worker lacks them, and relay it."""
+    blob = links.exchange_blobs(Kind.RESULTS, task.step, {}, [task.donor])[task.donor]
+    if task.informs:
+        links.exchange_blobs(Kind.RESULTS, task.step, dict.fromkeys(task.informs, blob), ())
+    return blob
+
+
+def pass_on(links: PeerGroup, step: Step, results: Results, to: Sequence[int]) -> None:
+    """Forward the full results of `step` to the members `to`."""
+    links.exchange_blobs(Kind.RESULTS, step, dict.fromkeys(to, results.encode()), ())
+
+
+def exchange(
+    links: PeerGroup, task: MoveState, reducer: GradientReducer, me: WorkerId, workers: Sequence[WorkerId]
+) -> None:
+    """Send and receive the strategy state of the shards that move from or to this member."""
+    index_of = {worker: index for index, worker in enumerate(workers)}
+    sends = _packed([move for move in task.moves if move.source == me], index_of, reducer)
+    receives = sorted({index_of[m.source] for m in task.moves if m.target == me and m.source is not None})
+    for blob in links.exchange_blobs(Kind.SHARD_STATE, task.step, sends, receives).values():
+        for part in blob.split():
+            reducer.import_shard(part)
+
+
+def _packed(moves: Sequence[Move], index_of: Mapping[WorkerId, int], reducer: GradientReducer) -> dict[int, Blob]:
+    packed: dict[int, list[Blob]] = {}
+    for move in moves:
+        packed.setdefault(index_of[move.target], []).append(reducer.export_shard(move.shard))
+    return {target: Blob.joined(blobs) for target, blobs in packed.items()}

@@ -1,0 +1,742 @@
+"""The worker's driver of the :class:`Stepper`, which runs that state machine's tasks with tensors and connections.
+
+::
+
+    begin()                 runs the tasks that belong between two steps, and opens step s
+      enter()               the script's inner loop begins
+      run_step()            yields each shard to compute (report it with end_pass()), then reduces and applies s
+    ...                     the post-backward code: `.grad` holds the mean
+    begin_evaluation()      opens a protocol step without gradients: run_step(), with end_evaluated() for each shard
+    update()                runs such a step when an optimizer has updated parameters that have owners
+    end()                   the loops are over: serves the state until the end of the job is committed
+
+:meth:`StepDriver.run_step` shows a step from top to bottom. Which task comes next is decided in
+:mod:`orch_runtime.protocol.worker.stepper`, never here. The tasks are implemented in `training_state.py`,
+`member_links.py` (connections to the members) and `step_end.py` (a step's results).
+"""
+
+import hashlib
+import logging
+import time
+import zlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn
+
+from torch import Tensor
+
+from orch_core import failpoints
+from orch_core.contracts.cluster_state import Finished, Training
+from orch_core.contracts.cursor import Cursor, ExchangeKind
+from orch_core.contracts.errors import ConfigurationError, ViewBroken
+from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
+from orch_core.contracts.job import JobSpec
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.reduce.widening import Weight
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.buffer_pool import release_free_memory
+from orch_runtime.dataplane.wire.peer_group import WAIT_NS, WAITS_LIMIT
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.checkpoint.part_writers import Writers, alone
+from orch_runtime.protocol.worker.stepper import (
+    ApplyBeside,
+    EnterView,
+    FallBack,
+    Fetch,
+    Give,
+    LookBack,
+    MoveState,
+    Open,
+    Over,
+    Pass,
+    Reduce,
+    Restore,
+    SaveAlone,
+    Stepper,
+    Take,
+    TakeBeside,
+    Task,
+)
+from orch_runtime.worker import accelerator
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.diagnostics.reproducibility import is_watched
+from orch_runtime.worker.owners import Owners
+from orch_runtime.worker.resume.initial_hyperparameters import options_of
+from orch_runtime.worker.resume.partial_epoch import PartialEpoch
+from orch_runtime.worker.state.capture import Start, capture, weights_sha256
+from orch_runtime.worker.state.carried_values import CarriedValues
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.step import recut_checks
+from orch_runtime.worker.step.curve_recorder import CurveRecorder
+from orch_runtime.worker.step.gradient_collection import GradientCollection
+from orch_runtime.worker.step.logged_means import LoggedMeans
+from orch_runtime.worker.step.member_links import MemberLinks
+from orch_runtime.worker.step.step_end import StepEnd
+from orch_runtime.worker.step.step_work import StepWork
+from orch_runtime.worker.step.training_state import TrainingState
+from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
+
+POLL_S = 0.02  # how often to check whether the last checkpoint is complete
+NOT_DETERMINISTIC = "the sync strategy is not deterministic"
+KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/gpus.md"
+
+logger = logging.getLogger(__name__)
+
+
+class StepDriver:
+    """The executor of one worker's steps, state transfers and view changes. Call it from the script's thread only."""
+
+    gradients: GradientCollection  # this and `_end` exist after start()
+    _end: StepEnd
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        bridge: ControlBridge,
+        prepared: Prepared,
+        make_reducer: Callable[[], GradientReducer],
+        checkpoints: CheckpointWriter,
+        carried: CarriedValues,
+        curves: CurveRecorder,
+    ) -> None:
+        self._spec = spec
+        self._bridge = bridge
+        self._prepared = prepared
+        self._make_engine = make_reducer
+        self._checkpoints = checkpoints
+        with bridge as stepper:
+            self._stepper: Stepper = stepper  # read without the lock: only this thread advances it
+        self._state = TrainingState(spec, bridge, stepper, prepared, checkpoints, carried, curves)
+        self._links = MemberLinks(bridge, stepper)
+        self._ranks = local_ranks.current()
+        self._lockstep = self._links.agreement.finish_step if self._ranks.size > 1 else None
+        self.carried, self.curves = carried, curves
+        self.exactness, self.epoch = self._state.exactness, self._state.epoch
+        self.work = StepWork()
+        self.started = False
+        self.stop_wanted = False
+        self.is_in_pass = False  # also before a step is entered; it stays true if an exception has ended the pass
+        self._final_cursor: Cursor | None = None  # where the next batch would begin, once the loops are over
+
+    @property
+    def history(self) -> History:
+        return self._state.history
+
+    @property
+    def cursor(self) -> Cursor:
+        """The cursor of the open step, or else of the next one."""
+        return self._state.cursor
+
+    @property
+    def made(self) -> GlobalStep:
+        """The number of training steps applied so far, which is the global step of the open or next one."""
+        return self._state.made
+
+    @property
+    def resumed_at(self) -> GlobalStep:
+        """The global step of the checkpoint that this worker has restored; 0 if it has restored none."""
+        return self._state.resumed_at
+
+    @property
+    def applied(self) -> Step | None:
+        """The last applied protocol step: negative with the initial state, None while this worker has no state."""
+        return self._stepper.applied
+
+    @property
+    def next_step(self) -> Step:
+        return self._stepper.next_step
+
+    @property
+    def had_gradient(self) -> bool:
+        """Whether any shard of the last applied step had a gradient."""
+        decision = self._state.reducer.decision
+        return decision is not None and bool(decision.presence)
+
+    @property
+    def over(self) -> str:
+        """The reason why training is over, or "" if it is not."""
+        return self._stepper.over
+
+    @property
+    def cost(self) -> int:
+        """The typical duration of one of this worker's passes, in microseconds; 0 if unknown."""
+        return self._stepper.pass_us
+
+    @property
+    def members(self) -> int:
+        """The number of members in the current view; 1 before there is a view."""
+        return 1 if self._stepper.plan is None else len(self._stepper.plan.view.members)
+
+    @property
+    def has_main(self) -> bool:
+        """Whether the main worker is a member of the present view."""
+        plan = self._stepper.plan
+        return plan is not None and any(slot_and_incarnation(worker)[0] == "w0" for worker in plan.view.workers)
+
+    @property
+    def is_first(self) -> bool | None:
+        """Whether this worker is the view's lowest member; None before there is a view."""
+        return self._links.is_first
+
+    def start(self, remember_error: Callable[[Any], Any]) -> None:
+        """Freeze the set of prepared objects, and build everything that depends on it. Raises ConfigurationError.
+
+        `remember_error` remembers an error, so that it is raised again if the script swallows it.
+        """
+        prepared, state, bridge = self._prepared, self._state, self._bridge
+        prepared.close()
+        bridge.tell(device=next((parameter.device for parameter in prepared.parameters if not parameter.is_cpu), None))
+        reducer = state.reducer = self._make_engine()
+        self.started = True
+        self.carried.cut(reducer.shards)
+        self.gradients = GradientCollection(prepared, remember_error)
+        state.owners = Owners(reducer.strategy, reducer.name, prepared, bridge, self.update)
+        if self._ranks.size > 1 and (not reducer.strategy.is_mean or state.owners.names):
+            raise ConfigurationError(
+                f"--sync {reducer.name} does not work with --procs-per-worker yet: use the default strategy, or run a "
+                f"script with its own gradient exchange under `orch torchrun`"
+            )
+        recut_checks.check_script(self._spec, self.carried, has_owners=bool(state.owners.names))
+        self._end = StepEnd(
+            self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
+        )
+        names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
+        self._checkpoints.start(names, prepared, models=prepared.layout(), options=options_of(prepared))
+        capture(prepared, Start.of(prepared))  # raises now, rather than when the state has to be sent
+        release_free_memory()  # such as the memory in which the script has built a model that is now on a device
+
+    def train(self, training: Training) -> None:
+        """Record and report the dimensions of the loops. Raises ConfigurationError if a joined job has other ones."""
+        self._state.arrival.compare(training)
+        self.history.training = training
+        self._bridge.tell(training=training)
+
+    def shards_wanted(self, step: Step) -> tuple[Shard, ...]:
+        """Return the shards that this worker still has to compute in `step`, according to the current plan."""
+        return self._stepper.missing(step)
+
+    # ---------------------------------------------------------------- between two steps
+
+    def join(self) -> None:
+        """Wait until this worker has a training state. Raises Ended if the job ends first."""
+        with self._bridge.own_tensors.lent(self._state.capture().tensors):
+            self._run_between_steps(lambda: self.applied is not None)
+
+    def begin_at(self, epoch: int, offset: int) -> None:
+        """Start a new job in `epoch`, after `offset` of its samples. This does nothing if the job has a position
+        already.
+        """
+        if (self.applied is None or self.applied < 0) and not self.epoch.is_fast_forwarding:
+            self.history.cursor = replace(self.cursor, epoch=epoch, offset=offset)
+
+    @property
+    def repeats(self) -> bool:
+        """Whether the script is fast-forwarding to the middle of an epoch, after joining or resuming.
+
+        The members, or the earlier run, have already executed this code. Here it runs without their state.
+        """
+        return self._state.repeats
+
+    def preinstall_state(self) -> None:
+        """Install a state that has arrived in the script's objects, for the code before the epoch's first batch.
+
+        A state from the middle of the first epoch is not installed yet: that code originally ran with the script's own
+        initial state.
+        """
+        if self.cursor.is_epoch_start or self.cursor.epoch:
+            self._state.arrival.show(self._prepared, is_epoch_start=self.cursor.is_epoch_start)
+
+    def is_stopping(self) -> bool:
+        """Return whether training ends with the last applied step, because the script has called ``run.stop()``.
+
+        A call in any process of this worker counts. After one, this waits for the other members. If one of them is
+        already in the next step, training ends with that step.
+        """
+        wanted = self.stop_wanted  # read once: a signal handler may set it at any time
+        if self._ranks.size > 1 and (wanted := self._ranks.combined("the end of a batch", wanted, any)):
+            self.stop_wanted = True
+        if not wanted or self.applied is None or self.applied < 0 or self.epoch.is_fast_forwarding:
+            return False
+        if self._ranks.decided("run.stop()", lambda: self._stepper.end_at is not None):
+            return False
+        self._bridge.tell_now(stops=self.applied)
+        with self._bridge as stepper:
+            stepper.begin(entrance=False, stops=True)
+        task = self._run_between_steps()
+        self._bridge.tell(stops=None)
+        return isinstance(task, Over)
+
+    def find_start(self, epoch: int, find: Callable[[PartialEpoch], int | str]) -> None:
+        """Move the cursor to where a checkpoint from the middle of `epoch` continues, if one has just been restored.
+
+        `find` returns how many of the epoch's samples precede the next batch, or the reason why the epoch must restart.
+        """
+        arrival = self._state.arrival
+        left, arrival.left = arrival.left, None
+        if left is None or left.cursor.epoch < epoch:
+            return
+        if isinstance(found := find(left), int):
+            self.history.cursor = replace(self.cursor, offset=found)
+        else:
+            self.history.cursor, arrival.restart_reason = self.cursor.entrance(self.cursor.epoch), found
+            self.history.stream = None
+            self.epoch.restart()
+
+    def begin(self, cursor: Cursor, *, last: bool = False) -> GlobalStep | None:
+        """Run the tasks that belong between two steps, then open the next step at `cursor`.
+
+        A state that arrives meanwhile moves the position, so read :attr:`cursor` afterwards. `last` means that the
+        epoch ends with this batch. Returns the global step, or None if there are no more steps.
+        """
+        state, self.is_in_pass = self._state, False
+        state.move_to(cursor)
+        with self._bridge as stepper:
+            stepper.held_back = stepper.held_back and not cursor.is_epoch_start
+            stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip)
+        while isinstance(task := self._run_between_steps(), Open):
+            step, results = task.step, task.results
+            state.install()
+            if results is None and not self._try_in_view(partial(state.owners.begin_step, step, self._links.group)):
+                continue  # another view comes first
+            self.work = StepWork(ends_epoch=last, members_cursor=None if results is None else results.parts[0].cursor)
+            state.begin(step)
+            self._bridge.clear_doing()
+            return self.made
+        state.install()
+        return None
+
+    def give_way(self, why: str) -> NoReturn:
+        """Log `why` and end this process, so that a new incarnation replaces it."""
+        logger.warning("event=gives-way step=%d why=%r", self.next_step, why)
+        self._bridge.give_way(why)
+
+    def leave_batch(self) -> None:
+        """Record how many steps ran on the finished batch, and mark epochs as irregular if that number varies.
+
+        A script that repeats some batches more often than others may count them itself, which a joiner cannot
+        reproduce.
+        """
+        iterations, before = self.cursor.trip, self.history.iterations
+        self.history.irregular = self.history.irregular or before not in (0, iterations)
+        self.history.iterations = iterations
+
+    def leave_batches(self, cursor: Cursor, *, whole: bool, over: bool) -> None:
+        """Handle the end of a loop over batches, and start any checkpoint that is due, before the code after the loop.
+
+        The loop has ended because no batch follows `cursor` (`whole`), or because training is `over`.
+
+        A job that is resumed here runs the code after the loop, so its effects must not be in the checkpoint: it would
+        run twice. If epochs are irregular, a job can only be resumed at the start of an epoch, after that code.
+        """
+        if self.applied is None or self.applied < 0:
+            return
+        self.epoch.leave_batches()
+        self._state.leave_batches()  # a resumed job may continue here, without another batch
+        if whole and self.history.irregular:
+            return
+        if over and (self.over or not whole):
+            self._checkpoints.stop(self._stepper.ended_in, lambda: replace(self._state.snapshot(cursor), over=""))
+            self._keep_last_state()
+        elif not over:
+            self._checkpoints.begin(self.next_step, lambda: self._state.snapshot(cursor), None)
+
+    def _keep_last_state(self) -> None:
+        """Keep the state unchanged until the last checkpoint is complete, and serve members that are a step behind.
+
+        If a member dies now, another one must write that member's part of the checkpoint, too.
+        """
+
+        def needs_state() -> bool:
+            return self._ranks.combined("the last checkpoint", self._checkpoints.needs_state(), any)
+
+        if needs_state():
+            self._bridge.tell_now(doing="writing the last checkpoint")
+            with self._bridge as stepper:
+                stepper.serve()
+            while needs_state():
+                if (task := self._bridge.next_within(POLL_S)) is not None:
+                    self._try_in_view(partial(self._do, task))
+            self._bridge.clear_doing()
+        self._checkpoints.let_go()
+
+    # ---------------------------------------------------------------- protocol steps without gradients
+
+    def begin_evaluation(self, reads: int, size: int) -> bool:
+        """Open and enter a shared evaluation, whose shards :meth:`run_step` then yields.
+
+        `reads` is a checksum of the sample order, and `size` the batch size. Returns False, and opens nothing, if this
+        worker has no state, has not run a step since it received one, or training is over.
+        """
+        if self.applied is None or self.over or self.epoch.is_fast_forwarding:
+            return False
+        self._begin_exchange(ExchangeKind.EVALUATION, reads, size)
+        return True
+
+    def update(self) -> None:
+        """Exchange the new values of parameters that have owners, after an optimizer step."""
+        if self.applied is None or self.epoch.is_fast_forwarding:
+            return  # the optimizer's result is overwritten when the first step begins
+        self._begin_exchange(ExchangeKind.UPDATE, zlib.crc32(str(self._state.owners.touched).encode()))
+        self._run_without_passes()
+
+    def gather(self, payload: str) -> Sequence[str]:
+        """All-gather one string from every member, and return the strings in the order of the view."""
+        self._begin_exchange(ExchangeKind.GATHERING, 0)
+        self.work.payload = payload
+        self._run_without_passes()
+        return self.work.gathered
+
+    def survey(self, look: Callable[[Shard], None]) -> Sequence[str]:
+        """Call `look` for each of this member's shards, and return what all members' readers have found in a stream."""
+        self._begin_exchange(ExchangeKind.SURVEY, 0)
+        self._run_without_passes(look)
+        return self.work.gathered
+
+    def _run_without_passes(self, look: Callable[[Shard], None] = lambda shard: None) -> None:
+        """Run an entered protocol step that has nothing to compute, calling `look` for each of this worker's shards."""
+        for shard in self.run_step():
+            look(shard)
+            self.work.passes -= 1
+            self._report(shard, LoggedMeans())
+
+    def _begin_exchange(self, kind: ExchangeKind, reads: int, size: int = 0) -> None:
+        """Open and enter a protocol step without gradients. The cursor returns to its position when that is applied."""
+        before = self.cursor
+        self.history.cursor = replace(before, epoch=self.epoch.number, trip=kind.value, reads=reads, size=size)
+        with self._bridge as stepper:
+            stepper.begin(entrance=False, may_end=False)
+        task = self._run_between_steps()
+        assert isinstance(task, Open), "training ends between two batches only"
+        if task.results is not None and task.results.parts[0].cursor not in (None, self.cursor):
+            self.give_way(f"it is at {self.cursor}, the members at {task.results.parts[0].cursor}")
+        if kind is ExchangeKind.EVALUATION:
+            self.work = StepWork()
+            self._state.begin(task.step, sums=False)
+        else:  # in a step's post-backward code, so that step's `StepWork` continues
+            self._state.begin_exchange(task.step)
+        self.work.before = before
+        self._bridge.clear_doing()
+        self._await_local_ranks()
+        with self._bridge as stepper:
+            stepper.enter(learns=False)
+
+    def end_evaluated(self, shard: Shard, totals: LoggedMeans) -> None:
+        """Report the logged totals of a finished shard of an evaluation, and restore the model's buffers."""
+        self.restore_buffers()
+        self._report(shard, totals)
+
+    def _report(self, shard: Shard, totals: LoggedMeans) -> None:
+        sums = {name: total for name, (total, _) in totals.rows.items()}
+        self._state.reducer.report(shard, sums, {name: weight for name, (_, weight) in totals.rows.items()})
+        with self._bridge as stepper:
+            stepper.passed(shard)
+
+    @property
+    def evaluated(self) -> Mapping[str, float]:
+        """The means of the evaluation that has just ended."""
+        return self.work.evaluated
+
+    def remember(self, evaluated: Mapping[str, float]) -> None:
+        """Record the means of an evaluation that this worker has run by itself."""
+        self._state.remember(evaluated)
+
+    def display_values(self, values: Mapping[str, float]) -> None:
+        """Report `values` for display and for the curves, next to the values that steps log."""
+        self._state.report_evaluated(values)
+
+    # ---------------------------------------------------------------- in the inner loop
+
+    def restore_buffers(self) -> None:
+        """Reset the model's buffers to their values at the start of the step, as every pass must find them."""
+        if self._prepared.buffers:
+            self._state.reducer.restore_buffers(self._prepared.buffer_tensors())
+
+    def enter(self) -> None:
+        """Enter the open step, when the script's inner loop begins.
+
+        From now on the script cannot change its position.
+        """
+        if self.work.members_cursor not in (None, self.cursor):
+            self.give_way(f"it is at {self.cursor}, the members at {self.work.members_cursor}")
+        self._state.settle_old_gradients()
+        self.gradients.begin_step()
+        if self._ranks.size > 1 and (self.cursor.size < self.cursor.shards or not self.shards_wanted(self.next_step)):
+            self._await_local_ranks()  # otherwise they meet in a pass
+        with self._bridge as stepper:
+            stepper.enter()
+        self.is_in_pass = False
+
+    def _await_local_ranks(self) -> None:
+        """Wait for this worker's other processes before a step is entered.
+
+        To the leader, a member that is in a step but in no pass waits for others. If one of its own scripts hung, it
+        would then not be suspected.
+        """
+        self._ranks.gather("entering a step", None)
+
+    def run_step(self, is_empty: Callable[[Shard], bool] = lambda shard: False) -> Iterator[Shard]:
+        """Run the step that was entered: yield each shard to compute, then reduce, pass the barrier and apply.
+
+        The caller computes each shard and reports it, with :meth:`end_pass` in a training step. Shards for which
+        `is_empty` is true are not yielded and count as zeros. When the iteration ends, the step is applied; after a
+        training step `.grad` holds the mean gradient.
+
+        If the view ends at any point, the step continues in the next view. Finished passes are kept, the shards of
+        lost members may be yielded here, and the reduction runs again.
+        """
+        end, reducer = self._end, self._state.reducer
+        while self._stepper.entered is not None:
+            task, work = self._wait_for_task(), self.work
+            try:
+                match task:
+                    # 1. Passes: one for each shard that is assigned to this worker.
+                    case Pass(shard) if is_empty(shard):
+                        self._contribute_zeros(task)
+                    case Pass(shard):
+                        work.task, work.began = task, time.perf_counter()
+                        work.passes += 1
+                        self.is_in_pass = True
+                        yield shard
+                        self.is_in_pass = False
+                    case Reduce(_, assignment, me):
+                        group, keep = self._links.group, self._state.wants_results
+                        report = end.barrier_report(work, stop=self.stop_wanted)
+                        sent_before = 0 if group is None else group.bytes_sent
+                        # 2. Reduce the gradients with all members. 3. Exchange the reports in the barrier.
+                        results = reducer.finish(
+                            assignment,
+                            me,
+                            group,
+                            report,
+                            ended_in=end.view,
+                            summed=end.before_barrier,
+                            keep=keep,
+                            lockstep=self._lockstep,
+                        )
+                        work.count_traffic(group, sent_before)
+                        # 4. Apply: write the mean gradient to `.grad`, and advance the cursor.
+                        end.apply_reduced(results, work, keep=keep)
+                        del results  # if the view has ended, the sums must not stay in memory during further passes
+                    # 5. Recovery: other members passed this step's barrier in a view that has ended since.
+                    case Fetch():
+                        end.apply_fetched(task, work)
+                    # Enter a new view, transfer state, or on a joiner apply the results that a member has sent.
+                    case _:
+                        self._do(task)
+            except ViewBroken as error:
+                self._leave_view(error)
+
+    def overlap_callback(self, weight: Callable[[], Weight]) -> Callable[[int], None] | None:
+        """Return the per-gradient callback that overlaps the reduction with this pass; None without overlap."""
+        reducer, task = self._state.reducer, self.work.task
+        if not reducer.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.made):
+            return None
+        if (then := self._stepper.reduce_after(task.shard)) is None:
+            return None
+        return reducer.begin_last_pass(
+            task.shard, then.deal, then.index, self.cursor, self._prepared.parameters, weight
+        )
+
+    def end_pass(
+        self,
+        shard: Shard,
+        grads: list[Tensor | None],
+        logged: dict[str, float],
+        share: float = 1.0,
+        weight: float | None = None,
+    ) -> None:
+        """Contribute a finished pass to the open step. The result of a joiner's rehearsal is dropped.
+
+        `share` is the shard's weight in the mean over all shards: 1 if it has as many samples as the others. `weight`
+        replaces it if the script has called ``run.weigh``. Each of `grads` is freed as soon as it has been added.
+        """
+        assert self.work.task is not None
+        if self.work.task.rehearsal:
+            return
+        buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
+        release = partial(self.gradients.release, grads)
+        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release)
+        with self._bridge as stepper:
+            stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
+        failpoints.reach("contributed", self._state.reducer.step)
+
+    def _contribute_zeros(self, task: Pass) -> None:
+        """Contribute zeros for a shard without samples. No code of the script runs."""
+        self.work.task, self.work.began, shard = task, time.perf_counter(), task.shard
+        if task.rehearsal:
+            return
+        nothing = [None] * len(self._prepared.parameters)
+        self._state.reducer.contribute(shard, nothing, self._state.reducer.start_buffers, {}, 0.0)
+        with self._bridge as stepper:
+            stepper.passed(shard)
+
+    def report_post_backward(self, *, after_loop: bool = False) -> None:
+        """Report the values that the post-backward code has logged, for display and for choosing the best checkpoint.
+
+        `after_loop` means that the script has logged them after its loop over batches.
+        """
+        outer = self.history.outer
+        if outer:
+            self._bridge.tell(means={**self.history.means, **outer})
+            self._checkpoints.measures.say(outer, after_loop=after_loop)
+            self._checkpoints.measured(self.made)
+
+    # ---------------------------------------------------------------- the Stepper's tasks
+
+    def _wait_for_task(self) -> Task:
+        """Return the Stepper's next task, and record a long wait for it. Raises Ended."""
+        began = time.perf_counter_ns()
+        task = self._bridge.next()
+        ended = time.perf_counter_ns()
+        if ended - began >= WAIT_NS and len(self.work.waits) < WAITS_LIMIT:
+            self.work.waits.append((began, ended))
+        return task
+
+    def _run_between_steps(self, is_done: Callable[[], bool] = lambda: False) -> Open | Pass | Over | None:
+        """Run tasks until one needs the script, and return that task; None as soon as `is_done()`. Raises Ended."""
+        while not is_done():
+            task = self._wait_for_task()
+            if isinstance(task, Open | Pass | Over):
+                return task
+            self._try_in_view(partial(self._do, task))
+        return None
+
+    def _try_in_view(self, action: Callable[[], object]) -> bool:
+        """Call `action`, and return False if the view ends meanwhile. The next view then repeats the work."""
+        try:
+            action()
+        except ViewBroken as error:
+            self._leave_view(error)
+            return False
+        return True
+
+    def _leave_view(self, error: ViewBroken) -> None:
+        """Report why the view has ended, and close its links."""
+        if isinstance(error, CursorMismatch):
+            self._links.report_mismatch(error, self.made, self.cursor)
+        self.work.waits += self._links.lose(error)
+
+    def _do(self, task: Task) -> None:
+        """Run a task that may occur inside or outside a step. Raises ViewBroken."""
+        state, links = self._state, self._links
+        match task:
+            case EnterView(plan, group, lost):
+                links.enter_view(plan, group)
+                state.reducer.enter_view(group, [member.address for member in plan.view.members])
+                state.enter_view(plan, lost)
+            case Give():
+                state.give(task, links)
+            case Take():
+                if state.take(task, links) and not state.is_joinable:
+                    why = "only workers that have begun the epoch can continue from its state of"
+                    self.give_way(f"{why} {self.cursor}")  # a job does not pause here, so it joined otherwise
+            case TakeBeside(_, snapshot):
+                state.follow(snapshot)
+            case Restore(names):
+                state.restore(names)
+            case SaveAlone():
+                self._save_alone()
+            case LookBack():
+                look = partial(self._checkpoints.newer_than, self.made, self._stepper.ended_in)
+                if name := self._ranks.decided("looking for a newer checkpoint", look):
+                    self.give_way(f"other workers have continued without it, and have saved {name}")
+                with self._bridge as stepper:
+                    stepper.looked_back()
+            case FallBack():
+                state.fall_back()
+            case MoveState():
+                state.move(task, links)
+            case ApplyBeside(_, results):
+                self._end.apply_received(results, self.work)
+            case _:
+                raise AssertionError(f"{task} came to a script that is {self._stepper.stage.value}")
+
+    # ---------------------------------------------------------------- the end
+
+    def _save_alone(self) -> None:
+        """Write a checkpoint and end the process, because it must exit and no other worker can take over its state.
+
+        If no worker could resume from the script's current position, nothing happens, and the task is repeated later.
+        """
+        plan = self._stepper.plan
+        if plan is None or not self._state.is_joinable:
+            return
+        self._bridge.tell_now(doing="saving its state, because it has to exit")
+        snapshot = partial(self._state.snapshot, self._final_cursor)
+        name = self._checkpoints.save_alone(alone(plan.me, plan.view.number), snapshot)
+        if self._ranks.decided("saving before the exit", lambda: bool(name)):
+            self._bridge.end_with(name)
+        self._bridge.clear_doing()
+
+    def fall_back(self) -> NoReturn:
+        """Report that a pass has run out of memory, and serve the state of its step until this worker is replaced."""
+        self._state.reducer.overlap.end()
+        with self._bridge as stepper:
+            stepper.run_out_of_memory()
+        self._bridge.tell_now(doing="has run out of memory")
+        raise AssertionError(f"{self._run_between_steps()} came to a script that has ended")
+
+    def lone_writer(self) -> Writers | None:
+        """Return this worker as the only writer of the open step's state, or None if that state cannot be saved.
+
+        The state from the start of the step is still available, because whatever passes change in it can be restored.
+        It is not if parameters have changed in this batch, optimizer state is sharded, or no worker could resume from
+        this position. Another thread may call this and :meth:`snapshot` while the step cannot be applied.
+        """
+        plan, applied = self._stepper.plan, self.applied
+        has_begun = self.is_in_pass or self._stepper.entered is not None
+        if not has_begun or plan is None or applied is None or applied < 0 or self.gradients.stepped:
+            return None
+        if self.cursor.kind is not ExchangeKind.STEP or not self._state.is_joinable or self._state.owners.names:
+            return None
+        return None if self._state.has_changed_parameters else alone(plan.me, plan.view.number)
+
+    def snapshot(self) -> Snapshot:
+        """Return the whole state with which the open step began."""
+        return self._state.snapshot()
+
+    def end(self, why: str, cursor: Cursor) -> None:
+        """Leave the loops, write the last checkpoint, and serve the state until the end of training is certain.
+
+        `cursor` is where the next batch would begin.
+        """
+        self.history.cursor = self._final_cursor = cursor
+        self.is_in_pass = False
+        with self._bridge as stepper:
+            stepper.leave_loops(why)
+        self._state.leave_batches()
+        self.gradients.stop_watching()
+        self._checkpoints.end(self._stepper.ended_in, self._state.snapshot)
+        self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now runs no more steps
+        self._bridge.tell_now(done=self.finished(), left=self.applied)
+        with suppress(Ended):
+            self._run_between_steps()
+        self._bridge.tell_now(doing="writing the last checkpoint")
+        self._checkpoints.close()
+        self._links.close()
+
+    def finished(self) -> Finished:
+        """Return this worker's summary of the finished training, with digests of its state and weights."""
+        history = self.history
+        assert history.training is not None
+        assert self.applied is not None
+        inexact = self.exactness.why or ("" if self._state.reducer.strategy.deterministic else NOT_DETERMINISTIC)
+        if not inexact and not accelerator.is_exact(self._prepared.parameters):
+            inexact = KERNELS_VARY
+        digests = self._ranks.gather("the end of training", self._state.comparable().sha256())
+        return Finished(
+            steps=self.made,
+            digest=digests[0] if len(digests) == 1 else hashlib.sha256("".join(digests).encode()).hexdigest(),
+            weights_sha256=weights_sha256(self._prepared.models),
+            final=history.means | history.outer,
+            training=history.training,
+            bit_exact=not inexact,
+            inexact=inexact,
+            stopped=self.over in ("stop", "left"),
+            cursor=self.cursor,
+            cuts=history.cuts,
+        )

@@ -1,0 +1,266 @@
+"""The end of a step on a worker: its report for the barrier, and the application of the step's results.
+
+The results come from this view's reduction and barrier, from a member that has already applied the step, or, on a
+joiner, from the member that it catches up with. Their effect is the same in all three cases.
+"""
+
+import logging
+import sys
+import time
+from dataclasses import replace
+from functools import partial
+
+from orch_core import failpoints, telemetry
+from orch_core.contracts.cursor import ExchangeKind, Resharding, planned_resharding
+from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.job import JobSpec
+from orch_runtime.dataplane.step.barrier import MemberReport, means_of
+from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.stepper import Fetch, Stepper
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch, what_differs
+from orch_runtime.worker.sharded.local_agreement import combined_checksum
+from orch_runtime.worker.state.leftover_gradients import MISSED
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step import state_transfers
+from orch_runtime.worker.step.gradient_collection import GradientCollection
+from orch_runtime.worker.step.logged_means import LoggedMeans
+from orch_runtime.worker.step.member_links import MemberLinks
+from orch_runtime.worker.step.step_work import StepWork
+from orch_runtime.worker.step.training_state import TrainingState
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+VALUES = (0, 0)  # the key of the new parameter values in the results of an update
+
+logger = logging.getLogger(__name__)
+
+
+class StepEnd:
+    """The operations that finish a step on one worker. Their `work` argument is the record of the open step."""
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        bridge: ControlBridge,
+        stepper: Stepper,
+        prepared: Prepared,
+        gradients: GradientCollection,
+        state: TrainingState,
+        links: MemberLinks,
+        checkpoints: CheckpointWriter,
+    ) -> None:
+        self._spec = spec
+        self._bridge, self._stepper = bridge, stepper
+        self._prepared, self._gradients = prepared, gradients
+        self._state = state
+        self._links = links
+        self._checkpoints = checkpoints
+        self._warned_of_buffers = False
+
+    # ---------------------------------------------------------------- around the reduction
+
+    @property
+    def view(self) -> ViewNumber:
+        """The number of the current view."""
+        assert self._stepper.plan is not None
+        return self._stepper.plan.view.number
+
+    def barrier_report(self, work: StepWork, *, stop: bool) -> MemberReport:
+        """Collect the values that this member sends in the barrier. `stop`: the script has called ``run.stop()``."""
+        stepper, state, plan = self._stepper, self._state, self._stepper.plan
+        assert plan is not None
+        digests, kind, irregular = None, state.cursor.kind, state.history.irregular
+        is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
+        if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
+            captured = state.comparable()
+            digests = (*captured.digests(), *state.owners.digests())
+            work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
+        return MemberReport(
+            stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
+            digests=digests,
+            cursor=state.cursor,
+            resharding=stepper.ordered,
+            pass_us=stepper.cost,
+            data_checksum=work.data_checksum,
+            gradient_checksum=state.exactness.learnt,
+            inexact=state.exactness.found,
+            leftovers=self._prepared.leftovers.report if is_step else "",
+            payload="\n".join(work.found) if is_step or is_survey else work.payload,
+            saves=self._checkpoints.willing(
+                stepper.save,
+                state.made + is_step,
+                evaluates=kind is ExchangeKind.EVALUATION,
+                ends_epoch=is_step and work.ends_epoch and not irregular,
+                awaits_epoch=irregular,
+            ),
+        )
+
+    def before_barrier(self) -> None:
+        """Report to the Stepper that all sums are here; in an update, exchange the new parameter values first.
+
+        Raises ViewBroken if the view has ended, so that this member sends no barrier part.
+        """
+        cursor = self._state.cursor
+        if cursor.kind is ExchangeKind.UPDATE:
+            self._state.owners.exchange(self._links.group, self._stepper.next_step, cursor.mark)
+        with self._bridge as stepper:
+            if not stepper.summed():
+                raise ViewBroken("the view has ended before the barrier")
+
+    # ---------------------------------------------------------------- three sources of results
+
+    def apply_reduced(self, results: Decision, work: StepWork, *, keep: bool) -> None:
+        """Apply the results of this view's own reduction. `keep`: a joiner needs them afterwards."""
+        if keep and self._state.cursor.kind is ExchangeKind.UPDATE:
+            results = self._with_values(results)
+        self._apply(results, work, keep=keep)
+
+    def apply_fetched(self, task: Fetch, work: StepWork) -> None:
+        """Receive the step's results from a member that has already applied it, and apply them. Raises ViewBroken."""
+        links, reducer = self._links.to_others, self._state.reducer
+        together = self._links.agreement.together
+        blob = together("fetching a step's results", partial(state_transfers.fetch, links, task))
+        keep = self._state.wants_results
+        if task.whole:
+            results = reducer.finish_from(Results.decode(blob))
+        else:
+            results = reducer.finish_by(Decision.decode(blob))
+            if (keep or task.on_to) and self._state.cursor.kind is ExchangeKind.UPDATE:
+                results = self._with_values(results)
+            if task.on_to:
+                pass_on = partial(state_transfers.pass_on, links, task.step, results, task.on_to)
+                together("forwarding a step's results", pass_on)
+        self._apply(results, work, keep=keep)
+
+    def apply_received(self, results: Results, work: StepWork) -> None:
+        """Apply the results that a member has sent to this joiner outside the view."""
+        if work.rehearsed:
+            self._compare_rehearsal(results, work)
+        keep = self._state.wants_results
+        self._apply(self._state.reducer.finish_from(results), work, keep=keep, beside=True)
+
+    def _compare_rehearsal(self, results: Results, work: StepWork) -> None:
+        """Compare the data and the gradient of a joiner's trial pass with those of the members.
+
+        A joiner that reads other data must not compute shards; its script may have derived them from what it had before
+        the state arrived. It is held back until it has begun an epoch itself.
+        """
+        ranks = local_ranks.current()
+        data_checksum = ranks.combined("comparing a trial pass", work.data_checksum, combined_checksum)
+        if ranks.rank:
+            return  # a barrier carries only rank 0's gradient checksum
+        if data_checksum and results.taste not in (0, data_checksum):
+            logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
+            with self._bridge as stepper:
+                stepper.held_back = True
+        else:
+            self._state.exactness.compare(results)
+
+    def _with_values(self, results: Decision) -> Results:
+        """Return an update's results with the new parameter values, for a worker that did not take part in it."""
+        return Results.of(results, (), {VALUES: self._state.owners.values()})
+
+    # ---------------------------------------------------------------- applying results
+
+    def _apply(self, results: Decision, work: StepWork, *, keep: bool, beside: bool = False) -> None:
+        """Apply the step's results, unless the view has ended, in which case the next view finishes the step.
+
+        `keep` means that a sink needs the results afterwards, and `beside` that they arrived outside the view. Raises
+        StatesDiffer if the members' cursors or state digests differ.
+        """
+        plan, state, reducer = self._stepper.plan, self._state, self._state.reducer
+        step, made, ended_in = results.step, state.made, ViewNumber(results.ended_in)
+        if results.strays and plan is not None:
+            raise StatesDiffer(describe_mismatch(results, plan.view.workers, made))
+        if self._prepared.leftovers.has_missed:
+            self._leave_if_others_have_gradients(results)
+        shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
+        costs, stop = results.costs, results.stop
+        if beside:
+            with self._bridge as stepper:
+                stepper.apply_beside(step, costs, stop=stop, now=time.monotonic(), cut=cut, ended_in=ended_in)
+        elif not self._bridge.agreed(
+            "applying a step",
+            lambda stepper: stepper.apply(step, shards, costs, stop=stop, cut=cut, ended_in=ended_in, keeps=keep),
+        ):
+            return
+        self._links.agree()
+        evaluated, work.gathered = None, [part.said for part in results.parts]
+        if state.cursor.kind is ExchangeKind.EVALUATION:
+            evaluated = work.evaluated = LoggedMeans(results.totals).means
+            self._end_exchange(work)
+            state.remember(evaluated)
+        elif state.cursor.kind in (ExchangeKind.GATHERING, ExchangeKind.SURVEY):
+            self._end_exchange(work)
+        elif state.cursor.kind is ExchangeKind.UPDATE:
+            if isinstance(results, Results) and isinstance(values := results.rounds.get(VALUES), tuple):
+                state.owners.take(values)
+            self._end_exchange(work)
+        else:
+            self._write_results(results, keep=keep)
+        state.report_restarted(reducer.apply(results, keep=keep))
+        self._checkpoints.decide(results.saves, ended_in, state.made, evaluated)
+        if self._stepper.shards != reducer.shards:
+            state.reshard()
+        with self._bridge as stepper:
+            stepper.stateful = reducer.has_shard_state
+        state.exactness.apply(results, aloud=bool(self._links.is_first))
+        self._report_reassignment(results)
+        state.push_results()
+        failpoints.reach("applied", step)
+        if results.difference is not None and plan is not None:
+            raise StatesDiffer(what_differs(results, *work.compared, made, self._spec.check_every))
+
+    def _leave_if_others_have_gradients(self, results: Decision) -> None:
+        """End this worker, whose script has used omitted gradients, if a member has the real ones for its successor."""
+        if any(part.leftovers and part.inexact != MISSED for part in results.parts):
+            self._bridge.give_way("it lacks the gradients of the previous step")
+
+    def _end_exchange(self, work: StepWork) -> None:
+        """Count a protocol step without gradients, and move the cursor back to where the script was before it."""
+        assert work.before is not None
+        shards, evaluations = self._state.cursor.shards, work.before.evaluations + 1
+        self._state.history.cursor = replace(work.before, shards=shards, evaluations=evaluations)
+        self._bridge.tell(cursor=self._state.cursor)
+
+    def _write_results(self, results: Decision, *, keep: bool) -> None:
+        """Advance the cursor, and write the mean gradients, buffers and logged means for the post-backward code."""
+        state, reducer, before, totals = self._state, self._state.reducer, self._state.cursor, results.totals
+        means = means_of(totals)
+        state.history.cursor = before.after_iteration()
+        self._bridge.applied(means, state.cursor)
+        state.history.means, state.history.outer = means, {}
+        self._checkpoints.measures.step(state.made - 1, means)
+        state.epoch.totals.add(totals, before.size / results.shards)
+        self._gradients.leave_pass()
+        self._prepared.leftovers.apply(part.leftovers for part in results.parts)
+        state.carried.apply(reducer.carried(results))
+        self._gradients.write_mean(lambda parameters, left: reducer.write(results, parameters, left, keep=keep))
+        if names := reducer.write_buffers(results, self._prepared.buffer_tensors()):
+            self._warn_of_changed_buffers(names)
+
+    def _warn_of_changed_buffers(self, names: tuple[str, ...]) -> None:
+        if self._links.is_first and not self._warned_of_buffers:
+            several = f" (and {len(names) - 1} more)" if len(names) > 1 else ""
+            print(
+                f"orch: your script changes buffer {names[0]}{several} in the inner loop: after each step all workers "
+                f"get the value that the first shard of the batch gave it, as under DistributedDataParallel; see "
+                f"Buffers in docs/training-api.md",
+                file=sys.stderr,
+                flush=True,
+            )
+        self._warned_of_buffers = True
+
+    def _next_resharding(self, results: Decision) -> Resharding:
+        """Return the resharding for the next step: as ``--shards`` plans it, else the newest that all members know."""
+        return planned_resharding(self._spec.cuts, self._state.cursor, results.step, self._stepper.cut) or results.cut
+
+    def _report_reassignment(self, results: Decision) -> None:
+        if self._stepper.reassigned:
+            if self._links.is_first:
+                telemetry.DEAL_CHANGES.add(1)  # one of all members counts it
+            mine = len(self._stepper.dealt(self._stepper.next_step))
+            costs = list(results.costs)
+            logger.info("event=deal-changed step=%d mine=%d costs_us=%s", self._stepper.next_step, mine, costs)

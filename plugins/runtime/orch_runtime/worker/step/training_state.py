@@ -1,0 +1,427 @@
+"""This worker's training state: its contents, the copies that others get, and its replacement by a received state.
+
+State(s) is the state with which protocol step s begins. A replacement comes from a member, inside or outside a view, or
+from a checkpoint. It is installed in the script's objects when the next batch begins, so the script's code before that
+cannot disturb it.
+"""
+
+import logging
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+
+from torch import Tensor
+
+from orch_core.contracts.cursor import Cursor, ExchangeKind, with_resharding
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId
+from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
+from orch_runtime.checkpoints import manifests
+from orch_runtime.dataplane.step.barrier import STATE_LOST
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.tensors.buffer_pool import empty, release_free_memory
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.stepper import Give, MoveState, Stepper, Take
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.diagnostics.reproducibility import Reproducibility
+from orch_runtime.worker.owners import Owners
+from orch_runtime.worker.resume.adapt_state import fitted
+from orch_runtime.worker.resume.partial_epoch import PartialEpoch
+from orch_runtime.worker.sharded.reshard_state import sharded_now
+from orch_runtime.worker.state.capture import Captured, Start, capture
+from orch_runtime.worker.state.carried_values import CarriedValues
+from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.leftover_gradients import MISSED
+from orch_runtime.worker.state.live_tensors import ContentChanged, LiveTensors
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.state.snapshot import Sink, Snapshot
+from orch_runtime.worker.step import state_transfers
+from orch_runtime.worker.step.curve_recorder import CurveRecorder
+from orch_runtime.worker.step.epoch_log import EpochLog
+from orch_runtime.worker.step.incoming_state import IncomingState
+from orch_runtime.worker.step.member_links import MemberLinks
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+RELEASE_AFTER = 3  # steps; until then a join's last results and the previous view's buffers may be in use
+EVALUATED_BEFORE = "a step ran out of memory after an evaluation, whose last bits a repeated job may not reproduce"
+
+logger = logging.getLogger(__name__)
+
+
+class TrainingState:
+    """The training state that one worker holds, with the operations that copy, send and replace it."""
+
+    reducer: GradientReducer  # this and `owners` exist after StepDriver.start()
+    owners: Owners
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        bridge: ControlBridge,
+        stepper: Stepper,
+        prepared: Prepared,
+        checkpoints: CheckpointWriter,
+        carried: CarriedValues,
+        curves: CurveRecorder,
+    ) -> None:
+        self._seed, self._per_worker_batches = spec.seed, spec.per_worker_batches
+        self._bridge, self._stepper = bridge, stepper
+        self._prepared = prepared
+        self._checkpoints, self._curves = checkpoints, curves
+        self.carried = carried
+        self.exactness = Reproducibility(prepared, lambda: bridge.news)
+        self.history = History.first(spec.shards)
+        self.epoch = EpochLog()
+        self.arrival = IncomingState()
+        self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
+        self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
+        self._versions: list[int] = []
+        self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
+        self._members: set[WorkerId] = set()
+        self._release_in = 0  # steps until free memory is returned to the kernel; 0: nothing has taken any
+        self._sinks: tuple[Sink, ...] = (bridge.feeds, checkpoints)
+
+    @property
+    def cursor(self) -> Cursor:
+        """The cursor of the open step, or else of the next one."""
+        return self.history.cursor
+
+    @property
+    def made(self) -> GlobalStep:
+        """The number of training steps applied so far, which is the global step of the open or next one."""
+        return self.cursor.made(self._stepper.next_step)
+
+    @property
+    def is_joinable(self) -> bool:
+        """Whether a joiner could continue from the current position.
+
+        Between two steps on the same batch it would lack what the script has computed since the first one, and within
+        an irregular epoch its own counters would be wrong.
+        """
+        return self.cursor.is_epoch_start or not (self.cursor.trip or self.history.irregular)
+
+    @property
+    def has_changed_parameters(self) -> bool:
+        """Whether a parameter has been written to since the newest step was opened, other than through ``.data``."""
+        return self._versions != self._parameter_versions()
+
+    def _parameter_versions(self) -> list[int]:
+        return [parameter._version for parameter in self._prepared.parameters]
+
+    @property
+    def repeats(self) -> bool:
+        """Whether the script is fast-forwarding to the middle of an epoch, after joining or resuming."""
+        return self.epoch.is_fast_forwarding and not self.cursor.is_epoch_start
+
+    # ---------------------------------------------------------------- as the script advances
+
+    def leave_batches(self) -> None:
+        """Install any state that has arrived, at the end of a loop over batches.
+
+        Until the next batch begins, the state is whatever the script's objects hold.
+        """
+        self._start = None
+        self.install()
+        self._prepared.leftovers.watch()
+
+    def move_to(self, cursor: Cursor) -> None:
+        """Move to `cursor`, the position at which the script wants to begin its next step."""
+        self._start = None
+        self.epoch.begin_step()
+        self.owners.put_back()
+        self._prepared.leftovers.watch()
+        self.history.cursor = cursor
+        if cursor.is_epoch_start and self._newcomer:
+            self._set_newcomer(newcomer=False)
+
+    def install(self) -> None:
+        """Put a state that has arrived, if any, into the script's objects."""
+        if self.arrival.state is not None:
+            self.arrival.install(self._prepared)
+            self._prepared.leftovers.watch()
+
+    def begin(self, step: Step, *, sums: bool = True) -> None:
+        """Open `step` with the current contents of the script's objects, and offer that state to joiners and
+        checkpoints.
+
+        `sums` is false for a step without gradients.
+        """
+        self._prepared.check()
+        self._release_memory_after_joins()
+        prepared = self._prepared
+        self.reducer.open(step, prepared.buffer_tensors(), self.made, sums=sums, parameters=prepared.parameters)
+        self._start, self._versions = Start.of(prepared, self.reducer.start_buffers), self._parameter_versions()
+        self.exactness.begin_step()
+        snapshot = self.snapshot if self.is_joinable else None
+        for sink in self._sinks:
+            sink.begin(step, snapshot, self.reducer.results)
+
+    def _release_memory_after_joins(self) -> None:
+        """Count a step, and return the free memory to the kernel a few steps after a join, on all who took part."""
+        if self._bridge.feeds.has_joiners or self._stepper.plan is None:
+            self._release_in = RELEASE_AFTER
+        elif self._release_in:
+            self._release_in -= 1
+            if not self._release_in:
+                release_free_memory()
+
+    def settle_old_gradients(self) -> None:
+        """Free the previous step's gradients before a step's first backward pass, unless the script has used them."""
+        assert self._start is not None
+        if (cleared := self._prepared.leftovers.settle(self._start.grads)) or self._start.omitted:
+            self._start = replace(self._start, omitted=cleared)
+        if self._prepared.leftovers.has_missed:
+            self.exactness.found = self.exactness.found or MISSED
+
+    def begin_exchange(self, step: Step) -> None:
+        """Open a protocol step that has no gradients and takes no snapshot of the script's objects."""
+        self.reducer.open(step, sums=False)
+        for sink in self._sinks:
+            sink.begin(step, None, self.reducer.results)
+
+    @property
+    def wants_results(self) -> bool:
+        """Whether a sink, such as the sender to a joiner, needs the results of the open step."""
+        return any(sink.wants_results for sink in self._sinks)
+
+    def push_results(self) -> None:
+        """Move the results of the applied step to the host and pass them to all sinks, if they were kept.
+
+        They are kept throughout the next step, in which a device may have no room for them.
+        """
+        if self.reducer.results is not None:
+            self.reducer.decision = self.reducer.results = results = _on_host(self.reducer.results)
+            for sink in self._sinks:
+                sink.push(results)
+
+    def report_evaluated(self, values: Mapping[str, float]) -> None:
+        """Report values that describe the current weights, for display and for the job's curves."""
+        self._bridge.evaluated(values, self.made)
+        if not self.repeats:
+            self._curves.evaluation(self.made, values)
+
+    def remember(self, evaluated: Mapping[str, float]) -> None:
+        """Record the means of an evaluation for display, for joiners and for choosing the best checkpoint."""
+        self.report_evaluated(evaluated)
+        self.epoch.remember(evaluated)
+        self._checkpoints.measures.evaluate(evaluated)
+        self._checkpoints.measured(self.made)
+
+    def enter_view(self, plan: Plan, lost: Sequence[Shard]) -> None:
+        """Adapt the state to a new view. `lost` lists the shards whose strategy state was lost with a dead worker."""
+        before, self._members = self._members, {*plan.view.workers}
+        if before and self._members - before:  # the others had more shards meanwhile, and buffers of other sizes
+            self._release_in = RELEASE_AFTER
+        if plan.donor != plan.me:
+            self.arrival.drop_remarks()
+        self._checkpoints.enter_view(plan, is_mean=self.reducer.strategy.is_mean)
+        self.owners.enter(plan)
+        if self._stepper.shards != self.reducer.shards:  # training restarts with another count than the first time
+            self.reshard()
+        if lost:
+            self.reducer.start_again(lost)
+
+    def report_restarted(self, names: Sequence[str]) -> None:
+        """Print, on one member, which state of the sync strategy has restarted because the buckets have changed."""
+        plan = self._stepper.plan
+        if names and (plan is None or plan.me == plan.view.workers[0]) and not local_ranks.current().rank:
+            print(
+                f"orch: the gradient buckets now cover other parameters, because frozen ones are left out; the state "
+                f"{', '.join(map(repr, names))} of --sync {self.reducer.name} restarts from zeros at step {self.made}",
+                file=sys.stderr,
+                flush=True,
+            )
+
+    def reshard(self) -> None:
+        """Switch to the Stepper's new shard count from the next step on. Per-shard strategy state is lost."""
+        shards, lost = self._stepper.shards, self.reducer.has_shard_state
+        self.reducer.cut(shards)
+        self.carried.cut(shards)
+        self.history.cursor = replace(self.cursor, shards=shards)
+        self.history.cuts = with_resharding(self.history.cuts, int(self.made), shards)
+        logger.info("event=cut-anew step=%d shards=%d strategy_state_lost=%s", self._stepper.next_step, shards, lost)
+
+    def fall_back(self) -> None:
+        """Switch to the Stepper's shard count from the open step on, which other workers will compute."""
+        if self.made in dict(self.history.cuts) and not self.reducer.strategy.is_mean:
+            self.exactness.why = self.exactness.why or STATE_LOST  # by a cut that the history no longer shows
+        before = None if self.reducer.decision is None else self.reducer.decision.parts[0].cursor
+        if before is not None and before.kind is ExchangeKind.EVALUATION:  # `--shards` would give it the new count
+            self.exactness.why = self.exactness.why or EVALUATED_BEFORE
+        self.reshard()
+        self._bridge.tell_now(cursor=self.cursor, doing="keeps the state for a new worker, which repeats this step")
+
+    # ---------------------------------------------------------------- copies of the state
+
+    def capture(self) -> Captured:
+        """Return the contents of the prepared objects as of the start of the step, or their current ones between steps.
+
+        If a state has arrived and is not installed yet, that state is returned instead.
+        """
+        if (state := self.arrival.state) is not None:  # pass on what has arrived
+            self.arrival.check()
+            return Captured(state.header, list(state.tensors), [])
+        return capture(self._prepared, self._start or Start.of(self._prepared), self.owners.names)
+
+    def comparable(self) -> Captured:
+        """Return what :meth:`capture` does, without old gradients, which only those members keep that use them."""
+        if self.arrival.state is not None:
+            return self.capture()
+        start = self._start or Start.of(self._prepared)
+        start = replace(start, grads=[None] * len(start.grads), omitted=(), habit="")
+        return capture(self._prepared, start, self.owners.names)
+
+    def snapshot(self, cursor: Cursor | None = None) -> Snapshot:
+        """Return the whole state with which the open or next step begins, at `cursor` if given, else at the current
+        one.
+        """
+        history = self.history.at(cursor or self.cursor)
+        totals, heads = self.epoch.logged(history.cursor)
+        return Snapshot(
+            self._stepper.next_step,
+            history,
+            self._stepper.cut,
+            self._checkpoints.followed,
+            self.reducer.decision,
+            self._stepper.over,
+            self.exactness.why,
+            totals,
+            heads,
+            self.capture().blob(),
+            self.reducer.export_state(),
+            {shard: self.reducer.export_shard(shard) for shard in self.reducer.state_shards}
+            if self.reducer.has_shard_state
+            else {},
+            self.owners.names,
+            self.owners.to_write(),
+            self._checkpoints.origins,
+        )
+
+    def give(self, task: Give, links: MemberLinks) -> None:
+        """Send the state, or only the previous step's results, to the members that lack them. Raises ViewBroken."""
+        give = partial(state_transfers.give, links.to_others, task, self.reducer, self.snapshot)
+        links.agreement.together("sending a state", give)
+        with self._bridge as stepper:
+            stepper.given()
+
+    def move(self, task: MoveState, links: MemberLinks) -> None:
+        """Send and receive the strategy state of shards that are reassigned to other members. Raises ViewBroken."""
+        plan = self._stepper.plan
+        assert plan is not None
+        exchange = partial(state_transfers.exchange, links.to_others, task, self.reducer, plan.me, plan.view.workers)
+        links.agreement.together("moving strategy state", exchange)
+        with self._bridge as stepper:
+            stepper.exchanged(task.step, self.reducer.state_shards)
+
+    # ---------------------------------------------------------------- replacing the state
+
+    def take(self, task: Take, links: MemberLinks) -> bool:
+        """Receive the state from a member of the view.
+
+        Return False if the view has ended meanwhile. Raises ViewBroken.
+        """
+        receive = partial(state_transfers.take, links.to_others, task.step, task.donor, self._bridge.own_tensors)
+        new = links.agreement.together("receiving a state", receive)
+        taken = self._bridge.agreed(
+            "adopting a state",
+            lambda stepper: stepper.take(
+                new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in
+            ),
+        )
+        if taken:
+            self._read(new)
+        return taken
+
+    def follow(self, new: Snapshot) -> None:
+        """Adopt the state that a member has sent to this joiner outside the view."""
+        with self._bridge as stepper:
+            stepper.go_on_from(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
+        self._read(new)
+
+    def restore(self, names: Sequence[str]) -> None:
+        """Restore the state from the last readable checkpoint among `names`.
+
+        If none is readable, another worker may have a state; the leader decides what happens if no worker has one.
+        """
+        self._bridge.tell(doing="reading a checkpoint")
+        sharder = partial(sharded_now, self._prepared) if self._prepared.is_sharded else None
+        stored = self._checkpoints.read(names, self._prepared.model, sharder)
+        if stored is None:
+            with self._bridge as stepper:
+                nobody_trains, stepper.restore = bool(stepper.restore), ()
+            if nobody_trains:
+                self._bridge.tell_now(starts_anew=True, unread=self._checkpoints.unread)
+            return
+        if (count := stored.facts.get("per_worker_batches", 0)) != self._per_worker_batches:
+            how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
+            raise ConfigurationError(f"checkpoint {stored.name} has another global batch: resume it {how}")
+        snapshot, resumed = stored.snapshot, None
+        if self._checkpoints.is_foreign(stored):  # another job wrote it, so request numbers start again
+            resumed = fitted(self._prepared, stored)
+            snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins, state=resumed.state)
+            snapshot.history.iterations = 0
+        expected = names[-1] not in (NEWEST, UNHEARD)
+        read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
+        self._bridge.tell(read_older=read_older, cursor=snapshot.history.cursor)
+        step, stateful, shards = snapshot.step, snapshot.stateful, tuple(sorted(stored.shards))
+        owned, cut = self.owners.all, snapshot.cut
+        if not self._bridge.agreed(
+            "adopting a checkpoint",
+            lambda stepper: stepper.restored(step, stateful=stateful, cut=cut, shard_state=shards, owned=owned),
+        ):
+            return
+        self._read(snapshot, whole=True)
+        for state in stored.shards.values():
+            self.reducer.import_shard(state)
+        self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
+        self.resumed_at, history = self.made, snapshot.history
+        self._curves.resume(self.made, stored.name)
+        self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
+        if not history.cursor.is_epoch_start:
+            assert history.training is not None
+            same_seed = stored.facts["seed"] == self._seed
+            self.arrival.left = PartialEpoch(history.cursor, history.training, same_seed, snapshot.decision)
+
+    def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
+        """Adopt `snapshot`; its tensors are installed later. `whole` means that it contains all optimizer state."""
+        history = self.history = snapshot.history
+        self.arrival = IncomingState(snapshot.state, history.training, check=partial(self._check_live, snapshot.live))
+        self._release_in = RELEASE_AFTER
+        self.owners.have(snapshot.step, everything=whole)
+        if history.cursor.shards != self.reducer.shards:
+            self.reducer.cut(history.cursor.shards)
+            self.carried.cut(history.cursor.shards)
+        self.reducer.import_state(snapshot.strategy)
+        self._checkpoints.learn(snapshot.saves, snapshot.origins, snapshot.made)
+        self.reducer.decision, self.reducer.results = snapshot.decision, None
+        self.exactness.why = self.exactness.why or snapshot.inexact
+        self.epoch.take(snapshot.totals, snapshot.heads)
+        self._set_newcomer(newcomer=not history.cursor.is_epoch_start)
+
+    def _check_live(self, live: LiveTensors) -> None:
+        """Exit if the script has changed a tensor to which the received state refers. The next incarnation copies."""
+        try:
+            live.check([*self._prepared.model.values()] if live.tensors else ())
+        except ContentChanged as error:
+            self._bridge.give_way(str(error))
+
+    def _set_newcomer(self, *, newcomer: bool) -> None:
+        """Record and report whether this worker has joined in the middle of the current epoch."""
+        self._newcomer = newcomer
+        self._bridge.tell_now(newcomer=newcomer)
+
+
+def _on_host(results: Results) -> Results:
+    """Return a step's results as other workers need them: without gradients, and with all sums in host memory."""
+
+    def moved(tensor: Tensor) -> Tensor:
+        return tensor if tensor.is_cpu else empty(tensor.shape, tensor.dtype).copy_(tensor)
+
+    rounds = {
+        key: moved(result) if isinstance(result, Tensor) else tuple(map(moved, result))
+        for key, result in results.rounds.items()
+    }
+    return replace(results, gradients=(), rounds=rounds)

@@ -1,0 +1,57 @@
+"""Checksums of a stream's samples, which show whether a worker that takes over a lane reads the same samples."""
+
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+
+from orch_runtime.dataplane.wire.tcp_framing import bytes_of
+
+CHECKSUM_ELEMENTS = 256  # about this many evenly spaced elements of each value are checksummed
+DEEPEST = 6
+OF_THE_HOST = ("__url__", "__local_path__")  # WebDataset's keys for a sample's file, which vary by host
+
+
+def checksum(value: Any, before: int, depth: int = 0) -> int:
+    """Return a CRC-32 over a few elements of each part of a sample, continuing from the checksum `before`."""
+    if isinstance(value, torch.Tensor):
+        return zlib.crc32(_of_tensor(value), before)
+    if isinstance(value, str | bytes):
+        few = _few(value)
+        return zlib.crc32(few.encode(errors="replace") if isinstance(few, str) else few, before)
+    if isinstance(value, int | float | np.generic):
+        return zlib.crc32(str(value).encode(), before)
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return zlib.crc32(_few(value.ravel()).tobytes(), before)
+    if type(value) is list and value and type(value[0]) is type(value[-1]) is int:  # tokens
+        return zlib.crc32(str([one for one in _few(value) if type(one) is int]).encode(), before)
+    for part in _parts(value) if depth < DEEPEST else ():
+        before = checksum(part, before, depth + 1)
+    return before
+
+
+def _parts(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return _few(value)
+    if isinstance(value, Mapping):
+        return [value[key] for key in sorted(value, key=str) if key not in OF_THE_HOST]
+    if isinstance(value, np.ndarray):
+        return _few(value.ravel())
+    if hasattr(type(value), "__array_interface__"):  # an image
+        return [np.asarray(value)]
+    return getattr(value, "__dict__", {}).values()
+
+
+def _of_tensor(tensor: torch.Tensor) -> bytes:
+    try:
+        return bytes(_few(tensor.numpy().ravel()).tobytes())
+    except (TypeError, RuntimeError):  # numpy lacks its dtype, its device or its layout
+        if tensor.layout != torch.strided:
+            return b""
+        return bytes(bytes_of(_few(tensor.detach().flatten()).contiguous().cpu()))
+
+
+def _few(values: Any) -> Any:
+    return values if len(values) <= CHECKSUM_ELEMENTS else values[:: len(values) // CHECKSUM_ELEMENTS | 1]

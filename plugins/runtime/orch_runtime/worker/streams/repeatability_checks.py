@@ -1,0 +1,81 @@
+"""Extra reads of a stream, which show whether its samples depend on the worker or on the number of lanes."""
+
+import time
+from contextlib import closing
+from dataclasses import replace
+
+from orch_runtime.protocol.sharding.stream_assignment import Lane, Progress
+from orch_runtime.worker.streams.isolated_stream import Stream
+from orch_runtime.worker.streams.lane_copies import parts_of
+from orch_runtime.worker.streams.lane_dependence import has_own_code
+from orch_runtime.worker.streams.reader import OPENING, Answer, Request
+from orch_runtime.worker.streams.reader_pool import Readers
+
+COUNT_FOR_S = 3.0  # time limit for counting, during which the job waits
+COUNT_AT_ONCE = 16  # samples between two checks of the time limit
+
+DEPENDS_ON_WORKER = (
+    "{name} gives other samples on each worker, so some would be lost or repeated: do not split or seed it by the "
+    "process's rank (pass rank 0, orch shares the data out itself), give its shuffle a fixed seed, and give every "
+    "host the same files in the same order. See docs/streams.md"
+)
+OTHER_COUNT = (
+    "the {lanes} lanes of {name} had {seen:,} samples together, but a DataLoader with num_workers={processes} reads "
+    "{plain:,}: split it so that each sample is in one lane, as files[info.id :: info.num_workers] does, and mix "
+    "sources with orch.mixed(). Or remove the split from its __iter__, and every worker reads all of it"
+)
+NOT_COUNTED = (
+    "the {lanes} lanes of {name} had {seen:,} samples together, and orch could not count whether a DataLoader reads "
+    "as many: see that its split drops no remainder, or give it a __len__ to compare with. See docs/streams.md"
+)
+
+
+def read_opening(stream: Stream) -> int:
+    """Return the checksum of the first samples of lane 0, from a new reader."""
+    with closing(Readers(stream)) as readers:
+        return _look(readers, 0, 0, OPENING).opening
+
+
+def repeats_itself(stream: Stream) -> bool:
+    """Return whether two readers on this worker get the same first samples, which a message queue would not give."""
+    return read_opening(stream) == read_opening(stream)
+
+
+def compare_count(stream: Stream, seen: int) -> str:
+    """Compare `seen`, the total of the lanes' samples, with the number that a DataLoader reads.
+
+    Returns a warning if the numbers differ, or if a stream with the user's own code cannot be counted. Otherwise
+    returns an empty string.
+    """
+    is_own = has_own_code(parts_of(stream.dataset))
+    try:  # counting would use up the samples of a stream that does not repeat itself
+        plain = None if is_own and not repeats_itself(stream) else _count(replace(stream, lanes=stream.plain_lanes))
+    except Exception:  # noqa: BLE001 - training does not need this read, so it must not end the job
+        plain = None
+    if plain is None:
+        return NOT_COUNTED.format(lanes=stream.lanes, name=stream.name, seen=seen) if is_own else ""
+    if plain == seen:
+        return ""
+    return OTHER_COUNT.format(lanes=stream.lanes, name=stream.name, seen=seen, processes=stream.processes, plain=plain)
+
+
+def _count(stream: Stream) -> int | None:
+    """Return the number of samples in all lanes, or None if counting takes too long."""
+    deadline, total = time.monotonic() + COUNT_FOR_S, 0
+    for number in range(stream.lanes):
+        seen, ended = 0, False
+        with closing(Readers(stream)) as readers:
+            while not ended:
+                if time.monotonic() > deadline:
+                    return None
+                report = _look(readers, number, seen, COUNT_AT_ONCE).report
+                seen, ended = report.seen, report.ended
+        total += seen
+    return total
+
+
+def _look(readers: Readers, number: int, start: int, count: int) -> Answer:
+    progress = Progress(0, 0, (Lane(read=start),) * readers.stream.lanes, ())
+    readers.open(progress, [number])
+    readers.ask(progress, number, Request(start, start, start, start + count))
+    return readers.take(number)

@@ -1,0 +1,390 @@
+"""Loading of the stream samples that are assigned to this worker's shards.
+
+The readers' reports are sent in the step's barrier, and take effect when the step is applied. So every member knows the
+position of every lane, and a step that is recomputed reads the same samples. If too little is known about the lanes to
+plan the next batch, the members first hold a *survey*: an exchange in which they only look ahead in the lanes.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import msgspec
+import torch
+from torch.utils.data import default_collate
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import Shard
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.sharding import stream_assignment
+from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
+from orch_runtime.protocol.sharding.stream_assignment import Batching, Draw, Progress, Report, Take
+from orch_runtime.worker.data.loader import Loader, check_processes, moved
+from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
+from orch_runtime.worker.internals import split_by_rank
+from orch_runtime.worker.seeds import seed_of
+from orch_runtime.worker.sharded.slicing import UNSLICED
+from orch_runtime.worker.streams import lane_dependence, library_workarounds, repeatability_checks
+from orch_runtime.worker.streams.isolated_stream import Stream
+from orch_runtime.worker.streams.lane_copies import parts_of
+from orch_runtime.worker.streams.reader import Answer, Request, collate
+from orch_runtime.worker.streams.reader_pool import Readers
+from orch_runtime.worker.streams.stream_order import StreamOrder
+
+if TYPE_CHECKING:
+    from orch_runtime.worker.step.step_driver import StepDriver
+
+NOT_SPLIT = """\
+the IterableDataset {name} does not split itself, so every worker reads all of it and keeps its part of each batch. \
+To read less, add this to its __iter__:
+    info = torch.utils.data.get_worker_info()
+    files = self.files if info is None else self.files[info.id :: info.num_workers]"""
+IRREGULAR = (
+    "new workers and a resumed job can only begin where an epoch does, because epochs have loops over different data "
+    "or are left by `break`: if this stream is long, read it in the only loop, and end that with run.epochs(steps=N)"
+)
+OTHER_ON_RANKS = (
+    "the processes of one worker read different samples from {name}: it must not split itself by torch.distributed's "
+    "rank, because orch gives each process its slice, and must seed its random numbers with torch.initial_seed()"
+)
+UNEVEN = 1.05  # warn if an epoch has this many times the batches of a single process
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """A worker's observations about a stream, sent with its readers' reports in the first survey of a loop."""
+
+    opening: int  # the checksum of lane 0's first samples on this worker; 0 if not read
+    why_plain_lanes: str
+
+
+_LINES: msgspec.json.Decoder[Report | Finding] = msgspec.json.Decoder(Report | Finding)
+Line = TypeVar("Line", Report, Finding)
+
+
+class StreamLoader:
+    """The loader for one loop over an IterableDataset: the counterpart of the map-style :class:`Loader`.
+
+    `has_batch_norm` returns whether a prepared model has a BatchNorm layer.
+    """
+
+    ahead = 0  # readers prefetch by themselves
+    taste = 0  # readers verify their own checksums
+    is_foreseeable = True
+    slice = UNSLICED  # every process reads a whole shard from its lane, and collates only this part
+    order: StreamOrder  # set by begin()
+
+    def __init__(
+        self,
+        dataset: Any,
+        batch_size: int,
+        *,
+        steps: "StepDriver",
+        has_batch_norm: Callable[[], bool],
+        seed: int,
+        device: torch.device,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        num_workers: int = 0,
+        pin_memory: bool = False,
+        persistent_workers: bool = False,
+        worker_init_fn: Callable[[int], None] | None = None,
+        drop_last: bool = False,
+        **orders: Any,
+    ) -> None:
+        for name in (name for name, given in orders.items() if given is not None and given is not False):
+            raise ConfigurationError(
+                f"{type(dataset).__name__} is an IterableDataset, which has an order of its own: leave out `{name}`, "
+                f"and shuffle it with orch.shuffled(dataset, buffer_size=10_000)"
+            )
+        check_batch(1, batch_size)
+        check_processes(num_workers)
+        self.dataset = dataset
+        self._steps, self._seed, self._has_batch_norm = steps, seed, has_batch_norm
+        self._batching = Batching(batch_size, 1, drop_last)
+        self._stream = Stream(
+            dataset, None if collate_fn is default_collate else collate_fn, worker_init_fn, num_workers
+        )
+        self._moved = partial(moved, device=device, pin=pin_memory and torch.cuda.is_available())
+        self._readers = Readers(self._stream)
+        self._spare: list[Any] = []  # samples for iterations whose gradient does not count
+        self._warned: set[str] = set()
+        self._counted: set[str] = set()  # the names of streams whose number of samples has been checked
+        self._is_compared = False  # this worker has sent the checksum of the stream's first samples
+
+    def __len__(self) -> int:
+        """Return the number of batches in an epoch. Raises TypeError if the data set has no length."""
+        with split_by_rank.as_zero():
+            return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
+
+    @property
+    def length(self) -> int:
+        """The number of samples in the data set, or 0 if it is unknown."""
+        try:
+            with split_by_rank.as_zero():
+                return len(self.dataset)
+        except (TypeError, NotImplementedError):
+            return 0
+
+    def begin(self, epoch: int, turn: int, before: "Loader | StreamLoader | None") -> None:
+        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop."""
+        if before is not None:
+            before.close()
+        if isinstance(before, StreamLoader):
+            self._warned, self._counted = before._warned, before._counted
+            self._is_compared |= before._is_compared and before.dataset is self.dataset
+        self._stream = replace(self._stream, seed=seed_of("stream", self._seed, epoch, turn), epoch=epoch)
+        self._readers, self._spare = Readers(self._stream), []
+        steady = self._batching.drop_last and bool(self._steps.carried.names)
+        batching = replace(self._batching, steady=steady, pairs=self._has_batch_norm())
+        parts, plain = parts_of(self.dataset), self._stream.plain_lanes
+        self._why_one_lane, self._why_plain_lanes = (
+            library_workarounds.why_one_lane(parts),
+            lane_dependence.why_plain_lanes(parts),
+        )
+        lanes_each = 0 if self._why_one_lane or self._why_plain_lanes else plain
+        self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each, 1 if self._why_one_lane else plain)
+
+    def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
+        return isinstance(other, StreamLoader) and (self.dataset is other.dataset and self._batching == other._batching)
+
+    def whole_batches(self, epoch: int) -> Iterator[Any]:
+        """Yield all batches of the stream, read as one lane on this worker, for a loop that does not train."""
+        size, readers = self._batching.size, Readers(replace(self._stream, seed=seed_of("whole", self._seed, epoch)))
+        progress, batching = stream_assignment.beginning(epoch, 0, 1, self._batching), self._batching
+        try:
+            readers.open(progress, [0])
+            while (batch := stream_assignment.draw(progress, batching)).size:
+                start, stop, sight = batch.start, batch.start + (0 if batch.unseen else batch.size), batch.sights[0]
+                then = Request(stop, stop + size, stop + size, stop + size + sight)
+                readers.ask(progress, 0, Request(start, stop, stop, stop + sight), then)
+                answer = readers.take(0)
+                progress = stream_assignment.informed(batch.before if batch.unseen else batch.after, [answer.report])
+                if not batch.unseen:
+                    yield self._moved(answer.data)
+        finally:
+            readers.close()
+
+    def close(self) -> None:
+        self._readers.close()
+
+    # ---------------------------------------------------------------- between two batches
+
+    def prepare(self, start: int) -> int | None:
+        """Open the batch that begins at `start` and return None, or else return the position to try next.
+
+        Batches before `start` are skipped, because a job may be configured to begin in the middle of an epoch. If the
+        next batch is not known yet, all members first survey the lanes together.
+        """
+        order = self.order
+        while not order.next.unseen and order.next.size and order.next.start < start:
+            order.open()
+            order.go_past()
+        batch = order.next
+        if batch.unseen:
+            self._survey(batch)
+            return start if order.next.size else order.next.start
+        if not batch.size or (batch.start, batch.size) != (start, self._steps.cursor.size):
+            return batch.start
+        self._explain_lanes(len(batch.before.lanes))
+        if self._steps.history.irregular and not self.length:
+            self._warn_once(IRREGULAR)
+        order.open()
+        return None
+
+    def _explain_lanes(self, count: int) -> None:
+        """Print why the loop has only `count` lanes, if the kind of stream forces shards to share lanes."""
+        stream, batching = self._stream, self.order.batching
+        if self._why_one_lane and batching.shards > 1:
+            self._warn_once(f"every worker reads all of {stream.name} as one lane, because {self._why_one_lane}")
+        elif self._why_plain_lanes and count == stream.plain_lanes < batching.filled:
+            self._warn_once(
+                f"{stream.name} is split only as by a DataLoader with num_workers={stream.processes}, because "
+                f"{self._why_plain_lanes}. So several workers read the same files: if steps wait for data, set "
+                f"num_workers={batching.filled}"
+            )
+
+    def _survey(self, batch: Draw) -> None:
+        before = batch.before
+        said = self._steps.survey(partial(self._look, batch))
+        reports, findings = _decoded(said, Report), _decoded(said, Finding)
+        progress, count = stream_assignment.informed(before, reports), len(before.lanes)
+        if _is_unread(before):
+            self._compare_openings(count, findings)
+            if (wanted := self._choose_lanes(count, reports, findings)) != count:
+                progress = stream_assignment.beginning(before.epoch, before.turn, wanted, self.order.batching)
+        self._steps.history.stream = progress
+        if not progress.batches and not self.order.next.size:
+            raise ConfigurationError(
+                f"{self._stream.name} gives {sum(lane.seen for lane in progress.lanes)} samples in epoch "
+                f"{progress.epoch}, which make no batch: its __iter__ has to start over each time that it is called"
+            )
+
+    def _compare_openings(self, count: int, findings: Sequence[Finding]) -> None:
+        """Check that all workers found the same first samples in lane 0 of `count`.
+
+        A difference raises ConfigurationError if the stream is repeatable on this worker. Otherwise it only marks the
+        job as not reproducible.
+        """
+        if len({finding.opening for finding in findings if finding.opening}) > 1:
+            if repeatability_checks.repeats_itself(replace(self._stream, lanes=count)):
+                raise ConfigurationError(repeatability_checks.DEPENDS_ON_WORKER.format(name=self._stream.name))
+            self._steps.exactness.found = OTHER_SAMPLES
+
+    def _choose_lanes(self, count: int, reports: Sequence[Report], findings: Sequence[Finding]) -> int:
+        """Return how many lanes the loop gets, after a first survey of `count` lanes."""
+        why = max((finding.why_plain_lanes for finding in findings), default="")
+        if not any(report.seen for report in reports):
+            why = lane_dependence.EMPTY
+        if why and count > self._stream.plain_lanes:
+            self._why_plain_lanes = why
+            return self._stream.plain_lanes
+        if count > 1 and not stream_assignment.is_split(reports):
+            self._warn_once(NOT_SPLIT.format(name=self._stream.name))
+            return 1
+        return count
+
+    def _look(self, batch: Draw, shard: Shard) -> None:
+        numbers = [number for own in batch.spread[shard : shard + 1] for number in own if number in batch.unseen]
+        readers = self._opened(batch.before, numbers)
+        for number in numbers:
+            at = batch.before.lanes[number].read
+            readers.ask(batch.before, number, Request(at, at, at, at + batch.sights[number]))
+        answers = {number: readers.take(number) for number in numbers}
+        for answer in answers.values():
+            self._note(answer)
+        if answers and _is_unread(batch.before):
+            opening = 0
+            if not self._is_compared:
+                opening = answers[0].opening if 0 in answers else repeatability_checks.read_opening(readers.stream)
+                self._is_compared = True
+            finding = Finding(opening, max(answer.why_plain_lanes for answer in answers.values()))
+            self._steps.work.found.append(msgspec.json.encode(finding).decode())
+
+    def go_past(self, said: Sequence[str] = ()) -> None:
+        """Advance past the open batch after it was applied or skipped. `said` has the members' reports from the
+        barrier.
+        """
+        reports = _decoded(said, Report)
+        if stream_assignment.disagree(reports):
+            self._steps.exactness.found = OTHER_SAMPLES
+        self.order.go_past(reports)
+        if not self.order.next.size:
+            self._check_ended_lanes(self.order.progress)
+
+    def _check_ended_lanes(self, progress: Progress) -> None:
+        """Warn about lost or repeated samples and uneven lanes, once all lanes have ended."""
+        name, size, count = self._stream.name, self._batching.size, len(progress.lanes)
+        if (seen := sum(lane.seen for lane in progress.lanes)) != self.length and self.length:
+            self._warn_once(
+                f"the {count} lanes of {name} had {seen:,} samples together, but its len() is {self.length:,}: see "
+                f"that each sample is in one lane, in docs/streams.md"
+            )
+        if not self.length and count > self._stream.plain_lanes and name not in self._counted and self._steps.is_first:
+            self._counted.add(name)
+            if warning := repeatability_checks.compare_count(replace(self._stream, lanes=count), seen):
+                self._warn_once(warning)
+        if progress.batches > UNEVEN * batches_in(progress.read, size) + self._stream.processes + 1:
+            self._warn_once(
+                f"some of the {count} lanes of {name} end early, so an epoch has more batches, of which the last ones "
+                f"have fewer than {size} samples: give it files of equal size, {count} or a multiple of that"
+            )
+
+    # ---------------------------------------------------------------- passes
+
+    def cuts(self, start: int, shards: int) -> tuple[int, ...]:
+        """Return the `shards` + 1 shard boundaries, as offsets within the batch that begins at `start`.
+
+        The shard count may differ from that of the previous step over the same batch.
+        """
+        batch = self.order.draw(start)
+        return batch.cuts if len(batch.takes) == shards else cut(batch.size, shards, self.order.usual)
+
+    def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
+        """Return the samples of one shard of the batch at `start`, numbered in the loop's reading order."""
+        cuts = self.cuts(start, shards)
+        samples = range(start + cuts[shard], start + cuts[shard + 1])
+        return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start, slice=self.slice)
+
+    def load(self, task: ShardSamples) -> Any:
+        """Return a shard's collated samples on the device."""
+        batch = self.order.draw(task.start)
+        takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)
+        if batch.takes[task.shard : task.shard + 1] != tuple(takes):
+            samples = [sample for take in takes for sample in self._read(batch, take, None)]
+        elif task.slice == UNSLICED:
+            return self._moved(self._read(batch, takes[0], task.shard, collated=True))
+        else:
+            samples = self._read(batch, takes[0], task.shard)
+        first = takes[0].start + task.slice.positions(len(samples)).start
+        return self._moved(collate(self._stream, [*task.slice.read(samples)], takes[0].lane, first))
+
+    @property
+    def is_far(self) -> bool:
+        """Whether seeking to the position of some lane would take long, because the lane has no saved state."""
+        return any(
+            lane.read > stream_assignment.SOON_FOUND and not lane.mark.state for lane in self.order.progress.lanes
+        )
+
+    def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
+        """Load placeholder samples for an iteration whose gradient does not count.
+
+        The samples come from the start of a lane, which needs no seeking. With `other`, use different ones than last
+        time.
+        """
+        count = FEW if task.shard == NO_SHARD else len(task.own)
+        if not self._spare:
+            known = self.order.progress.lanes
+            number = max(range(len(known)), key=lambda one: known[one].seen)
+            stop = min(known[number].seen, self.order.batching.sight(1))
+            fresh = stream_assignment.beginning(0, 0, len(known), self._batching)
+            with closing(Readers(replace(self._stream, lanes=len(known)))) as readers:
+                readers.open(fresh, [number])
+                readers.ask(fresh, number, Request(0, stop, 0, stop, collated=False))
+                self._spare = readers.take(number).data
+        if other:
+            self._spare = self._spare[count:] + self._spare[:count]
+        return self._moved(collate(self._stream, (self._spare * count)[:count], 0, 0))
+
+    def _read(self, batch: Draw, take: Take, shard: Shard | None, *, collated: bool = False) -> Any:
+        """Read the samples of `take` from its lane. `shard` is the shard that they make up, if there is one."""
+        readers = self._opened(batch.before, [take.lane] if shard is None else batch.spread[shard])
+        moves_to, sight = batch.after.lanes[take.lane].read, batch.sights[take.lane]
+        request, then = Request(take.start, take.stop, moves_to, moves_to + sight, collated), None
+        if self._stream.processes and shard is not None:
+            start, stop, end = stream_assignment.next_take(batch, shard, self.order.batching)
+            then = Request(start, stop, end, end + sight, collated)
+        readers.ask(batch.before, take.lane, request, then)
+        return self._note(readers.take(take.lane))
+
+    def _opened(self, progress: Progress, numbers: Sequence[int]) -> Readers:
+        if self._readers.stream.lanes != len(progress.lanes):
+            self._readers.close()
+            self._readers = Readers(replace(self._stream, lanes=len(progress.lanes)))
+        self._readers.open(progress, numbers)
+        return self._readers
+
+    def _note(self, answer: Answer) -> Any:
+        if len({*local_ranks.current().gather("reading a stream", (answer.report.seen, answer.report.checksum))}) > 1:
+            raise ConfigurationError(OTHER_ON_RANKS.format(name=self._stream.name))
+        self._steps.work.found.append(msgspec.json.encode(answer.report).decode())
+        if answer.strayed:
+            self._steps.exactness.found = OTHER_SAMPLES
+        for remark in answer.remarks:
+            self._warn_once(remark)
+        return answer.data
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned and self._steps.is_first:
+            self._warned.add(text)
+            print(f"orch: {text}", file=sys.stderr, flush=True)
+
+
+def _is_unread(progress: Progress) -> bool:
+    return not any(lane.seen for lane in progress.lanes)
+
+
+def _decoded(said: Sequence[str], kind: type[Line]) -> list[Line]:
+    return [line for text in said for line in _LINES.decode_lines(text) if isinstance(line, kind)]

@@ -1,0 +1,393 @@
+"""The lock around a worker's :class:`Stepper`, and the other data that its threads exchange.
+
+::
+
+    script's thread     task = bridge.next(); with bridge as stepper: stepper.passed(...)
+    control thread      position = bridge.close(); bridge.offer(plan, group)
+    a joiner's link     bridge.arrive_state(...); bridge.arrive_results(...)
+
+The control thread is woken as soon as the stepper has news for the leader.
+"""
+
+import queue
+import threading
+import time
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass
+from typing import NoReturn
+
+import torch
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from orch_core import cgroups
+from orch_core.contracts.cluster_state import Finished, Training
+from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
+from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
+from orch_core.contracts.job import JobSpec
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.protocol.checkpoint.part_writers import News
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.member import EVICTED
+from orch_runtime.protocol.worker.stepper import ApplyBeside, End, Instructions, Stepper, Task, Wait
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.state.state_difference import OwnTensors
+from orch_runtime.worker.view.state_sender import StateSender
+
+APPLIED_KEPT = 32
+#: The bytes of received results that may wait for a joiner's script.
+ARRIVED_BYTES = min(8 << 30, cgroups.memory_limit() // 4)
+
+
+@dataclass(frozen=True, slots=True)
+class Announcement:
+    """The facts that the script reports once, when it is ready to become a member."""
+
+    fingerprint: str
+    model: tuple[str, ...]
+    training: Training | None  # None: it joins a running job, and gets the loop settings with the state
+    store: int = 1  # the id of its checkpoint store: see Hello
+
+
+@dataclass(frozen=True, slots=True)
+class Lost:
+    """A broken link that the script's thread found before the control thread did."""
+
+    view: ViewNumber
+    peer: int | None  # index in the view
+    silent: bool = False  # the peer went silent instead of closing the link
+    quiet: frozenset[int] = frozenset()  # the indices of other members that have gone silent
+
+
+class Told(Struct, frozen=True):
+    """The status fields that the script's thread reports in addition to the stepper's state.
+
+    An instance is replaced, never changed. That happens in every step, for which a dataclass is too slow.
+    """
+
+    announcement: Announcement | None = None
+    training: Training | None = None
+    doing: str = ""
+    epoch: int = 0
+    cursor: Cursor | None = None  # of the next step, or the open one
+    means: Mapping[str, float] = field(default_factory=dict)
+    evaluated: Mapping[str, float] = field(default_factory=dict)  # the newest value of each name
+    evaluated_at: GlobalStep | None = None
+    left: Step | None = None
+    stops: Step | None = None  # the script wants to stop after this step, and awaits the others' answer
+    newcomer: bool = False  # it joined in the middle of an epoch, and has not begun one itself
+    astray: WorkerId | None = None  # a member whose script was at another position in the open step
+    paused: bool = False  # it waits for more members
+    saved: tuple[str, int] | None = None  # the newest checkpoint that it completed, and the request number
+    unsaved: tuple[int, str] | None = None  # the newest save request for which it could not write its part, and why
+    warnings: tuple[str, ...] = ()  # about the checkpoints that it has written
+    is_saving: bool = False  # the script has failed, and its state is being saved
+    goes_with: str = ""  # the checkpoint with its whole state, saved because the process is exiting
+    starts_anew: bool = False  # it could not read any checkpoint
+    unread: str = ""  # why, if a checkpoint may exist
+    owned_bytes: int = 0  # of the parameters whose optimizer state is here
+    read_older: bool = False  # it could not read the newest one, but an older one
+    done: Finished | None = None
+    first_step_at: float | None = None
+    applied_at: tuple[float, ...] = ()  # time.monotonic() of the newest applied steps, oldest first
+    device: torch.device | None = None  # the accelerator that has the model's parameters, if any
+    unwritten: tuple[str, str] | None = None  # the tag of the newest save that failed on a local rank above 0, and why
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """A consistent snapshot of the script's progress, taken under the bridge's lock."""
+
+    position: Position
+    told: Told
+    holds: ViewNumber | None  # the newest view whose state it holds
+    begun: Step | None  # the step that it is in, or before which it already exchanges state
+    exchanges: bool  # it exchanges state for `begun`, but its script has not reached that step
+    shards: tuple[Shard, ...]  # assigned to it in the open step
+    pass_us: int  # the duration of one pass; 0: not known
+    has_shard_state: bool  # it holds the sync strategy's state for some shards
+    settled: bool  # optimizer state is where it should be
+    follows: bool  # it is a joiner: it received its state outside a view
+    level: bool  # the joiner has caught up with the members
+
+
+class Ended(Exception):
+    """The exception raised when training is over for this process: the end is committed, or nothing more will come."""
+
+
+def _stay(code: int, why: str) -> None:
+    raise AssertionError(f"no exit handler is set: {why}")
+
+
+class ControlBridge:
+    """The thread-safe state that a worker's script thread, control thread and catch-up thread share.
+
+    As a context manager, it takes the lock and returns the :class:`Stepper`. `wake` is called when the control thread
+    should poll at once; it must not block.
+    """
+
+    def __init__(
+        self, shards: int, wake: Callable[[], None] = lambda: None, *, costs_count: bool = True, cuts: Reshardings = ()
+    ) -> None:
+        self.wake = wake
+        self.leave: Callable[[int, str], None] = _stay  # ends the process
+        self.feeds = StateSender()  # the joiners that catch up from this worker
+        self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
+        self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
+        self.main_prepares = False  # the main worker's script has yet to reach its training loop
+        self._stepper = Stepper(shards, costs_count=costs_count)
+        self._cuts = cuts  # as `--shards` plans them
+        self._changed = threading.Condition()
+        self._waiting = 0  # threads
+        self._group: PeerGroup | None = None  # offered and not yet taken
+        self._told = Told()
+        self._lost: Lost | None = None
+        self._job_runs: bool | None = None  # the job has a view or a checkpoint; None: no cluster state yet
+        self.news = News()  # for the checkpoint writer; replaced, never changed
+        self.failing_messages = queue.SimpleQueue[object]()  # for `FailureSave`; at most two from each local rank
+        self._is_failing = False
+        self._sizes: dict[Step, int] = {}  # of results that wait for the script, in bytes
+        self._arrived_limit = ARRIVED_BYTES
+        self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
+
+    @classmethod
+    def of(cls, spec: JobSpec) -> "ControlBridge":
+        return cls(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
+
+    def __enter__(self) -> Stepper:
+        self._changed.acquire()
+        return self._stepper
+
+    def __exit__(self, *_: object) -> None:
+        self._wake_if_there_is_news()
+        if self._waiting:  # a step passes here ten times, usually without any waiter
+            self._changed.notify_all()
+        self._changed.release()
+
+    def _wait(self, patience_s: float | None = None) -> bool:
+        """Wait for a change, and return False on timeout. The caller must hold the lock."""
+        self._waiting += 1
+        try:
+            return self._changed.wait(patience_s)
+        finally:
+            self._waiting -= 1
+
+    def _wake_if_there_is_news(self) -> None:
+        news = (self._stepper.holds, self._stepper.level, self._stepper.settled)
+        if news != self._news:
+            self._news = news
+            self.wake()
+
+    # ---------------------------------------------------------------- the script's thread
+
+    def next(self) -> Task:
+        """Wait for the stepper's next task and return it. Raise Ended when training is over."""
+        while (task := self.next_within(None)) is None:
+            pass
+        return task
+
+    def next_within(self, patience_s: float | None) -> Task | None:
+        """Return the stepper's next task, or None if nothing changes for `patience_s` seconds. Raises Ended."""
+        with self as stepper:
+            while True:
+                match task := stepper.next(time.monotonic()):
+                    case Wait(paused):
+                        if paused:
+                            self._report_paused()
+                        self._wake_if_there_is_news()
+                        if not self._wait(patience_s):
+                            return None
+                        continue
+                    case End():
+                        raise Ended
+                    case ApplyBeside(step):
+                        self._sizes.pop(step, None)
+                return task
+
+    def agreed(self, place: str, change: Callable[[Stepper], bool]) -> bool:
+        """Make a change that the stepper refuses if the view has ended, and return whether it was accepted.
+
+        All processes of a worker get the same answer. `place` names their meeting.
+        """
+        with self as stepper:
+            return change(stepper)
+
+    def _report_paused(self) -> None:
+        plan = self._stepper.plan
+        assert plan is not None
+        doing = f"paused: {len(plan.view.members)} of {plan.min_workers} workers"
+        if self._told.doing != doing:
+            self._told = replace(self._told, doing=doing, paused=True)
+            self.wake()
+
+    def job_runs(self) -> bool:
+        """Return whether the job had a view or a checkpoint before this worker was ready.
+
+        Waits for the first cluster state.
+        """
+        with self._changed:
+            while self._job_runs is None and not self._stepper.ended:
+                self._wait()
+            return bool(self._job_runs)
+
+    def lose(
+        self, view: ViewNumber, peer: int | None, *, silent: bool = False, quiet: frozenset[int] = frozenset()
+    ) -> None:
+        """Report a broken link that the script's thread found. From now on no group is open."""
+        with self as stepper:
+            first = stepper.lose()
+            if first:
+                self._lost = Lost(view, peer, silent, quiet)
+        if first:
+            self.wake()
+
+    def applied(self, means: Mapping[str, float], cursor: Cursor) -> None:
+        """Record the time and the logged means of a step whose post-backward code runs next. `cursor` is the next
+        step's.
+        """
+        with self._changed:
+            told = self._told
+            applied_at = (*told.applied_at[-APPLIED_KEPT:], time.monotonic())
+            first_step_at = told.first_step_at or time.time()
+            self._told = replace(told, means=means, cursor=cursor, first_step_at=first_step_at, applied_at=applied_at)
+
+    def evaluated(self, values: Mapping[str, float], step: GlobalStep) -> None:
+        """Record evaluation results for the weights after `step` global steps, to be sent in the worker's status."""
+        with self._changed:
+            self._told = replace(self._told, evaluated={**self._told.evaluated, **values}, evaluated_at=step)
+            is_over = self._told.done is not None
+        if is_over:
+            self.wake()
+
+    def tell(self, **news: object) -> None:
+        """Update fields of :class:`Told`, which the control thread sends to the leader in the next status."""
+        with self._changed:
+            self._told = replace(self._told, **news)
+
+    def clear_doing(self) -> None:
+        """Clear the status text that describes what the script is waiting for, and the paused flag."""
+        if self._told.doing:  # only the script's thread writes it
+            self.tell(doing="", paused=False)
+
+    def tell_now(self, **news: object) -> None:
+        """Update fields of :class:`Told`, and wake the control thread so that it sees them at once."""
+        self.tell(**news)
+        self.wake()
+
+    def deliver_failing(self, message: object) -> None:
+        """Pass a message on to `FailureSave`, from any thread. The first one makes the leader wait for the saving."""
+        with self._changed:
+            if not self._is_failing:
+                self._is_failing, self._told = True, replace(self._told, is_saving=True)
+        self.failing_messages.put(message)
+
+    def give_way(self, why: str) -> NoReturn:
+        """Exit this process, which cannot continue with the other members, so that a new incarnation replaces it."""
+        self.leave(EVICTED, why)
+        raise AssertionError("the process did not exit")
+
+    def end_with(self, checkpoint: str) -> NoReturn:
+        """Block forever.
+
+        The control thread ends the process once the leader knows `checkpoint`, which has its state.
+        """
+        self.tell_now(goes_with=checkpoint)
+        while True:
+            time.sleep(3600)
+
+    # ---------------------------------------------------------------- a joiner's link
+
+    def await_room(self) -> None:
+        """Wait until the results that the script has not yet consumed fit into `ARRIVED_BYTES`.
+
+        The script's first pass may take a minute if it compiles the model.
+        """
+        with self._changed:
+            while sum(self._sizes.values()) > self._arrived_limit and self._stepper.takes_more:
+                self._wait()
+
+    def arrive_state(self, state: Snapshot) -> bool:
+        """Hand a completely received state to the stepper. Return False if it came too late to be used."""
+        with self as stepper:
+            return stepper.arrive_state(state.step, state, state.ended_in, state.cut)
+
+    def arrive_results(self, results: Results, size: int) -> bool:
+        """Hand the next step's results, of `size` bytes, to the stepper.
+
+        Return False if they came too late to be used.
+        """
+        step, cursor, cut = results.step, results.parts[0].cursor, results.cut
+        learns = cursor is None or cursor.kind is ExchangeKind.STEP
+        with self as stepper:
+            self._sizes[step] = size
+            if cursor is not None:
+                cut = planned_resharding(self._cuts, cursor, step, stepper.received_cut.number) or cut
+            return stepper.arrive_results(step, results, ViewNumber(results.ended_in), cut, learns=learns)
+
+    # ---------------------------------------------------------------- the control thread
+
+    def offer(self, plan: Plan, group: PeerGroup | None = None) -> None:
+        """Offer a new view's plan and group to the script's thread. `group` is None for a view with one member."""
+        with self as stepper:
+            stepper.offer(plan, group)
+            self._group, self._lost = group, None
+
+    def close(self) -> Position:
+        """Close the open group, and freeze and return the script's position."""
+        with self as stepper:
+            taken = not stepper.has_offer
+            group, self._group = self._group, None
+            position = stepper.close()
+        if group is not None:
+            if taken:
+                group.abort()
+            else:
+                group.close()  # the script has never seen it
+        return position
+
+    def end(self) -> None:
+        """Mark training as over, so that the script's thread stops waiting for tasks."""
+        with self as stepper:
+            stepper.ended = True
+
+    def hear(
+        self,
+        orders: Instructions,
+        *,
+        job_runs: bool,
+        living: Collection[WorkerId] | None = None,
+        awaits: bool = False,
+    ) -> None:
+        """Pass the instructions in a new cluster state on to the stepper and the checkpoint writer.
+
+        `living` lists the living members. `awaits` means that the job expects more members.
+        """
+        self.news = News(orders.save, living, awaits)
+        with self as stepper:
+            if self._job_runs is None or (job_runs and self._told.announcement is None):
+                self._job_runs = job_runs
+            stepper.hear(orders)
+
+    def read(self) -> Reading:
+        with self._changed:
+            stepper = self._stepper
+            return Reading(
+                stepper.position,
+                self._told,
+                stepper.holds,
+                stepper.begun,
+                stepper.exchanges,
+                stepper.dealt(stepper.next_step),
+                stepper.pass_us,
+                stepper.has_shard_state,
+                stepper.settled,
+                stepper.follows,
+                stepper.level,
+            )
+
+    def take_lost(self) -> Lost | None:
+        with self._changed:
+            lost, self._lost = self._lost, None
+            return lost

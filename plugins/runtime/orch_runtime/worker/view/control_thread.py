@@ -1,0 +1,701 @@
+"""The control thread of a worker, which runs :class:`Member`, talks to the leader and exchanges hellos with peers.
+
+It runs one asyncio loop. Everything that happens becomes an event for the state machine, whose effects are carried out
+at once. The script never waits here.
+
+An unreachable coordinator does not disturb training: status reports and cluster state updates are delayed, and training
+continues in the current view. :mod:`orch_runtime.protocol.worker.leaderless` bounds the waits that follow.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence, Set
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, assert_never
+
+from orch_core import telemetry_sampling
+from orch_core.contracts import codec
+from orch_core.contracts.address import split
+from orch_core.contracts.cluster_state import ClusterState, Failure, Recovery, View, ViewMember
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import LARGE_JOB, ViewNumber, WorkerId, worker_order
+from orch_core.contracts.status import Progress, WorkerStatus
+from orch_runtime import recovery_spans
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.local import local_ranks
+from orch_runtime.local.crash_note import write_view
+from orch_runtime.local.priority import raise_priority
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker import leaderless
+from orch_runtime.protocol.worker.catch_up import Joiner
+from orch_runtime.protocol.worker.leaderless import Leaderless, LeaderlessEnd, Vote
+from orch_runtime.protocol.worker.main_readiness import main_prepares
+from orch_runtime.protocol.worker.member import EVICTED, Member
+from orch_runtime.protocol.worker.member_events import (
+    CloseGroup,
+    ClusterStateSeen,
+    Dial,
+    Ended,
+    Event,
+    Exit,
+    Fed,
+    GoAlone,
+    Greet,
+    GroupClosed,
+    Introduced,
+    Knock,
+    Leave,
+    LinkBroken,
+    OpenGroup,
+    Relay,
+    Rest,
+    SendStatus,
+    StateHeld,
+    Tick,
+)
+from orch_runtime.protocol.worker.probe_targets import ProbeTargets
+from orch_runtime.protocol.worker.save_before_exit import ExitTimers, has_successor
+from orch_runtime.protocol.worker.stall_clock import Stall, StallClock
+from orch_runtime.protocol.worker.status_report import phase_of, status_of
+from orch_runtime.protocol.worker.stepper import Instructions
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.rpc.leader_stream import LeaderStream
+from orch_runtime.worker import close_on_fork, journal
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.sharded.local_rank_messages import (
+    DeviceStalled,
+    Drained,
+    Failing,
+    FeedEnded,
+    Received,
+    Report,
+    StatusFields,
+    Terminated,
+    read_messages,
+)
+from orch_runtime.worker.view.control_bridge import ControlBridge, Lost, Reading, Told
+from orch_runtime.worker.view.device_watch import DeviceWatch
+from orch_runtime.worker.view.peers import Listener, Peers
+from orch_runtime.worker.view.recovery_clock import RecoveryClock
+from orch_runtime.worker.view.state_receiver import StateReceiver
+
+POLL_S = 0.05  # how often the script's progress is polled
+PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
+FORSAKEN_S = 60.0  # how long a joiner without a source waits, because its state may be the last copy
+OWN_HANDLER_S = 1.0  # the time given to the script's own SIGTERM handler
+
+logger = logging.getLogger(__name__)
+
+ExitProcess = Callable[[int, str], None]
+
+
+class ControlThread:
+    """The background thread that handles a worker's membership and reports its status to the leader.
+
+    Call ``start()`` from the main thread. `leave(code, reason)` must end the process at once, wherever the script is.
+    In a worker with several processes it runs on local rank 0, and `ports` are those on which the others listen.
+    """
+
+    def __init__(
+        self, setting: WorkerSettings, bridge: ControlBridge, leave: ExitProcess, ports: tuple[int, ...] = ()
+    ) -> None:
+        self._setting = setting
+        self._bridge = bridge
+        self._leave_process = leave
+        self._member = Member(setting.worker, setting.spec.shards, min_workers=setting.spec.min_workers, ports=ports)
+        self._thread = threading.Thread(target=self._run, name="orch-keeper", daemon=True)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._hint = asyncio.Event()
+        self._started = threading.Event()
+        self._closing = False
+        self._parent = os.getppid()
+        self._signals: socket.socket | None = None
+        self._failure: Failure | None = None
+        self._peers: Peers | None = None
+        self._stream: LeaderStream | None = None
+        self._sequence = 0
+        self._announced = False
+        self._status_due = True
+        self._sent_at = float("-inf")
+        self._sent_news: object = None
+        self._sent_progress: object = None
+        self._leave_due: float | None = None
+        self._last_hours = ExitTimers(setting.spec.grace_s)
+        self._leaderless = Leaderless(is_patient=setting.spec.cluster is None and not setting.on_one_host)
+        self._agreed_end: LeaderlessEnd | None = None  # set once the members have ended training by themselves
+        self._checkpoints: tuple[str, ...] = ()  # that the leader knows
+        self._group: tuple[Plan, PeerGroup | None] | None = None
+        self._receiver: StateReceiver | None = None
+        self._view: View | None = None  # the newest view in the cluster state
+        self._formed: ViewNumber | None = None  # the newest view that has formed
+        self._lost_at: float | None = None
+        self._noted = ViewNumber(0)  # the newest view that is recorded on disk
+        self._level = False
+        self._clock = RecoveryClock()
+        self._recovery: Recovery | None = None
+        self._device_watch: DeviceWatch | None = None
+        self._stall_clock = StallClock()
+        self._other_stalls: dict[int, float] = {}  # seconds, by local rank
+        bridge.wake, bridge.leave = self.wake, leave
+
+    # ---------------------------------------------------------------- for the main thread
+
+    def start(self, signals: socket.socket | None = None) -> None:
+        """Start the thread and wait until it listens. `signals` is the reading end of ``signal.set_wakeup_fd``'s
+        socket.
+        """
+        self._signals = signals
+        self._thread.start()
+        self._started.wait()
+
+    def wake(self) -> None:
+        """Make the control thread poll the bridge now. Safe to call from any thread."""
+        loop = self._loop
+        if loop is not None:
+            try:
+                loop.call_soon_threadsafe(self._hint.set)
+            except RuntimeError:
+                pass  # the loop has ended
+
+    def fail(self, failure: Failure) -> None:
+        """Report the script's exception to the leader. The agent finds the same report in a file."""
+        if self._failure is None or failure.at < self._failure.at:  # of several local ranks, the first one counts
+            self._failure = failure
+        self._status_due = True
+        self.wake()
+
+    def update_exit_report(self) -> None:
+        """Add the values that the rest of the script has evaluated to the report of an end without a leader."""
+        if self._agreed_end is not None:
+            self._report_to_agent(self._agreed_end)
+
+    def close(self, timeout_s: float = 2.0) -> None:
+        """End the thread. Idempotent."""
+        self._closing = True
+        self.wake()
+        self._thread.join(timeout_s)
+
+    # ---------------------------------------------------------------- the loop
+
+    def _run(self) -> None:
+        try:
+            logger.info(
+                "event=keeper-started worker=%s priority=%s", self._setting.worker, raise_priority(inherit=True)
+            )
+            asyncio.run(self._main())
+        except BaseException as error:  # noqa: BLE001 - the thread's root: it is logged, and the process ends
+            self._failed(error)
+        finally:
+            self._started.set()
+
+    def _failed(self, error: BaseException) -> None:
+        """Log an internal error and end the process: a worker without a control thread would block the others."""
+        logger.error("event=keeper-failed worker=%s", self._setting.worker, exc_info=error)
+        self._leave_process(1, "this worker's control thread has failed, which is a bug in orch: see the worker's log")
+
+    def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        """Handle an exception that the event loop caught: fail if it came from a callback, otherwise only log it.
+
+        Callbacks are orch's own, whereas tasks may belong to libraries.
+        """
+        error = context.get("exception")
+        if "handle" in context and error is not None:
+            self._failed(error)
+        else:
+            loop.default_exception_handler(context)
+
+    async def _main(self) -> None:
+        setting, loop = self._setting, asyncio.get_running_loop()
+        loop.set_exception_handler(self._unhandled)
+        self._loop, self._hint = loop, asyncio.Event()
+        listener = Listener(self._happened, self._broken, self._reached, self._failed, self._voted)
+        peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token, self._member.ports)
+        self._peers = peers
+        peers.start()
+        close_on_fork.watch_ports(split(address)[1] for address in setting.coordinators)
+        if self._signals is not None:
+            loop.add_reader(self._signals.fileno(), self._signalled)
+        for channel in local_ranks.current().controls:
+            read_messages(channel, self._handle_report)
+        self._started.set()
+        given = (setting.coordinators, setting.token, setting.worker, setting.tls_token, setting.whereabouts)
+        async with LeaderStream(*given) as stream:
+            self._stream = stream
+            reader = loop.create_task(self._listen(stream), name="listen-to-leader")
+            try:
+                while not self._closing:
+                    self._poll()
+                    try:
+                        async with asyncio.timeout(self._wait_s()):
+                            await self._hint.wait()
+                    except TimeoutError:
+                        pass
+                    self._hint.clear()
+                    if reader.done():
+                        reader.result()
+                        raise AssertionError("the stream to the leader has ended by itself")
+            finally:
+                if self._device_watch is not None:
+                    self._device_watch.close()
+                reader.cancel()
+                await asyncio.wait([reader])
+                await peers.close()
+
+    def _trace(self, recovery: Recovery) -> None:
+        """Export a finished recovery to telemetry, with its phases as spans of a trace that all members write to."""
+        job = self._setting
+        leads = self._view is not None and self._view.workers[:1] == (job.worker,)
+        end_ns = time.time_ns() - int((time.monotonic() - self._clock.done_at) * 1e9)
+        recovery_spans.export(recovery, job.spec.name, job.started_at, end_ns, leads=leads, worker=job.worker)
+
+    def _wait_s(self) -> float:
+        due = [POLL_S]
+        if self._member.deadline is not None:
+            due.append(self._member.deadline - time.monotonic())
+        return max(0.0, min(due))
+
+    def _poll(self) -> None:
+        """Poll the script's progress, the timers and the parent process, and send a status if one is due."""
+        now = time.monotonic()
+        reading = self._bridge.read()
+        told = reading.told
+        if told.announcement is not None and not self._announced:
+            self._announced = self._status_due = True
+            self._member.fingerprint = told.announcement.fingerprint
+            self._member.model = told.announcement.model
+            self._member.store = told.announcement.store
+        if told.device is not None and self._device_watch is None:
+            self._device_watch = DeviceWatch(told.device)
+            self._device_watch.start()
+        self._poll_catch_up(reading)
+        if (lost := self._bridge.take_lost()) is not None:
+            self._lost(lost)
+        if reading.holds is not None and (self._member.opened is None or reading.holds > self._member.opened):
+            self._clock.formed(reading.holds, now)
+            self._handle(StateHeld(reading.holds))
+        if self._member.deadline is not None and now >= self._member.deadline:
+            self._handle(Tick())
+        if self._leave_due is not None and now >= self._leave_due:
+            self._leave_due = None
+            self._leave()
+        if (fallback := reading.position.fallback) is not None and fallback.is_adopted:
+            self._last_hours.told_at = self._last_hours.told_at or now  # it saves a state that no worker takes over
+        self._poll_leaderless(now, told)
+        self._poll_shutdown(now, told.goes_with)
+        if os.getppid() != self._parent:
+            self._exit(1, "the agent of this worker is gone")
+        if (measured := self._clock.measured(told.applied_at)) is not None:
+            self._recovery, self._status_due = measured, True
+            self._trace(measured)
+        self._send_status_if_due(now)
+
+    def _poll_shutdown(self, now: float, goes_with: str) -> None:
+        """Advance the shutdown after SIGTERM. If no other worker will keep the state, make the script save it first."""
+        last_hours = self._last_hours
+        last_hours.look(now, led=self._stream is not None and self._stream.leader is not None)
+        if goes_with:
+            if last_hours.may_end(goes_with, self._checkpoints, now):
+                self._exit(EVICTED, f"{self._setting.worker} was told to end, and its state is in {goes_with}")
+        elif last_hours.has_to_save(self._member, now):
+            self._demand_save()
+
+    def _demand_save(self) -> None:
+        """Make the script save its whole state, after it has finished alone whatever prevents that."""
+        with self._bridge as stepper:
+            stepper.must_go, stepper.gives_up = True, self._leaderless.gives_up
+            is_held_up = stepper.is_held_up
+        if is_held_up:
+            self._handle(GoAlone())
+
+    def _poll_leaderless(self, now: float, told: Told) -> None:
+        """End training together with the other members, or give up, if there has been no leader for too long."""
+        me, view, result = self._setting.worker, self._member.view, told.done
+        match self._leaderless.look(
+            self._member,
+            now,
+            led=self._stream is not None and self._stream.leader is not None,
+            result=result,
+            stops=told.stops,
+            paused=told.paused,
+            saved=bool(told.goes_with),
+        ):
+            case leaderless.SendVote(vote, peers) if view is not None and self._peers is not None:
+                self._peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
+            case leaderless.Stop(end_at):
+                with self._bridge as stepper:
+                    stepper.end_at = end_at
+            case leaderless.Complete() if view is not None:
+                logger.info("event=ended-without-leader worker=%s view=%d", me, view.number)
+                self._agreed_end = LeaderlessEnd(result, members=view.workers)
+                self._report_to_agent(self._agreed_end)
+                self._handle(Ended())
+            case leaderless.Drifted(other) if result is not None:
+                failure = leaderless.drift_failure(me, other, result, time.time())
+                self._report_to_agent(LeaderlessEnd(failure=failure))
+                self._exit(failure.exit_code, failure.message)
+            case leaderless.Save():
+                self._demand_save()
+            case leaderless.GiveUp():
+                message = leaderless.give_up_message(me, result, told.goes_with)
+                self._report_to_agent(LeaderlessEnd(gave_up=message))
+                self._exit(EVICTED, message)
+
+    def _report_to_agent(self, end: LeaderlessEnd) -> None:
+        own = self._status(self._bridge.read())
+        progress = Progress(
+            own.made, own.epoch, own.means, cursor=own.cursor, evaluated=own.evaluated, evaluated_at=own.evaluated_at
+        )
+        try:
+            Path(self._setting.exit_report).write_bytes(codec.encode(replace(end, progress=progress)))
+        except OSError as error:
+            logger.warning("event=end-not-reported why=%r", str(error))  # the agent then fails for lack of a leader
+
+    def _poll_catch_up(self, reading: Reading) -> None:
+        """Start and supervise a joiner's catch-up, from its announcement until its position is in a hello."""
+        view, member, applied = self._view, self._member, reading.position.applied
+        if self._receiver is None:
+            me = self._setting.worker
+            if self._announced and member.view is None and view is not None and me not in view.workers:
+                self._receiver = StateReceiver(
+                    me,
+                    self._setting.token,
+                    self._view_members,
+                    self._bridge,
+                    self.wake,
+                    self._setting.tls_token,
+                )
+                self._receiver.start()
+            return
+        joiner = self._receiver.follower
+        if not self._level and not joiner.needs_feeding(level=reading.level):
+            self._level = self._status_due = True
+            logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
+        if reading.follows and applied is not None:
+            self._handle(Fed(applied))
+        waits = member.view is None and reading.told.done is None  # after training it needs no more results
+        if not joiner.lost or not waits:
+            self._lost_at = None
+        elif self._lost_at is None:
+            self._lost_at, self._status_due = time.monotonic(), True  # it must not be admitted to a view now
+        elif self._is_forsaken(joiner, self._lost_at):
+            self._exit(EVICTED, "the member that this worker followed is gone")
+
+    def _is_forsaken(self, joiner: Joiner, lost_at: float) -> bool:
+        """Return whether a joiner that lost its source should exit.
+
+        It cannot catch up from a newer state, because its script has already run steps.
+        """
+        assert self._peers is not None
+        forsaken = joiner.is_forsaken(self._view, self._formed, self._peers.probe.reached)
+        return forsaken or time.monotonic() - lost_at > FORSAKEN_S
+
+    def _view_members(self) -> Sequence[ViewMember]:
+        view = self._view
+        return () if view is None else view.members
+
+    # ---------------------------------------------------------------- events
+
+    def _handle(self, event: Event) -> None:
+        """Feed `event` to the state machine, and carry out its effects before anything else happens."""
+        assert self._peers is not None
+        todo: list[Event] = [event]
+        while todo:
+            effects = self._member.handle(todo.pop(0), time.monotonic())
+            self._note_view()
+            for effect in effects:
+                match effect:
+                    case CloseGroup():
+                        todo.append(GroupClosed(self._close_group()))
+                    case Greet(introduction, neighbours):
+                        self._peers.greet(introduction, neighbours)
+                    case Relay(view, neighbours, wave):
+                        self._peers.relay(view, neighbours, wave)
+                    case Dial(view, peer):
+                        self._peers.dial(view, peer)
+                    case Knock(view, peer):
+                        self._peers.knock(view, peer)
+                    case OpenGroup(plan):
+                        self._open_group(plan)
+                    case SendStatus():
+                        self._status_due = True
+                    case Rest():
+                        self._bridge.end()
+                    case Exit(code, reason):
+                        self._exit(code, reason)
+        if self._status_due:
+            self._hint.set()
+
+    def _note_view(self) -> None:
+        """Record the newest view number on disk, before any other process learns that this worker has moved to it.
+
+        A single coordinator that has lost its log may need the number after this worker has died.
+        """
+        number, folder = self._member.saw, self._setting.folder
+        if number == self._noted or folder is None or len(self._setting.coordinators) > 1:
+            return
+        self._noted = number
+        try:
+            write_view(folder / "notes" / f"{self._setting.worker}.view", number)
+        except OSError as error:
+            logger.warning("event=view-not-noted view=%d why=%r", number, str(error))
+
+    def _close_group(self) -> Position:
+        """Close the current group, and return the script's position.
+
+        The links are unwatched first, because from now on they break only because this worker closes them.
+        """
+        assert self._peers is not None
+        self._peers.drop(self._member.drops_below)
+        self._group = None
+        journal.STEPS.enter_view(0, 0)
+        if self._receiver is not None:
+            self._receiver.stop()
+        return self._bridge.close()
+
+    def _open_group(self, plan: Plan) -> None:
+        assert self._peers is not None
+        group = self._peers.open_group(plan) if len(plan.view.members) > 1 else None
+        self._group = (plan, group)
+        telemetry_sampling.note_size(len(plan.view.members))
+        journal.STEPS.enter_view(plan.view.number, len(plan.view.members))
+        logger.info("event=view-open view=%d step=%d members=%d", plan.view.number, plan.step, len(plan.view.members))
+        self._bridge.offer(plan, group)
+
+    def _reached(self) -> None:
+        self._status_due = True
+        self._hint.set()
+
+    def _aim_probe(self, cluster_state: ClusterState) -> None:
+        """Point the probe at this worker's neighbours in the next view while it waits to join, or pause it."""
+        assert self._peers is not None
+        waits = cluster_state.view is not None and self._member.view is None
+        me = ViewMember(self._setting.worker, self._peers.address)
+        self._peers.probe.aim(ProbeTargets(cluster_state).of(me) if waits else {})
+
+    def _voted(self, vote: Vote) -> None:
+        self._leaderless.receive(vote, time.monotonic())
+
+    def _happened(self, event: Event) -> None:
+        if isinstance(event, Introduced):
+            self._see(event.introduction.view, event)
+        else:
+            self._handle(event)
+
+    def _broken(self, view: ViewNumber, peer: WorkerId, silent: bool) -> None:
+        assert self._peers is not None
+        self._end_links(view, peer, silent, self._peers.silent(view))
+
+    def _end_links(self, view: ViewNumber, peer: WorkerId, silent: bool, quiet: Set[WorkerId]) -> None:
+        """Report the broken link to `peer`, and before it the links to all `quiet` peers.
+
+        When one link breaks, all others are closed, so silent peers must be reported now or never.
+        """
+        for other in sorted(quiet - {peer}, key=worker_order):
+            self._end_link(view, other, silent=True)
+        self._end_link(view, peer, silent=silent)
+
+    def _end_link(self, view: ViewNumber, peer: WorkerId, *, silent: bool) -> None:
+        if self._member.view is not None and self._member.view.number == view:
+            self._clock.broke(time.monotonic(), self._last_heard(peer), self._bridge.read().told.applied_at)
+            logger.info("event=link-broken view=%d peer=%s silent=%s", view, peer, silent)
+        self._handle(LinkBroken(view, peer, silent))
+
+    def _lost(self, lost: Lost) -> None:
+        """Handle a broken link that the script's thread found first, together with the silent peers that it noted."""
+        present = self._member.view
+        if present is None or present.number != lost.view:
+            return
+        others = self._member.tree.neighbours(self._setting.worker)
+        named = present.workers[lost.peer] if lost.peer is not None and lost.peer < len(present.workers) else None
+        if named is not None or others:
+            quiet = {present.workers[index] for index in lost.quiet if index < len(present.workers)}
+            self._end_links(lost.view, named or others[0], lost.silent, quiet)
+
+    def _handle_report(self, report: Report) -> None:
+        """Handle a message from the control thread or the script of another local rank."""
+        match report:
+            case Lost():
+                if self._group is not None:  # otherwise that link broke because this worker closed its own
+                    self._lost(report)
+            case Received() | FeedEnded():
+                assert self._receiver is not None
+                self._receiver.hear(report)
+            case StatusFields(fields):
+                self._bridge.tell_now(**fields)
+            case DeviceStalled(rank, seconds):
+                self._other_stalls[rank] = seconds
+            case Terminated():
+                self._begin_shutdown()
+            case Failure():
+                self.fail(report)
+            case Failing() | Drained():
+                self._bridge.deliver_failing(report)
+            case _:
+                assert_never(report)
+
+    def _last_heard(self, peer: WorkerId) -> float | None:
+        if self._group is None or self._group[1] is None:
+            return None
+        plan, group = self._group
+        assert group is not None
+        return group.last_heard.get(plan.view.workers.index(peer)) if peer in plan.view.workers else None
+
+    def _see(self, view: View, event: Event) -> None:
+        before = self._member.view
+        self._clock.seen(view, time.monotonic(), self._bridge.read().told.applied_at, known=before)
+        self._handle(event)
+
+    async def _listen(self, stream: LeaderStream) -> None:
+        async for update in stream.updates():
+            if stream.leader is not None:
+                close_on_fork.watch_ports([split(stream.leader)[1]])  # the leader may be at a new address
+            try:
+                if update.progress and not self._announced:
+                    self._bridge.stands_at = codec.decode(Progress, update.progress).step
+                if update.cluster_state is None:
+                    continue
+                cluster_state = codec.decode(ClusterState, update.cluster_state)
+            except MalformedMessage as error:
+                logger.warning("event=leader-unreadable cause=%r", str(error))
+                continue
+            self._handle_cluster_state(cluster_state)
+
+    def _handle_cluster_state(self, cluster_state: ClusterState) -> None:
+        """Pass a new cluster state from the leader on to the script's thread and the state machine."""
+        me, view = self._setting.worker, cluster_state.view
+        self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
+        self._last_hours.has_successor = has_successor(cluster_state, me)
+        self._bridge.main_prepares = main_prepares(cluster_state)
+        self._bridge.hear(
+            Instructions.of(cluster_state),
+            job_runs=view is not None or bool(cluster_state.checkpoints),
+            living=cluster_state.living_members,
+            awaits=len(cluster_state.living_members) < len(cluster_state.seats),
+        )
+        with self._bridge as stepper:
+            is_outdated = stepper.is_outdated(cluster_state.checkpoints)
+        event = ClusterStateSeen(cluster_state, is_outdated, done=self._bridge.read().told.done is not None)
+        if view is None:
+            self._handle(event)
+        else:
+            self._view = view
+            if self._receiver is not None:
+                self._receiver.seen(view.workers)
+            self._see(view, event)
+        self._aim_probe(cluster_state)
+        self._hint.set()
+
+    # ---------------------------------------------------------------- leaving
+
+    def _signalled(self) -> None:
+        assert self._signals is not None
+        try:
+            numbers = self._signals.recv(64)
+        except BlockingIOError:
+            return
+        if signal.SIGTERM in numbers:
+            self._begin_shutdown()
+
+    def _begin_shutdown(self) -> None:
+        self._last_hours.told_at = self._last_hours.told_at or time.monotonic()
+        own = signal.getsignal(signal.SIGTERM) is not ignore_signal
+        self._leave_due = time.monotonic() + (OWN_HANDLER_S if own else 0.0)
+        self._hint.set()
+
+    def _leave(self) -> None:
+        if not self._member.leaving:
+            logger.info("event=leaving worker=%s", self._setting.worker)
+            self._handle(Leave())
+
+    def _exit(self, code: int, reason: str) -> None:
+        logger.info("event=exit worker=%s code=%d reason=%r", self._setting.worker, code, reason)
+        self._leave_process(code, reason)
+
+    # ---------------------------------------------------------------- the status
+
+    def _send_status_if_due(self, now: float) -> None:
+        """Send a status to the leader if something important changed, or a progress report or heartbeat is due."""
+        reading = self._bridge.read()
+        position, told = reading.position, reading.told
+        last = told.evaluated if told.done is not None else None  # the process may end soon
+        stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
+        news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, told.warnings, last, stays)
+        where = (position.applied, position.computing, reading.begun, reading.exchanges)
+        progress = (where, told.means, told.evaluated)
+        is_large = self._view is not None and len(self._view.members) > LARGE_JOB
+        patience_s = PROGRESS_S if progress != self._sent_progress and not is_large else HEARTBEAT_S
+        if self._stream is None or not (
+            self._status_due or news != self._sent_news or now - self._sent_at >= patience_s
+        ):
+            return
+        self._status_due, self._sent_at, self._sent_news, self._sent_progress = False, now, news, progress
+        self._sequence += 1
+        self._stream.send(self._status(reading))
+
+    def _status(self, reading: Reading) -> WorkerStatus:
+        member, told = self._member, reading.told
+        assert self._peers is not None
+        joiner = None if self._receiver is None else self._receiver.follower
+        ready, done = told.announcement is not None, told.done is not None
+        speed, now = steps_per_s(told.applied_at), time.monotonic()
+        stall = Stall() if self._device_watch is None else self._stall_clock.update(self._device_watch.sample(now), now)
+        status = status_of(
+            member,
+            reading,
+            phase_of(member, reading, joiner, ready=ready, done=done),
+            reached=self._peers.probe.reached,
+            sequence=self._sequence,
+            pid=os.getpid(),
+            host=socket.gethostname(),
+            address=self._peers.address,
+        )
+        return replace(
+            status,
+            doing=told.doing,
+            shards=reading.shards,
+            epoch=told.epoch,
+            cursor=told.cursor,
+            left=told.left,
+            stops=told.stops,
+            newcomer=told.newcomer,
+            astray=told.astray,
+            paused=told.paused,
+            owned_bytes=told.owned_bytes,
+            saved=told.saved,
+            unsaved=told.unsaved,
+            warnings=told.warnings,
+            starts_anew=told.starts_anew,
+            unread=told.unread,
+            read_older=told.read_older,
+            done=told.done,
+            failure=self._failure,
+            is_saving=told.is_saving,
+            training=told.training,
+            means=told.means,
+            evaluated=told.evaluated,
+            evaluated_at=told.evaluated_at,
+            samples_per_s=speed * told.training.batch_size if told.training is not None else 0.0,
+            steps_per_s=speed,
+            first_step_at=told.first_step_at,
+            recovery=self._recovery,
+            pass_ms=reading.pass_us / 1000,
+            device_wait_s=max([stall.seconds, *self._other_stalls.values()]),
+            in_collective=stall.in_collective,
+        )
+
+
+def ignore_signal(*_: object) -> None:
+    """Do nothing, as a signal handler: the control thread reads the signal's number from the wake-up descriptor."""
+
+
+def steps_per_s(applied_at: tuple[float, ...]) -> float:
+    if len(applied_at) < 2 or applied_at[-1] <= applied_at[0]:
+        return 0.0
+    return (len(applied_at) - 1) / (applied_at[-1] - applied_at[0])

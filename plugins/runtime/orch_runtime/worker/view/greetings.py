@@ -1,0 +1,70 @@
+"""The frames that the control threads of two workers exchange on a new connection, before the data plane gets it."""
+
+import asyncio
+import socket
+import struct
+from dataclasses import dataclass
+from typing import Literal, TypeVar
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_runtime.dataplane.wire.tcp_framing import Kind
+from orch_runtime.local.peer_memory import Window
+from orch_runtime.protocol.worker.hello_exchange import Introduction
+from orch_runtime.protocol.worker.leaderless import Vote
+
+LENGTH = struct.Struct("<I")
+PORT = struct.Struct("<H")
+READS_MEMORY, READS_SOCKET = b"\x01", b"\x00"  # the answers to a link that is dialled on demand
+SAMPLES = Kind.STATE  # on a joiner's connection: the samples that precede a state, which one frame answers
+
+V = TypeVar("V")
+
+
+@dataclass(frozen=True, slots=True)
+class Greeting:
+    """The first frame on a connection between workers, which says what the connection is for.
+
+    With none of `introduction`, `link`, `follower` and `vote` it is a probe, which gets one byte as an answer.
+    """
+
+    token: str
+    introduction: Introduction | None = None  # a link between neighbours; waves of hellos follow
+    follower: WorkerId | None = None  # the joiner that asks to catch up
+    had: Step | None = None  # the last step that the joiner has received; None: it has no state yet
+    memory: Window | None = None  # for members on the same host
+    vote: Vote | None = None  # it is answered like a probe
+    link: tuple[ViewNumber, WorkerId] | None = None  # the view and the sender of a link that is dialled on demand
+    version: Literal[2] = 2
+    attempt: int = 0  # equal for the connections that a joiner's local ranks make to one member at one time
+
+
+def pack_ports(ports: tuple[int, ...]) -> bytes:
+    """Encode the ports of a member's other local ranks, which are its first answer to a joiner."""
+    return b"".join(map(PORT.pack, ports))
+
+
+def framed(body: bytes) -> bytes:
+    """Prefix an encoded message with its 4-byte length."""
+    return LENGTH.pack(len(body)) + body
+
+
+async def read_frame(sock: socket.socket, kind: type[V]) -> V:
+    """Read one frame and decode it as a `kind`. Raises OSError, EOFError or MalformedMessage."""
+    (length,) = LENGTH.unpack(await exactly(sock, LENGTH.size))
+    if length > codec.MESSAGE_LIMIT:
+        raise MalformedMessage(f"a hello of {length} bytes is larger than {codec.MESSAGE_LIMIT}")
+    return codec.decode(kind, await exactly(sock, length))
+
+
+async def exactly(sock: socket.socket, size: int) -> bytes:
+    """Read exactly `size` bytes and no more, because the following bytes belong to the data plane."""
+    loop = asyncio.get_running_loop()
+    data = bytearray()
+    while len(data) < size:
+        more = await loop.sock_recv(sock, size - len(data))
+        if not more:
+            raise EOFError("the peer has gone")
+        data += more
+    return bytes(data)

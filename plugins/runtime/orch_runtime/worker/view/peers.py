@@ -1,0 +1,398 @@
+"""A worker's links to the other members: listening, dialling and hellos. Runs in the control thread's loop.
+
+**Links are simplex.** For each ordered pair of members there is at most one connection per view, dialled by the sender.
+So members need not agree on who dials whom, and frames of an old view cannot arrive in a new one.
+
+Links between neighbours in the member tree are dialled when a view starts, and begin with the introduction and the
+waves of hellos. Any other link is dialled when the group first sends on it, and begins with a greeting that gets one
+byte as an answer. Everything after that belongs to the data plane, and the control thread only watches for its end.
+"""
+
+import asyncio
+import hmac
+import logging
+import socket
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from orch_core import failpoints
+from orch_core.contracts import codec
+from orch_core.contracts.address import joined
+from orch_core.contracts.cluster_state import ViewMember
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.network import links
+from orch_core.network.hosts import leaves_host, to_listen_on
+from orch_runtime.dataplane.wire.link_ends import Link
+from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import SILENCE_MS, is_silent
+from orch_runtime.local.peer_memory import Neighbour, Window, reach
+from orch_runtime.protocol.worker.hello_exchange import Introduction, Wave
+from orch_runtime.protocol.worker.leaderless import VOTE_VALID_S, Vote
+from orch_runtime.protocol.worker.link_deadlines import SLOW_PEER_S
+from orch_runtime.protocol.worker.member_events import (
+    Event,
+    HellosDelivered,
+    HellosReceived,
+    Introduced,
+    LinkAccepted,
+    LinkOpened,
+    LinkUnanswered,
+    LinkWanted,
+)
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.view.greetings import (
+    READS_MEMORY,
+    READS_SOCKET,
+    Greeting,
+    exactly,
+    framed,
+    pack_ports,
+    read_frame,
+)
+from orch_runtime.worker.view.link_watch import LinkWatch
+from orch_runtime.worker.view.reachability_probe import ANSWER, ReachabilityProbe
+from orch_runtime.worker.view.state_sender import StateSender
+
+CONNECT_S, REDIAL_S = 0.2, 0.02
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Listener:
+    """The callbacks through which :class:`Peers` notifies the control thread. They are called in its event loop."""
+
+    happened: Callable[[Event], None]  # an event for the membership state machine
+    broken: Callable[[ViewNumber, WorkerId, bool], None]  # a link ended; True: because the peer went silent
+    reached: Callable[[], None]  # the set of reachable workers has changed
+    failed: Callable[[BaseException], None]  # an error in orch itself
+    voted: Callable[[Vote], None] = lambda vote: None  # a peer's vote has arrived
+
+
+@dataclass(slots=True)
+class _ViewLinks:
+    """The connections of one view. The sockets are closed by `group` once there is one."""
+
+    dialled: dict[WorkerId, socket.socket] = field(default_factory=dict)
+    arrived: dict[WorkerId, tuple[socket.socket, Neighbour | None]] = field(default_factory=dict)
+    # by neighbour: the encoded waves that wait to be sent, each with whether it is the last
+    waves: dict[WorkerId, "asyncio.Queue[tuple[bytes, bool]]"] = field(default_factory=dict)
+    tasks: set["asyncio.Task[None]"] = field(default_factory=set)
+    group: tuple[Plan, PeerGroup] | None = None
+
+
+class Peers:
+    """The owner of a worker's listening socket and of its connections to the other members.
+
+    Call ``start()`` once. For each view, call :meth:`greet`, then :meth:`relay` for each wave, :meth:`open_group` when
+    all hellos have arrived, and :meth:`drop` when the view is over.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        token: str,
+        listener: Listener,
+        feeds: StateSender,
+        tls_token: str = "",
+        ports: tuple[int, ...] = (),
+    ) -> None:
+        """Start listening. `host` is the name by which other workers reach this one; for `tls_token`, see `JobFile`.
+
+        On local rank 0, `ports` are those on which the worker's other processes listen.
+        """
+        self._ports = ports
+        self._token = token
+        self._tls_token = tls_token
+        self._feeds = feeds
+        self._listener = listener
+        accepting = links.listen(to_listen_on(host))
+        self.address = joined(host, accepting.getsockname()[1])
+        sealed_by = tls_token if leaves_host(self.address) else ""
+        self._server = links.Server(accepting, self._receive, listener.failed, sealed_by, spares_host=True)
+        self._watch = LinkWatch(listener.broken)
+        self._views: dict[ViewNumber, _ViewLinks] = {}
+        self._dropped_below = ViewNumber(0)
+        self._memory = Window.open()
+        self.probe = ReachabilityProbe(framed(codec.encode(Greeting(token))), listener.reached, tls_token)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        self._watch.start()
+        self._server.start()
+        self._spawn(self.probe.run(), "probe")
+
+    async def close(self) -> None:
+        await self._server.close()
+        self.drop(ViewNumber(max(self._views, default=0) + 1))
+        self._watch.close()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    def greet(self, introduction: Introduction, peers: tuple[WorkerId, ...]) -> None:
+        """Dial each of `peers` until it answers or until :meth:`drop`, and send it `introduction`."""
+        number = introduction.view.number
+        self.drop(number)
+        ours = self._views.setdefault(number, _ViewLinks())
+        frame = framed(codec.encode(Greeting(self._token, introduction, memory=self._memory)))
+        for member in introduction.view.members:
+            if member.worker in peers:
+                ours.waves[member.worker] = asyncio.Queue()
+                self._spawn(self._send_hellos(number, member, frame), f"dial {member.worker}", ours)
+
+    def relay(self, view: ViewNumber, peers: Iterable[WorkerId], wave: Wave) -> None:
+        """Queue a wave of hellos for `peers`, which :meth:`greet` has been called for."""
+        frame = framed(codec.encode(wave))
+        for peer in peers:
+            self._views[view].waves[peer].put_nowait((frame, wave.last))
+
+    def open_group(self, plan: Plan, *, is_greeted: bool = True) -> PeerGroup:
+        """Return the group for a view whose hellos are complete. It must close the sockets, which stay watched.
+
+        Local ranks above 0 have not greeted anybody, so they dial all of their links on demand.
+        """
+        number, index_of, loop = plan.view.number, plan.tree.index_of, asyncio.get_running_loop()
+        ours = self._views.setdefault(number, _ViewLinks())
+        neighbours = plan.tree.neighbours(plan.me) if is_greeted else ()
+
+        def want(peer: int) -> None:
+            try:
+                loop.call_soon_threadsafe(self._listener.happened, LinkWanted(number, plan.view.workers[peer]))
+            except RuntimeError:
+                group.abort()  # the control thread has ended
+
+        first = {index_of[peer]: Link(ours.dialled[peer], *ours.arrived[peer]) for peer in neighbours}
+        dial = want if len(first) + 1 < len(index_of) else None
+        group = PeerGroup(plan.index, first, plan.tree.indices, dial, may_spin=is_greeted and not self._ports)
+        ours.group = plan, group
+        for peer in ours.arrived.keys() - neighbours:
+            self._hand_over(ours, peer)
+        return group
+
+    def dial(self, view: ViewNumber, peer: ViewMember) -> None:
+        """Dial `peer` until it answers or until :meth:`drop`, and add the link to the open group."""
+        self._spawn(self._add_link(view, peer), f"dial {peer.worker}", self._views[view])
+
+    def knock(self, view: ViewNumber, peer: ViewMember) -> None:
+        """Dial `peer` until its kernel accepts or until :meth:`drop`, only to learn whether the network works."""
+
+        async def knock() -> None:
+            (await self._connect(view, peer, b"", "")).close()
+
+        self._spawn(knock(), f"knock at {peer.worker}", self._views[view])
+
+    def send_vote(self, vote: Vote, addresses: Iterable[str]) -> None:
+        """Try once to send `vote` to each address, on a new connection."""
+        frame = framed(codec.encode(Greeting(self._token, vote=vote)))
+        for address in addresses:
+            self._spawn(self._deliver(address, frame), f"vote to {address}")
+
+    def silent(self, view: ViewNumber) -> set[WorkerId]:
+        """Return the members of `view` whose links have gone quiet, even if the kernel has not timed them out yet."""
+        return self._watch.silent(view)
+
+    def drop(self, below: ViewNumber) -> None:
+        """Stop dialling, reading and watching the links of views before `below`, and close those that no group owns."""
+        self._dropped_below = max(self._dropped_below, below)
+        self._watch.forget(below)
+        for ours in [self._views.pop(number) for number in [*self._views] if number < below]:
+            for task in ours.tasks:
+                task.cancel()
+            if ours.group is None:
+                for sock in (*ours.dialled.values(), *(sock for sock, _ in ours.arrived.values())):
+                    _close_in_use(sock)
+
+    # ---------------------------------------------------------------- incoming connections
+
+    async def _receive(self, sock: socket.socket) -> None:
+        try:
+            async with asyncio.timeout(SLOW_PEER_S):  # keepalives find a vanished host much sooner
+                greeting = await read_frame(sock, Greeting)
+        except (OSError, EOFError, MalformedMessage) as error:
+            logger.info("event=hello-unread cause=%r", str(error) or type(error).__name__)
+            sock.close()
+            return
+        theirs, joiner = greeting.introduction, greeting.follower
+        link = greeting.link if theirs is None else (theirs.view.number, theirs.sender)
+        if not hmac.compare_digest(greeting.token.encode(), self._token.encode()):
+            logger.warning("event=hello-refused sender=%s cause='wrong token'", joiner if link is None else link[1])
+            sock.close()
+        elif link is not None:
+            self._accept_link(*link, sock, greeting)
+        elif joiner is not None:
+            logger.info("event=followed follower=%s had=%s", joiner, greeting.had)
+            if self._ports:
+                _answer(sock, pack_ports(self._ports))
+            self._feeds.accept(joiner, sock, greeting.had, greeting.attempt)
+        else:
+            with sock:
+                _answer(sock, ANSWER)
+            if greeting.vote is not None:
+                self._listener.voted(greeting.vote)
+
+    def _accept_link(self, view: ViewNumber, peer: WorkerId, sock: socket.socket, greeting: Greeting) -> None:
+        if view < self._dropped_below or peer in (ours := self._views.setdefault(view, _ViewLinks())).arrived:
+            logger.info("event=link-refused view=%d sender=%s", view, peer)
+            sock.close()
+            return
+        memory = reach(greeting.memory)
+        ours.arrived[peer] = sock, memory
+        self._watch.add(view, peer, sock)
+        if greeting.introduction is not None:
+            self._spawn(self._read_hellos(view, peer, sock), f"hellos from {peer}", ours)
+            self._listener.happened(Introduced(greeting.introduction))
+        else:
+            _answer(sock, READS_MEMORY if memory else READS_SOCKET)
+            self._hand_over(ours, peer)
+
+    def _hand_over(self, ours: _ViewLinks, peer: WorkerId) -> None:
+        """Give the link from `peer` to the group. A peer may dial before this member has opened the group."""
+        if ours.group is not None:
+            plan, group = ours.group
+            group.ends.add_incoming(plan.index_of(peer), *ours.arrived[peer])
+
+    async def _read_hellos(self, view: ViewNumber, peer: WorkerId, sock: socket.socket) -> None:
+        while True:
+            try:
+                wave = await read_frame(sock, Wave)
+            except (OSError, EOFError, MalformedMessage) as error:
+                self._lost(view, peer, error)
+                return
+            self._listener.happened(HellosReceived(view, peer, wave))
+            if wave.last or view < self._dropped_below:
+                return
+
+    # ---------------------------------------------------------------- outgoing connections
+
+    async def _send_hellos(self, view: ViewNumber, peer: ViewMember, frame: bytes) -> None:
+        ours, is_last = self._views[view], False
+        waves = ours.waves[peer.worker]
+        while not waves.empty():  # in a small view, that is all
+            wave, is_last = waves.get_nowait()
+            frame += wave
+        sock = ours.dialled[peer.worker] = await self._connect(view, peer, frame, self._tls_token)
+        self._watch.add(view, peer.worker, sock)
+        failpoints.reach("hello-sent", view)
+        self._listener.happened(LinkOpened(view, peer.worker))
+        while not is_last:
+            wave, is_last = await waves.get()
+            try:
+                await asyncio.get_running_loop().sock_sendall(sock, wave)
+            except OSError as error:
+                self._lost(view, peer.worker, error)
+                return
+        self._listener.happened(HellosDelivered(view, peer.worker))
+
+    async def _add_link(self, view: ViewNumber, peer: ViewMember) -> None:
+        opened = self._views[view].group
+        assert opened is not None
+        plan, group = opened
+        frame = framed(codec.encode(Greeting(self._token, link=(view, plan.me), memory=self._memory)))
+        sock = await self._connect(view, peer, frame, self._tls_token, SILENCE_MS)
+        try:
+            answer = await exactly(sock, len(READS_MEMORY))
+        except BaseException as error:
+            _close_in_use(sock)
+            if not isinstance(error, OSError | EOFError):
+                raise
+            self._lost(view, peer.worker, error)
+            return
+        links.limit_silence(sock, 0)
+        self._watch.add(view, peer.worker, sock)
+        group.ends.add_outgoing(plan.index_of(peer.worker), sock, is_reader=answer == READS_MEMORY)
+        self._listener.happened(LinkOpened(view, peer.worker))
+
+    async def _connect(
+        self, view: ViewNumber, peer: ViewMember, frame: bytes, tls_token: str, silence_ms: int = 0
+    ) -> socket.socket:
+        """Dial `peer` until `frame` has been sent to it, and return the socket.
+
+        A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer. With
+        `silence_ms`, the connection fails if sent data stays unacknowledged for that long.
+        """
+        timeout_s, is_accepted = CONNECT_S, False
+
+        def accepted(sock: socket.socket) -> None:
+            nonlocal is_accepted
+            is_accepted = True
+            links.limit_silence(sock, silence_ms)
+            self._listener.happened(LinkAccepted(view, peer.worker))
+
+        while True:
+            due, was_accepted, is_accepted = time.monotonic() + timeout_s, is_accepted, False
+            try:
+                return await self._greeted(peer.address, frame, timeout_s, tls_token, accepted)
+            except ConfigurationError as error:
+                logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
+                pause_s = CONNECT_S
+            except OSError:
+                late_s = 0.0 if is_accepted else max(0.0, time.monotonic() - due)
+                timeout_s, pause_s = min(CONNECT_S + 2 * late_s, SLOW_PEER_S), REDIAL_S
+            if was_accepted and not is_accepted:
+                self._listener.happened(LinkUnanswered(view, peer.worker))
+            await asyncio.sleep(pause_s)
+
+    async def _deliver(self, address: str, frame: bytes) -> None:
+        try:
+            async with asyncio.timeout(VOTE_VALID_S):
+                with await self._greeted(address, frame, VOTE_VALID_S, self._tls_token) as sock:
+                    await asyncio.get_running_loop().sock_recv(sock, len(ANSWER))
+        except (OSError, ConfigurationError) as error:
+            logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
+
+    async def _greeted(
+        self,
+        address: str,
+        frame: bytes,
+        timeout_s: float,
+        tls_token: str,
+        accepted: Callable[[socket.socket], None] = lambda sock: None,
+    ) -> socket.socket:
+        """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
+        sock = await links.dial(address, timeout_s, tls_token, spares_host=True, connected=accepted)
+        try:
+            await asyncio.get_running_loop().sock_sendall(sock, frame)
+        except BaseException:
+            _close_in_use(sock)
+            raise
+        return sock
+
+    def _lost(self, view: ViewNumber, peer: WorkerId, error: Exception) -> None:
+        logger.info("event=hellos-interrupted view=%d peer=%s cause=%r", view, peer, str(error))
+        self._listener.broken(view, peer, isinstance(error, OSError) and is_silent(error))
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str, view: _ViewLinks | None = None) -> None:
+        """Run `coroutine` in a task, until :meth:`close` or until its `view` is dropped."""
+        task = asyncio.get_running_loop().create_task(coroutine, name=name)
+        for tasks in (self._tasks,) if view is None else (self._tasks, view.tasks):
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
+        task.add_done_callback(self._report_failure)
+
+    def _report_failure(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._listener.failed(error)
+
+
+def _answer(sock: socket.socket, answer: bytes) -> None:
+    try:
+        sock.send(answer)
+    except OSError as error:
+        logger.debug("event=greeting-unanswered cause=%r", str(error))
+
+
+def _close_in_use(sock: socket.socket) -> None:
+    """Close a socket for which a cancelled task may still be waiting.
+
+    The event loop would unregister the descriptor only later, when its number may belong to a new connection.
+    """
+    loop = asyncio.get_running_loop()
+    if (fd := sock.fileno()) >= 0:
+        loop.remove_reader(fd)
+        loop.remove_writer(fd)
+    sock.close()

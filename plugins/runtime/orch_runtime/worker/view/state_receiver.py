@@ -1,0 +1,267 @@
+"""A joiner's side of catching up: it receives the state and every later step's results while the members train.
+
+::
+
+    Following(...).start()      a thread dials one member and requests the state
+    bridge.arrive_state()       the script may install the state
+    bridge.arrive_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
+    stop()                      the worker is a member now, or the process ends
+
+:class:`orch_runtime.protocol.worker.catch_up.Joiner` decides which member to ask, and what to do if that member is
+gone. In a worker with several processes this runs on local rank 0, which directs :mod:`.local_rank_receiver` on the
+others.
+"""
+
+import json
+import logging
+import socket
+import threading
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+
+import msgspec
+
+from orch_core import failpoints
+from orch_core.contracts import codec
+from orch_core.contracts.address import host_of
+from orch_core.contracts.cluster_state import ViewMember
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import Step, WorkerId
+from orch_core.network.links import dial_and_wait
+from orch_runtime.dataplane.step.step_results import Results
+from orch_runtime.dataplane.wire.peer_group import BLOB_LIMIT, JSON_LIMIT, Blob, read_specs
+from orch_runtime.dataplane.wire.tcp_framing import HEADER_BYTES, Header, Kind, bytes_of
+from orch_runtime.local import local_ranks
+from orch_runtime.local.priority import carry_data
+from orch_runtime.protocol.worker.catch_up import Joiner
+from orch_runtime.worker.sharded.local_rank_messages import FeedEnded, Follow, Received, Unfollow
+from orch_runtime.worker.state.snapshot import Snapshot
+from orch_runtime.worker.state.state_difference import OwnCopies, OwnTensors
+from orch_runtime.worker.view.control_bridge import ControlBridge
+from orch_runtime.worker.view.greetings import PORT, SAMPLES, Greeting, framed
+
+CONNECT_S = 1.0
+AGAIN_S = 0.1  # between two attempts
+
+logger = logging.getLogger(__name__)
+
+Members = Callable[[], Sequence[ViewMember]]
+
+
+class StateReceiver:
+    """The thread through which a joiner receives the training state and step results from one member.
+
+    `members` returns the members of the newest view, and `wake` wakes the control thread.
+    """
+
+    def __init__(
+        self,
+        me: WorkerId,
+        token: str,
+        members: Members,
+        bridge: ControlBridge,
+        wake: Callable[[], None],
+        tls_token: str = "",
+    ) -> None:
+        self._me = me
+        self._token, self._tls_token = token, tls_token
+        self._members = members
+        self._bridge = bridge
+        self._wake = wake
+        self.follower = Joiner(me)
+        self._changed = threading.Condition()
+        self._sock: socket.socket | None = None
+        self._stopped = False
+        self._ranks = local_ranks.current()
+        self._attempt = 0  # counts the connections
+        self._is_connected = False  # this attempt may still bring data on all local ranks
+        self._others_had: dict[int, Step] = {}  # by local rank: what it has received in this attempt
+        self._thread = threading.Thread(target=self._run, name="orch-follows", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop receiving. Idempotent, and safe to call from any thread."""
+        with self._changed:
+            self._stopped = True
+            self._disconnect()
+            self._changed.notify_all()
+
+    def seen(self, workers: Collection[WorkerId]) -> None:
+        """Disconnect from the sending member if it is not among `workers`, the members of the newest view.
+
+        A worker outside the view sends nothing more, even if its connection is still open.
+        """
+        with self._changed:
+            if self.follower.feeder not in workers:
+                self._disconnect()
+
+    def hear(self, report: Received | FeedEnded) -> None:
+        """Record the progress of another local rank, or disconnect because its connection has ended."""
+        with self._changed:
+            if report.attempt != self._attempt:
+                return
+            if isinstance(report, Received):
+                self._others_had[report.rank] = report.had
+                self._changed.notify_all()
+            elif report.outpaced:
+                self._give_up()
+            else:
+                self._disconnect()
+
+    def _give_up(self) -> None:
+        logger.warning("event=outpaced worker=%s why='the members are faster than it can follow'", self._me)
+        self.follower.outpaced = True
+        self.stop()
+        self._wake()
+
+    # ---------------------------------------------------------------- the thread
+
+    def _run(self) -> None:
+        carry_data()
+        while not (self._stopped or self.follower.lost):
+            members = {member.worker: member for member in self._members()}
+            with self._bridge as stepper:
+                stateful = stepper.stateful or stepper.applied is None
+            feeder = self.follower.ask(list(members), stateful=stateful)
+            if feeder is not None:
+                try:
+                    self._receive_from(members[feeder])
+                except (OSError, EOFError, ConfigurationError, MalformedMessage) as error:
+                    level = logging.WARNING if isinstance(error, MalformedMessage) else logging.INFO
+                    logger.log(level, "event=feed-lost worker=%s from=%s why=%r", self._me, feeder, str(error))
+                self.follower.failed()
+            if self.follower.had is None:
+                with self._changed:
+                    self._changed.wait_for(lambda: self._stopped, AGAIN_S)
+        if not self._stopped:
+            self._wake()
+
+    def _receive_from(self, member: ViewMember) -> None:
+        """Receive from `member` until nothing more is needed. Raises OSError, EOFError and MalformedMessage."""
+        with dial_and_wait(member.address, CONNECT_S, self._tls_token, spares_host=True) as sock:
+            with self._changed:
+                if self._stopped:
+                    return
+                self._sock, self._is_connected, self._others_had = sock, True, {}
+                self._attempt += 1
+            had, others = self.follower.had, self._ranks.size - 1
+            try:
+                greeting = Greeting(self._token, follower=self._me, had=had, attempt=self._attempt)
+                sock.sendall(framed(codec.encode(greeting)))
+                ports = tuple(port for (port,) in PORT.iter_unpack(_exactly(sock, others * PORT.size)))
+                self._ranks.post(Follow(self._attempt, host_of(member.address), ports, had))
+                while self._take(sock):
+                    pass
+            finally:
+                self._ranks.post(Unfollow())
+                with self._changed:
+                    self._sock = None
+
+    def _await_other_ranks(self, had: Step) -> None:
+        """Wait until every local rank has received everything up to step `had`. Raises EOFError if one will not."""
+
+        def all_have_it() -> bool:
+            return sum(theirs >= had for theirs in self._others_had.values()) == self._ranks.size - 1
+
+        with self._changed:
+            self._changed.wait_for(lambda: all_have_it() or not self._is_connected)
+            if not all_have_it():
+                raise EOFError("another process of this worker has lost its connection")
+
+    def _disconnect(self) -> None:
+        self._is_connected = False
+        self._changed.notify_all()
+        if self._sock is not None:
+            try:
+                self._sock.shutdown(socket.SHUT_RDWR)
+            except OSError:
+                pass  # gone already
+
+    def _take(self, sock: socket.socket) -> bool:
+        """Receive and handle one message. Return False if no more messages are needed."""
+        header = read_header(sock)
+        match header.kind:
+            case Kind.OUTPACED:
+                self._give_up()
+                return False
+            case Kind.FOLLOWED_RESULTS:
+                return self._take_results(sock, header)
+        return self._take_state(sock, header)
+
+    def _take_state(self, sock: socket.socket, header: Header) -> bool:
+        state, size = read_state(sock, header, self._bridge.own_tensors)
+        self._await_other_ranks(Step(state.step - 1))
+        if not self._bridge.arrive_state(state):
+            return False
+        self.follower.had = Step(state.step - 1)
+        logger.info("event=follows worker=%s step=%d bytes=%d", self._me, state.step, size)
+        self._wake()
+        return True
+
+    def _take_results(self, sock: socket.socket, header: Header) -> bool:
+        with self._bridge as stepper:
+            stepper.expect(Step(header.step + header.behind))
+        self._bridge.await_room()
+        blob = read_blob(sock, header, seldom=False)
+        if self.follower.had is not None and header.step <= self.follower.had:
+            return True  # already received from the previous member
+        self._await_other_ranks(Step(header.step))
+        if not self._bridge.arrive_results(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors)):
+            return False
+        self.follower.had = Step(header.step)
+        self._wake()
+        return True
+
+
+def read_header(sock: socket.socket) -> Header:
+    """Read the header of a member's next message to a joiner. Raises OSError, EOFError and MalformedMessage."""
+    header = Header.unpack(_exactly(sock, HEADER_BYTES))
+    if header.kind not in (Kind.OUTPACED, SAMPLES, Kind.FOLLOWED_STATE, Kind.FOLLOWED_RESULTS):
+        raise MalformedMessage(f"{header.key} came where a state or results were expected")
+    return header
+
+
+def read_state(sock: socket.socket, header: Header, own: OwnTensors) -> tuple[Snapshot, int]:
+    """Read the state whose first message `header` announces. Return the whole state, and the tensor bytes received."""
+    copies = OwnCopies({})
+    if header.kind is SAMPLES:
+        try:
+            samples, live = msgspec.convert(read_blob(sock, header, seldom=False).header, tuple[list[int], set[int]])
+        except msgspec.ValidationError as error:
+            raise MalformedMessage(f"a member's samples cannot be read: {error}") from error
+        copies = own.copies_like(samples, live)
+        sock.sendall(framed(json.dumps(copies.answer).encode()))
+        header = read_header(sock)
+    step, blob = Step(header.step), read_blob(sock, header, seldom=True)
+    failpoints.reach("followed", step)
+    state = Snapshot.unpack(copies.complete(blob), step)
+    return replace(state, live=copies.live), sum(tensor.nbytes for tensor in blob.tensors)
+
+
+def read_blob(sock: socket.socket, header: Header, *, seldom: bool) -> Blob:
+    """Read the message that `header` announces. `seldom` is true for a state, whose memory is not pooled."""
+    if header.length > JSON_LIMIT:
+        raise MalformedMessage(f"{header.key} has a header of {header.length} bytes, more than {JSON_LIMIT}")
+    value, tensors = read_specs(_exactly(sock, header.length), BLOB_LIMIT, str(header.key), seldom=seldom)
+    views = [bytes_of(tensor) for tensor in tensors]
+    for number, view in enumerate(views):
+        if seldom and number == len(views) // 2:
+            failpoints.reach("state-half-received", header.step)
+        _fill(sock, view)
+    return Blob(value, tensors)
+
+
+def _exactly(sock: socket.socket, size: int) -> bytearray:
+    data = bytearray(size)
+    _fill(sock, memoryview(data))
+    return data
+
+
+def _fill(sock: socket.socket, view: memoryview) -> None:
+    while len(view):
+        count = sock.recv_into(view)
+        if count == 0:
+            raise EOFError("the member has gone")
+        view = view[count:]

@@ -1,0 +1,134 @@
+"""The `orch plugins check sync:NAME` subcommand, which tests that a sync strategy obeys the rules recovery needs.
+
+The checks come from the conformance suite. They run in a subprocess, so this process never imports torch.
+"""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+
+CLEAR = "\r\x1b[2K"  # erases the line of progress
+CHECKS = "orch_testing.sync_runner"
+
+
+@click.command("check")
+@click.argument("plugin", metavar="sync:NAME")
+@click.option("--sync-opt", metavar="K=V", multiple=True, help="An option of the plugin. Can be given several times.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def command(plugin: str, sync_opt: tuple[str, ...], as_json: bool) -> int:
+    """Check that an installed gradient strategy gives the same bits on any number of workers, even if one dies.
+
+    Exit code 1: the strategy breaks a rule, and the output shows the line.
+    """
+    from orch_core import plugins
+    from orch_runtime.api.cli import sync_options
+
+    kind, _, name = plugin.partition(":")
+    if kind != "sync" or not name:
+        raise ConfigurationError(f"{plugin!r} should look like sync:NAME; only sync plugins can be checked so far")
+    options = sync_options("--sync-opt", sync_opt)
+    plugins.installed().convert("sync", name, options)
+    found = plugins.installed().find("sync", name)
+    report = Report(str(found), quiet=as_json)
+    for message in _check(name, options):
+        report.take(message)
+    if as_json:
+        plugin_shown = {"name": found.name, "dist": found.dist, "version": found.version}
+        click.echo(json.dumps({"version": 1, "plugin": plugin_shown, **report.plain()}, indent=2))
+    return 0 if report.passed else 1
+
+
+class Report:
+    """The results of the checks, printed as they arrive. On a terminal, the running check is shown too."""
+
+    def __init__(self, title: str, *, quiet: bool) -> None:
+        self._checks: list[dict[str, Any]] = []
+        self._sent: float | None = None
+        self._running = "loading torch and the strategy"
+        self._quiet = quiet
+        self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+        self._print(title)
+        self._show_running()
+
+    @property
+    def passed(self) -> bool:
+        return self._sent is not None
+
+    def take(self, message: Mapping[str, Any]) -> None:
+        """Record and print one message from the subprocess that runs the checks.
+
+        Raises ConfigurationError if the strategy cannot be created.
+        """
+        self._clear()
+        match message:
+            case {"refused": str(why)}:
+                raise ConfigurationError(why)
+            case {"begins": str(what)}:
+                self._running = what
+                self._show_running()
+            case {"ended": str(what), "broken": list(broken)}:
+                self._end(what, broken)
+            case {"sent": float(share)}:
+                self._sent = share
+                self._print(f"it sends {100 * share:.1f} % of what all-reduce sends (two workers, a shard each)")
+            case {"left_out": int(number)} if number:
+                self._print(f"the other {number} checks run once this one passes")
+            case {"died": str(how)}:
+                self._end(self._running, [{"sentence": f"the process with the strategy has ended: {how}"}])
+
+    def plain(self) -> dict[str, Any]:
+        return {"passed": self.passed, "checks": self._checks, "sent": self._sent}
+
+    def _end(self, what: str, broken: Sequence[Mapping[str, Any]]) -> None:
+        self._checks.append({"check": what, "broken": broken})
+        self._print(f"  {'broken' if broken else 'ok':<6}  {what}")
+        for one in broken:
+            self._print(f"          {one['sentence']}")
+            if "file" in one:
+                self._print(f"            {_short(one['file'])}:{one['line']}:  {one['source']}")
+
+    def _print(self, text: str) -> None:
+        if not self._quiet:
+            click.echo(text)
+
+    def _show_running(self) -> None:
+        if self._is_terminal:
+            print(f"{CLEAR}\x1b[2m  ...     {self._running}\x1b[0m", end="", file=sys.stderr, flush=True)
+
+    def _clear(self) -> None:
+        if self._is_terminal:
+            print(CLEAR, end="", file=sys.stderr, flush=True)
+
+
+def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]:
+    """Run the checks in a subprocess and yield its JSON messages. The subprocess never outlives the generator."""
+    program = [sys.executable, "-P", "-m", CHECKS, name, json.dumps(options)]
+    done = False
+    # A separate process group keeps Ctrl-C from reaching the subprocess.
+    with subprocess.Popen(program, stdout=subprocess.PIPE, text=True, process_group=0) as process:
+        assert process.stdout is not None
+        try:
+            for message in map(json.loads, process.stdout):
+                done |= "done" in message
+                yield message
+        except BaseException:
+            process.kill()
+            raise
+    if not done:
+        code = process.returncode
+        yield {"died": f"exit code {code}" if code >= 0 else f"killed by signal {-code} ({signal.Signals(-code).name})"}
+
+
+def _short(file: str) -> str:
+    """Return the path relative to the working directory if the file is inside it, and unchanged otherwise."""
+    path = Path(file)
+    return str(path.relative_to(Path.cwd())) if path.is_relative_to(Path.cwd()) else file

@@ -1,0 +1,331 @@
+"""Simulated hosts on one machine: network namespaces on a bridge, with links that can be cut.
+
+This needs Linux, root and iproute2.
+
+::
+
+    with Hosts(("a", "b", "c")) as hosts:
+        server = hosts["a"].popen(["orch", "coordinator", ...], cwd=folder)
+        hosts.isolate({"a"})               # all packets to and from "a" are now dropped
+        hosts.heal()
+
+A cut is silent, like a pulled cable: packets vanish and no connection is reset. No packet filter is needed. Every host
+has permanent neighbour entries with the others' MAC addresses, so neither ARP nor neighbour discovery matters, and a
+cut replaces an entry with an unused address. A cut affects new and existing connections, IPv4 and IPv6, and optionally
+only one direction. It takes 5 ms for two hosts and about 20 ms for seven.
+
+The namespaces are anonymous. Each exists as long as a descriptor or a process refers to it, and processes started in it
+die with their parent. Any number of tests can therefore run at once, and a killed test leaves nothing behind.
+"""
+
+import ctypes
+import fcntl
+import functools
+import os
+import select
+import shutil
+import signal
+import socket
+import struct
+import subprocess
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import permutations
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self, TypeVar
+
+from orch_runtime.api.host import syscalls
+from orch_testing.die_with_parent import end_with_parent
+
+_CLONE_NEWNET = 0x40000000
+_SIOCGIFFLAGS, _IFF_RUNNING = 0x8913, 0x40
+CARRIER_S = 10.0
+_NOBODY = "02:00:00:00:ff:ff"
+_END_S = 10.0  # a killed process that is still there after it is stuck in the kernel
+_MANY = 250  # hosts in a /24
+
+_libc = ctypes.CDLL(None, use_errno=True)
+
+T = TypeVar("T")
+Link = tuple[str, str]  # from, to
+
+
+@functools.cache
+def why_not() -> str | None:
+    """Return why simulated hosts cannot be created on this machine, as a reason to skip a test, or None if they can."""
+    if os.geteuid() != 0:
+        return "network namespaces need root"
+    missing = [program for program in ("ip", "nsenter") if shutil.which(program) is None]
+    if missing:
+        return f"network namespaces need {' and '.join(missing)} (iproute2, util-linux)"
+    try:
+        with Hosts(("a", "b")):
+            return None
+    except OSError as error:
+        return f"network namespaces cannot be made here: {error}"
+
+
+def enter(path: str) -> None:
+    """Move the calling thread into the network namespace at `path`. Raises OSError."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        _check(_libc.setns(descriptor, _CLONE_NEWNET))
+    finally:
+        os.close(descriptor)
+
+
+class Host:
+    """A simulated host: a network namespace with its own loopback and an `eth0` with an IPv4 and an IPv6 address."""
+
+    def __init__(self, name: str, number: int) -> None:
+        self.name = name
+        self.address = f"10.77.0.{number}"
+        self.address6 = f"fd77::{number:x}"
+        self.mac = f"02:00:00:00:00:{number:02x}"
+        self._namespace = _Namespace()
+        self._started: list[subprocess.Popen[Any]] = []
+
+    @property
+    def path(self) -> str:
+        """The path of the host's namespace, for `nsenter --net=PATH` and `ip link ... netns PATH`."""
+        return self._namespace.path
+
+    def popen(self, argv: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
+        """Start a program on this host, like `subprocess.Popen`.
+
+        The returned pid is the program's own. The process is killed when the calling thread ends.
+        """
+        command = ["nsenter", f"--net={self.path}", "--", *argv]
+        self._started.append(subprocess.Popen(command, preexec_fn=end_with_parent, **options))
+        return self._started[-1]
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Call `function` in a thread on this host and return its result. Sockets that it creates stay on this host."""
+        return self._namespace.call(function)
+
+    def pids(self) -> list[int]:
+        """Return the pids of all processes on this host, however they were started."""
+        return self._namespace.pids()
+
+    def close(self) -> None:
+        for process in self._started:
+            process.kill()  # it may not even be on the host yet
+            process.wait()
+        self._namespace.close()
+
+
+class Hosts:
+    """A context manager that creates one simulated host per name, numbered from 10.77.0.1 and fd77::1."""
+
+    def __init__(self, names: Sequence[str]) -> None:
+        if len(set(names)) != len(names) or not 0 < len(names) <= _MANY:
+            raise ValueError(f"1 to {_MANY} hosts with different names are wanted, not {list(names)}")
+        self._names = tuple(names)
+        self._hosts: dict[str, Host] = {}
+        self._bridge: _Namespace | None = None
+        self._cut: frozenset[Link] = frozenset()
+
+    def __getitem__(self, name: str) -> Host:
+        return self._hosts[name]
+
+    def __iter__(self) -> Iterator[Host]:
+        return iter(self._hosts.values())
+
+    def __enter__(self) -> Self:
+        """Create the hosts. Raises OSError if the namespaces or their devices cannot be created."""
+        try:
+            self._build()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def cut(self, one: str, other: str) -> None:
+        """Drop all packets between two hosts, in both directions."""
+        self._set(self._cut | {(one, other), (other, one)})
+
+    def cut_one_way(self, sender: str, receiver: str) -> None:
+        """Drop all packets from `sender` to `receiver`, leaving the other direction unchanged."""
+        self._set(self._cut | {(sender, receiver)})
+
+    def isolate(self, names: Collection[str]) -> None:
+        """Partition the network, with the hosts in `names` on one side and all others on the other."""
+        self._set(self._cut | {(a, b) for a, b in permutations(self._names, 2) if (a in names) != (b in names)})
+
+    def heal(self) -> None:
+        """Restore all links."""
+        self._set(frozenset())
+
+    def close(self) -> None:
+        """Kill all processes on the hosts and remove the hosts. May be called more than once."""
+        for host in self:
+            host.close()
+        if self._bridge is not None:
+            self._bridge.close()
+        self._hosts.clear()
+
+    def _build(self) -> None:
+        self._bridge = _Namespace()
+        for number, name in enumerate(self._names, start=1):
+            self._hosts[name] = Host(name, number)
+        _configure([(self._bridge, _bridge(self._hosts.values()))])
+        _configure([(host._namespace, [*_interfaces(host), *self._neighbours(host)]) for host in self])
+        ports = [(self._bridge, f"v{number}") for number in range(len(self._hosts))]
+        _await_carriers([*((host._namespace, "eth0") for host in self), *ports, (self._bridge, "br0")])
+
+    def _neighbours(self, host: Host) -> list[str]:
+        return [line for other in self if other is not host for line in _neighbour(other, other.mac)]
+
+    def _set(self, cut: frozenset[Link]) -> None:
+        changes: dict[str, list[str]] = {}
+        for sender, receiver in sorted(cut ^ self._cut):
+            other = self._hosts[receiver]
+            mac = _NOBODY if (sender, receiver) in cut else other.mac
+            changes.setdefault(sender, []).extend(_neighbour(other, mac))
+        _configure([(self._hosts[name]._namespace, lines) for name, lines in changes.items()])
+        self._cut = cut
+
+
+class _Namespace:
+    """An anonymous network namespace, kept alive by a descriptor. The constructor raises OSError on failure."""
+
+    def __init__(self) -> None:
+        self._descriptor = _in_thread(lambda: _check(_libc.unshare(_CLONE_NEWNET)), _this)
+        self._closed = False
+
+    @property
+    def path(self) -> str:
+        return f"/proc/{os.getpid()}/fd/{self._descriptor}"
+
+    def call(self, function: Callable[[], T]) -> T:
+        return _in_thread(lambda: _check(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
+
+    def pids(self) -> list[int]:
+        own = os.fstat(self._descriptor).st_ino
+        return [int(path.name) for path in Path("/proc").iterdir() if path.name.isdigit() and _inode(path) == own]
+
+    def close(self) -> None:
+        """Kill all processes in the namespace, including any that start meanwhile, wait for them, and release it."""
+        if self._closed:
+            return
+        self._closed = True
+        while pids := self.pids():
+            for pid in pids:
+                _kill(pid)
+        os.close(self._descriptor)
+
+
+def _await_carriers(devices: Iterable[tuple[_Namespace, str]]) -> None:
+    """Wait until all `devices` have a carrier. The kernel may take a second to notice one, and drops packets until
+    then.
+    """
+    patience = time.monotonic() + CARRIER_S
+    for namespace, name in devices:
+        with namespace.call(lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)) as sock:
+            while not _is_running(sock, name):
+                if time.monotonic() > patience:
+                    raise OSError(f"the network device {name} has no carrier after {CARRIER_S:g} s")
+                time.sleep(0.005)
+
+
+def _is_running(sock: socket.socket, name: str) -> bool:
+    told = fcntl.ioctl(sock, _SIOCGIFFLAGS, struct.pack("16sH14x", name.encode(), 0))
+    flags: int = struct.unpack("16sH14x", told)[1]
+    return bool(flags & _IFF_RUNNING)
+
+
+def _bridge(hosts: Iterable[Host]) -> list[str]:
+    lines = ["link add name br0 type bridge forward_delay 0 mcast_snooping 0", "link set dev br0 up"]
+    for number, host in enumerate(hosts):
+        lines.append(f"link add name v{number} type veth peer name eth0 address {host.mac} netns {host.path}")
+        lines.append(f"link set dev v{number} master br0 up")
+    return lines
+
+
+def _interfaces(host: Host) -> list[str]:
+    return [
+        "link set dev lo up",
+        "link set dev eth0 addrgenmode none",  # no link-local address, which a cut would miss
+        "link set dev eth0 up",
+        f"address add {host.address}/24 dev eth0",
+        f"address add {host.address6}/64 dev eth0 nodad",
+    ]
+
+
+def _neighbour(host: Host, mac: str) -> list[str]:
+    return [
+        f"neighbour replace {address} lladdr {mac} nud permanent dev eth0" for address in (host.address, host.address6)
+    ]
+
+
+def _configure(batches: Sequence[tuple[_Namespace, list[str]]]) -> None:
+    """Run batches of `ip` commands in parallel, so that a partition hits all hosts at once. Raises OSError."""
+    running = [_start_ip(namespace, lines) for namespace, lines in batches]
+    said = [ip.communicate()[1] for ip in running]
+    failed = [words for ip, words in zip(running, said, strict=True) if ip.returncode != 0]
+    if failed:
+        raise OSError(f"ip says: {failed[0].strip()}")
+
+
+def _start_ip(namespace: _Namespace, lines: list[str]) -> subprocess.Popen[str]:
+    command = ["nsenter", f"--net={namespace.path}", "--", "ip", "-batch", "-"]
+    ip = subprocess.Popen(command, stdin=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+    assert ip.stdin is not None
+    with suppress(BrokenPipeError):  # ip exited early; communicate() returns its error
+        ip.stdin.write("\n".join(lines) + "\n")
+        ip.stdin.flush()
+    return ip
+
+
+def _in_thread(enter: Callable[[], None], function: Callable[[], T]) -> T:
+    """Call `enter` and then `function` in a temporary thread, and return the result of `function`.
+
+    A namespace is a property of a thread, so the caller never has to switch back.
+    """
+
+    def run() -> T:
+        enter()
+        return function()
+
+    with ThreadPoolExecutor(1, thread_name_prefix="orch-netns") as thread:
+        return thread.submit(run).result()
+
+
+def _this() -> int:
+    return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+
+
+def _check(result: int) -> None:
+    if result != 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+
+
+def _inode(process: Path) -> int | None:
+    try:
+        return (process / "ns" / "net").stat().st_ino
+    except OSError:  # it has ended
+        return None
+
+
+def _kill(pid: int) -> None:
+    """Kill a process and wait until it is dead. Raises TimeoutError if it survives."""
+    try:
+        descriptor = syscalls.pidfd_open(pid)
+    except ProcessLookupError:
+        return
+    try:
+        with suppress(ProcessLookupError):
+            syscalls.pidfd_send_signal(descriptor, signal.SIGKILL)
+        if not select.select([descriptor], [], [], _END_S)[0]:
+            raise TimeoutError(f"process {pid} is still there {_END_S:.0f} s after SIGKILL")
+    finally:
+        os.close(descriptor)

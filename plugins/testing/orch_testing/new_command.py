@@ -1,0 +1,83 @@
+"""The `orch plugins new sync NAME` subcommand, which generates a working sync plugin package as a starting point."""
+
+import os
+import re
+import shlex
+import shutil
+import tempfile
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+
+NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
+LONGEST = 40
+# names that the generated package imports
+TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Tensor"})
+
+
+@click.command("new")
+@click.argument("kind", metavar="sync")
+@click.argument("name")
+@click.option(
+    "--dir",
+    "folder",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="Folder to create.  [orch-sync-NAME]",
+)
+def command(kind: str, name: str, folder: Path | None) -> None:
+    """Create a package with a working gradient strategy, an option, tests and a README.
+
+    NAME is the plugin's name on the command line: orch run --sync NAME
+    """
+    from orch_testing.template import FILES, fill
+
+    if kind != "sync":
+        raise ConfigurationError(f"orch can write sync plugins only: orch plugins new sync {name}")
+    class_name = _check(name)
+    folder = Path(f"orch-{kind}-{name}") if folder is None else folder
+    _write(folder, {fill(path, name, class_name): fill(text, name, class_name) for path, text in FILES.items()})
+    where = shlex.quote(str(folder))
+    click.echo(f"the strategy is in {folder / f'orch_{kind}_{name}' / 'strategy.py'}, and works as it is. Next:\n")
+    click.echo(f"  pip install -e {where if folder.is_absolute() else f'./{where}'}")
+    click.echo(f"  orch plugins check {kind}:{name}")
+    click.echo(f"  orch run --{kind} {name} train.py")
+
+
+def _check(name: str) -> str:
+    """Validate a new plugin's name and return the class name for its strategy. Raises ConfigurationError."""
+    from orch_core import plugins
+
+    if not NAME.fullmatch(name) or len(name) > LONGEST:
+        raise ConfigurationError(
+            f"a plugin cannot be called {name!r}: use lower-case letters, digits and single underscores, with a letter"
+            f" first and at most {LONGEST} characters"
+        )
+    class_name = "".join(part.capitalize() for part in name.split("_"))
+    if class_name in TAKEN:
+        raise ConfigurationError(f"a plugin cannot be called {name!r}: its class {class_name} would hide one of orch's")
+    if known := [found for found in plugins.installed().available() if (found.kind, found.name) == ("sync", name)]:
+        raise ConfigurationError(f"{known[0]} is installed already: choose another name, or uninstall {known[0].dist}")
+    return class_name
+
+
+def _write(folder: Path, files: dict[str, str]) -> None:
+    """Create a folder with the given files atomically. Raises ConfigurationError if it exists or cannot be written."""
+    if os.path.lexists(folder):
+        raise ConfigurationError(f"{str(folder)!r} exists already: choose another folder with --dir")
+    made = None
+    try:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        made = Path(tempfile.mkdtemp(prefix=".orch-new-", dir=folder.parent))
+        whole = made / "whole"  # unlike the private temporary folder, this one gets default permissions
+        for path, text in files.items():
+            (whole / path).parent.mkdir(parents=True, exist_ok=True)
+            (whole / path).write_text(text)
+        whole.rename(folder)
+    except OSError as error:
+        raise ConfigurationError(f"{str(folder)!r} cannot be written: {error.strerror or error}") from error
+    finally:
+        if made is not None:
+            shutil.rmtree(made, ignore_errors=True)

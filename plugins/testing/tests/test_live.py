@@ -1,0 +1,51 @@
+"""A job that a test runs, whatever becomes of the test."""
+
+import contextlib
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import psutil
+import pytest
+
+from orch_testing.live import MARKER
+
+SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
+WAIT_S = 30.0
+PROGRAM = """
+import sys, time
+from pathlib import Path
+from orch_testing.live import LiveJob
+
+folder = Path(sys.argv[1])
+with LiveJob(folder, sys.argv[2], workers=1, env={"GATE": str(folder / "gate"), "CRAWL_AT": "1"}) as job:
+    job.wait_members(1)
+    print(job.marker, flush=True)
+    time.sleep(600)
+"""
+
+
+def carrying(marker: str) -> list[psutil.Process]:
+    found = []
+    for process in psutil.process_iter():
+        with contextlib.suppress(psutil.Error):
+            if process.environ().get(MARKER) == marker and process.status() != psutil.STATUS_ZOMBIE:
+                found.append(process)
+    return found
+
+
+@pytest.mark.live
+def test_the_job_of_a_killed_test_ends_with_it(tmp_path: Path) -> None:
+    words = [sys.executable, "-c", PROGRAM, str(tmp_path), str(SMALL)]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as program:
+        assert program.stdout is not None
+        marker = program.stdout.readline().strip()
+        assert len(carrying(marker)) >= 3, "a command, a coordinator and a worker"
+        program.kill()
+    deadline = time.monotonic() + WAIT_S
+    while (left := carrying(marker)) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    for process in left:
+        process.kill()
+    assert not left

@@ -1,0 +1,154 @@
+import json
+import os
+import time
+
+import pytest
+
+from orch_core import telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, Slot
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import AgentId, ViewNumber, slot_and_incarnation
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.status import Note, ProcessState
+from orch_runtime.agent.report.reporter import (
+    EventLog,
+    ExitRecord,
+    Reporter,
+    first_failure,
+    processes_to_report,
+    read_failure,
+    write_summary,
+)
+from orch_runtime.protocol.agent.worker_restarts import Process
+from orch_runtime.protocol.job_summary import summarize
+
+SPEC = JobSpec(name="job", workers=2, seed=7, shards=6)
+
+
+def cluster_state(*places, **more):
+    rows = tuple(Slot(slot_and_incarnation(worker)[0], worker, state) for worker, state in places)
+    return ClusterState(job=SPEC, started_at=100.0, places=rows, **more)
+
+
+def dead(worker):
+    return Process(worker, 10, 0.0, exited_at=1.0, exit_code=-9)
+
+
+def test_a_death_is_repeated_until_the_cluster_state_shows_it():
+    lives = (dead("w0.1"), Process("w0.2", 11, 2.0))
+    assert processes_to_report(lives, None) == lives
+    assert processes_to_report(lives, cluster_state(("w0.1", IncarnationState.MEMBER))) == lives
+    assert processes_to_report(lives, cluster_state(("w0.1", IncarnationState.GONE))) == lives[1:]
+    assert processes_to_report(lives, cluster_state(("w0.2", IncarnationState.STARTING))) == lives[1:]
+
+
+def test_the_newest_incarnation_of_a_slot_is_always_told():
+    """The leader needs that report to detect the end of the job."""
+    assert processes_to_report((dead("w0.1"),), cluster_state(("w0.1", IncarnationState.GONE))) == (dead("w0.1"),)
+
+
+def test_a_status_says_what_the_dead_have_left_behind():
+    reporter = Reporter()
+    note, failure = Note(3, 1, (5, 6)), Failure("w0.1", "script", "it broke")
+    reporter.heard("w0.1", ExitRecord(note, failure, ViewNumber(3)))
+    frozen = Process("w1.1", 12, 0.0, stopped=True)
+    first = reporter.status((dead("w0.1"), frozen), None, None, "")
+    second = reporter.status((frozen,), None, failure, "interrupted")
+    assert second.sequence > first.sequence
+    assert second.stop == "interrupted"
+    assert second.failure == failure
+    died, stopped = first.processes
+    assert (died.state, died.exit_code, died.note, died.failure, died.saw) == (
+        ProcessState.EXITED,
+        -9,
+        note,
+        failure,
+        3,
+    )
+    assert stopped.state is ProcessState.STOPPED
+
+
+def test_a_damaged_failure_record_is_none(tmp_path):
+    (tmp_path / "failures").mkdir()
+    assert read_failure(tmp_path, "w0.1") is None
+    (tmp_path / "failures" / "w0.1.json").write_text("{")
+    assert read_failure(tmp_path, "w0.1") is None
+    failure = Failure("w0.1", "script", "it broke", at=3.0)
+    (tmp_path / "failures" / "w0.1.json").write_bytes(codec.encode(failure))
+    assert read_failure(tmp_path, "w0.1") == failure
+
+
+def events(first, last):
+    return tuple(Event(float(n), "view", f"event {n} ü") for n in range(first, last))
+
+
+def test_each_event_is_written_once_and_a_gap_is_said(tmp_path):
+    path, warned = tmp_path / "events.jsonl", []
+    log = EventLog(path, warned.append)
+    log.append(cluster_state(events=events(0, 3), events_total=3))
+    log.append(cluster_state(events=events(0, 3), events_total=3))
+    log.append(cluster_state(events=events(1, 5), events_total=5))
+    log.append(cluster_state(events=events(8, 10), events_total=10))
+    texts = [json.loads(line)["text"] for line in path.read_text().splitlines()]
+    assert texts == [*(f"event {n} ü" for n in range(5)), "3 events are missing here", "event 8 ü", "event 9 ü"]
+    assert warned == []
+
+
+def test_an_agent_that_takes_up_a_job_writes_only_what_is_missing(tmp_path):
+    path = tmp_path / "events.jsonl"
+    EventLog(path, print).append(cluster_state(events=events(0, 3), events_total=3))
+    log = EventLog(path, print)
+    log.append(cluster_state(events=events(0, 5), events_total=5))
+    log.append(cluster_state(events=events(0, 6), events_total=6))
+    assert [json.loads(line)["at"] for line in path.read_text().splitlines()] == [0, 1, 2, 3, 4, 5]
+
+
+def test_one_agent_of_a_job_tells_telemetry_of_its_events_and_each_of_its_own(tmp_path, monkeypatch):
+    told = []
+    monkeypatch.setattr(telemetry, "event", lambda kind, text, **facts: told.append((kind, text, facts)))
+    for exports in (True, False):
+        log = EventLog(tmp_path / "events.jsonl", print)
+        log.append(cluster_state(events=(Event(1.0, "died", "w1.1 died", "w1.1"),), events_total=7), exports=exports)
+        log.add(Event(2.0, "healed", "a leader again", took_s=3.5))
+    died = ("died", "w1.1 died", {"at_s": 1.0, "number": 6, "worker": "w1.1"})
+    healed = ("healed", "a leader again", {"at_s": 2.0, "number": None, "took_s": 3.5})
+    assert told == [died, healed, healed]
+
+
+def test_a_full_disk_is_said_once(tmp_path):
+    warned = []
+    log = EventLog(tmp_path / "missing" / "events.jsonl", warned.append)
+    log.append(cluster_state(events=events(0, 1), events_total=1))
+    log.append(cluster_state(events=events(0, 2), events_total=2))
+    assert len(warned) == 1
+    assert "training continues" in warned[0]
+
+
+def test_an_unwritable_summary_is_one_sentence_with_the_path(tmp_path):
+    told = summarize(SPEC, None, None, JobStatus.FINISHED, 100.0, 101.0)
+    with pytest.raises(ConfigurationError, match=str(tmp_path / "nowhere")):
+        write_summary(told, tmp_path / "nowhere" / "summary.json")
+    write_summary(told, tmp_path / "summary.json")
+    assert os.listdir(tmp_path) == ["summary.json"]
+
+
+def test_the_first_failure_is_the_one_that_counts():
+    early, late = Failure("w1.1", "script", "first", at=1.0), Failure("w0.1", "script", "second", at=2.0)
+    assert first_failure(None, [late, early]) == early
+    assert first_failure(cluster_state(failure=late), [early]) == late
+    assert first_failure(cluster_state(), []) is None
+
+
+def test_a_dying_process_is_told_as_dead_before_it_is_reaped():
+    (told,) = Reporter().status((Process("w0.1", 10, 0.0, dying_of=9),), None, None, "").processes
+    assert (told.state, told.exit_code) == (ProcessState.EXITED, -9)
+
+
+def test_an_agent_that_is_started_again_is_not_taken_for_its_own_past(monkeypatch):
+    first = Reporter("a", AgentId("a"))
+    for _ in range(20):
+        told = first.status((), None, None, "")
+    later = time.time_ns() + 100_000_000  # programs take longer to start
+    monkeypatch.setattr(time, "time_ns", lambda: later)
+    assert Reporter("a", AgentId("a")).status((), None, None, "").sequence > told.sequence

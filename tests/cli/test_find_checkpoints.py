@@ -1,0 +1,185 @@
+"""Tests of `orch run --resume` when the job folder is lost and only the checkpoints remain."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+from orch_checkpoint_local.store import LocalStore
+from orch_core import plugins
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.commands import run
+from orch_runtime.cli.options.run_options import parse_run
+from orch_runtime.cli.options.shared import location_of
+from orch_runtime.cli.resume.find_checkpoints import _parted, find_in, store_in
+from orch_testing.checkpoint import write_empty
+
+FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs
+
+
+def write(place: Path, job: str, started_at: float, step: int, **facts: Any) -> str:
+    return write_empty(LocalStore(place / job), started_at, step, job=job, **facts)
+
+
+def test_the_newest_job_of_this_script_continues(tmp_path: Path) -> None:
+    write(tmp_path, "older", FIRST, 90)
+    names = [write(tmp_path, "newer", SECOND, step) for step in (10, 20)]
+    write(tmp_path, "newest", SECOND + 1, 5, script="other.py")
+    found = find_in(str(tmp_path), None, "train.py")
+    assert (found.job, found.names, found.step, found.seed) == ("newer", tuple(names), 20, 7)
+    assert find_in(str(tmp_path), "newest", "train.py").step == 5, "whoever names it wants it"
+    with pytest.raises(
+        ConfigurationError, match="no job of third.py has a complete checkpoint in .*newest, newer, older"
+    ):
+        find_in(str(tmp_path), None, "third.py")
+    with pytest.raises(ConfigurationError, match="job lost has no complete checkpoint in .*newest, newer, older"):
+        find_in(str(tmp_path), "lost", "train.py")
+
+
+def test_a_url_alone_leads_to_the_newest_job_in_it_and_that_of_one_job_to_this_one(tmp_path: Path) -> None:
+    older = write(tmp_path, "older", FIRST, 90)
+    newer = write(tmp_path, "newer", SECOND, 10)
+    assert manifests.found(store_in(str(tmp_path), None)) == [newer]
+    assert manifests.found(store_in(str(tmp_path), "older")) == [older]
+    assert manifests.found(store_in(str(tmp_path / "older"), None)) == [older]
+    found = find_in(str(tmp_path / "older"), None, "elsewhere/train.py")
+    assert (found.job, found.checkpoint, found.names) == ("older", str(tmp_path), (older,))
+    with pytest.raises(ConfigurationError, match="job lost has no complete checkpoint in .*newest there: newer, older"):
+        store_in(str(tmp_path), "lost")
+    with pytest.raises(ConfigurationError, match="no job has a complete checkpoint in .*nowhere$"):
+        store_in(str(tmp_path / "nowhere"), None)
+
+
+@pytest.mark.parametrize(
+    ("place", "above", "name"),
+    [
+        ("/runs/mine", "/runs", "mine"),
+        ("/runs//mine/", "/runs", "mine"),
+        ("/mine", "/", "mine"),
+        ("s3://bucket/a#b/mine", "s3://bucket/a#b", "mine"),
+        ("s3://bucket/mine//", "s3://bucket", "mine"),
+        ("s3://bucket", "", "bucket"),
+        ("local:///mine", "local:///", "mine"),
+    ],
+)
+def test_the_location_of_a_job_is_one_above_it_and_the_jobs_name(place: str, above: str, name: str) -> None:
+    assert _parted(place) == (above, name)
+    if above:
+        assert JobSpec(JobName(name), checkpoint=above).checkpoint_url("") == place.rstrip("/").replace("s//", "s/")
+
+
+@pytest.mark.parametrize("name", ["run#3", "what?", "50%", "a b", "größe", "lr=[1,2]", "data=http://x", "-"])
+def test_every_command_finds_a_folder_by_the_name_that_it_was_given(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("")
+    spec = parse_run(["--checkpoint", f"./{name}", "train.py"]).spec("train")
+    assert spec.checkpoint_url("") == str(tmp_path / name / "train")
+    written = write(tmp_path / name, "train", FIRST, 10)
+    assert parse_run(["--resume", "--checkpoint", f"./{name}", "train.py"]).spec("train").resume == (written,)
+    for place in (f"./{name}", f"./{name}/train", f"{tmp_path}/{name}//"):
+        assert manifests.found(store_in(location_of(place), None)) == [written]
+
+
+def test_what_a_person_names_is_a_url_or_an_absolute_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", "/home/me")
+    assert plugins.checkpoint_location("s3://bucket/a/../b") == "s3://bucket/a/../b"
+    assert plugins.checkpoint_location("runs") == str(tmp_path / "runs")
+    assert plugins.checkpoint_location("../runs") == str(tmp_path.parent / "runs")
+    assert plugins.checkpoint_location("~/runs") == "/home/me/runs"
+    (tmp_path / "~" / "runs").mkdir(parents=True)
+    assert plugins.checkpoint_location("~/runs") == str(tmp_path / "~" / "runs"), "an earlier release has made it"
+    with pytest.raises(ConfigurationError, match="one slash .*: write s3://bucket/a, or ./s3:/bucket/a if"):
+        plugins.checkpoint_location("s3:/bucket/a")
+    assert plugins.checkpoint_location("./s3:/bucket/a") == str(tmp_path / "s3:" / "bucket" / "a")
+
+
+def test_what_is_not_whole_is_passed_over(tmp_path: Path) -> None:
+    whole = write(tmp_path, "train", FIRST, 10)
+    (tmp_path / "train" / write(tmp_path, "train", FIRST, 20) / "part-0-of-1.safetensors").unlink()
+    (tmp_path / "train" / write(tmp_path, "train", FIRST, 30) / manifests.MANIFEST).write_text("{")
+    assert find_in(str(tmp_path), "train", "train.py").names == (whole,)
+
+
+def test_a_job_that_ended_within_an_irregular_epoch_continues_where_that_began(tmp_path: Path) -> None:
+    began = write(tmp_path, "train", FIRST, 10, header={"irregular": True, "cursor": Cursor(2, epoch=1).row})
+    write(tmp_path, "train", FIRST, 13, header={"irregular": True, "cursor": Cursor(2, epoch=1, batch=3).row})
+    assert find_in(str(tmp_path), "train", "train.py").names == (began,)
+    write(tmp_path, "first", FIRST, 3, header={"irregular": True, "cursor": Cursor(2, batch=3).row})
+    with pytest.raises(
+        ConfigurationError, match="job first can only resume from the beginning of an epoch, and has no"
+    ):
+        find_in(str(tmp_path), "first", "train.py")
+    inside = write(tmp_path, "train", FIRST, 15, header={"irregular": False, "cursor": Cursor(2, batch=3).row})
+    assert find_in(str(tmp_path), "train", "train.py").names[-1] == inside
+
+
+def test_another_run_of_the_same_name_is_nothing_to_fall_back_to(tmp_path: Path) -> None:
+    old = write(tmp_path, "train", FIRST, 10)
+    new = write(tmp_path, "train", SECOND, 5)
+    assert find_in(str(tmp_path), "train", "train.py").names == (new,)
+    resumed = write(tmp_path, "train", SECOND + 1, 15, resumed=[old])
+    assert find_in(str(tmp_path), "train", "train.py").names == (old, resumed)
+
+
+def test_a_location_with_resume_says_where_to_look(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("")
+    name = write(tmp_path / "place", "train", FIRST, 10)
+    options = parse_run(["--resume", "--checkpoint", "place", "train.py"])
+    spec = options.spec("train")
+    assert (spec.resume, spec.seed, spec.checkpoint) == ((name,), 7, str(tmp_path / "place"))
+    assert parse_run(["--resume", "--checkpoint", "place", "--seed", "8", "train.py"]).asked.seed == 8
+    with pytest.raises(click.UsageError, match="--checkpoint off with --resume: leave one out"):
+        parse_run(["--resume", "--checkpoint", "off", "train.py"])
+
+
+def test_a_location_that_cannot_be_written_is_refused_before_the_job_begins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("")
+    Path("file").write_text("")
+    with pytest.raises(ConfigurationError, match="cannot be written to .*file: .*; choose another folder"):
+        run.execute(parse_run(["--checkpoint", "file", "train.py"]))
+    assert not Path(".orch").exists()
+
+
+def test_a_location_that_does_not_answer_costs_no_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Silent(LocalStore):
+        def put(self, key: str, data: object) -> None:
+            raise Unreachable("far://away did not answer in time")
+
+    def far(url: str) -> CheckpointStore:
+        return Silent(tmp_path)
+
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("")
+    options = parse_run(["--checkpoint", "place", "train.py"])
+    monkeypatch.setattr(plugins.installed(), "make_checkpoint_store", far)
+    [words] = run._check_location(options)
+    assert words == "training begins without checkpoints: far://away did not answer in time"
+
+
+def test_a_job_continues_from_before_its_weights_were_spoilt(tmp_path: Path) -> None:
+    good, bad, worse = (write(tmp_path, "train", FIRST, step) for step in (10, 20, 30))
+    for name in (bad, worse):
+        manifest = tmp_path / "train" / name / manifests.MANIFEST
+        raw = json.loads(manifest.read_text())
+        raw["parts"][0]["spoilt"] = "fc.weight"
+        manifest.write_text(json.dumps(raw))
+    found = find_in(str(tmp_path), "train", "train.py")
+    assert (found.names, found.step, found.spoilt) == ((good,), 10, "fc.weight")
+    (tmp_path / "train" / good / manifests.MANIFEST).unlink()
+    write(tmp_path, "train", FIRST - 1, 90)
+    found = find_in(str(tmp_path), "train", "train.py")
+    assert found.names == (bad, worse), "another run of this name is nothing to fall back to"

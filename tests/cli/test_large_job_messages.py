@@ -1,0 +1,108 @@
+"""Tests of what `orch status` and `orch run` show of a job with a thousand workers."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from orch_core.host_summary import slot_ranges, summarize_hosts
+from orch_runtime.cli.commands.status import render
+from orch_runtime.cli.output.display import StatusFormatter
+from orch_runtime.cli.output.large_job_messages import event_lines, reason_text
+from orch_runtime.protocol.agent.worker_restarts import Process
+from orch_runtime.rpc import client
+from tests.support import large_job
+
+SEEN = large_job.snapshot(1024)
+STATUS = large_job.status(SEEN)
+
+
+@pytest.fixture(autouse=True)
+def _leader(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "120")
+    monkeypatch.setattr(client, "inspect", lambda *_: dict(STATUS))
+
+
+def rows(text):
+    return [[cell.strip() for cell in line.split("|")] for line in text.splitlines() if "|" in line]
+
+
+def test_a_large_job_fits_one_screen_with_its_outliers_first(folder, orch):
+    code, out, _ = orch("status")
+    assert code == 0
+    assert len(out.splitlines()) < 40
+    assert "1024 workers on 128 hosts: 1015 member, 8 gone, 1 starting" in out
+    assert [row[:3] for row in rows(out)[1:5]] == [
+        ["dead", "node3", "w24-w31"],
+        ["joining", "node7", "w57"],
+        ["slow", "node5", "w42"],
+        ["restarted", "node6", "w50"],
+    ]
+    assert [row[0] for row in rows(out)[6:11]] == ["node3", "node7", "node5", "node6", "node0"]
+    assert "and 120 more, none with a problem" in out
+
+
+def test_one_host_or_everything_can_be_shown(folder, orch):
+    listed = [row[0] for row in rows(orch("status", "--host", "node5")[1]) if row[0].endswith(".1")]
+    assert listed == [f"w{index}.1" for index in range(40, 48)]
+    assert sum(row[1] == "member" for row in rows(orch("status", "--all")[1])) == 1015
+    assert json.loads(orch("status", "--json")[1]) == json.loads(json.dumps(STATUS)) | {"others": []}
+    code, _, error = orch("status", "--host", "node999")
+    assert (code, "has no host 'node999'" in error) == (2, True)
+
+
+def test_a_job_of_64_workers_lists_each():
+    assert sum(row[1] == "member" for row in rows(render(large_job.status(large_job.snapshot(64))))) == 55
+
+
+def test_many_hosts_with_one_problem_hide_no_other():
+    workers = [row | {"state": "gone"} if index >= 512 else row for index, row in enumerate(STATUS["workers"])]
+    shown = [row[:3] for row in rows(render(STATUS | {"workers": workers}))]
+    assert shown[4:7] == [
+        ["dead", "62 more hosts", "496 workers"],
+        ["joining", "node7", "w57"],
+        ["slow", "node5", "w42"],
+    ]
+
+
+def test_workers_that_lag_or_are_cut_off_are_outliers():
+    changes = {100: {"step": 1100}, 101: {"step": 1196}, 200: {"unreachable": ["w0.1", "w1.1"]}}
+    workers = [row | changes.get(index, {}) for index, row in enumerate(STATUS["workers"])]
+    found = summarize_hosts(STATUS | {"workers": workers, "partitions": [{"ends": ["w300"]}]}).outliers
+    assert [(one.problem, one.slots) for one in found[1:4]] == [
+        ("cut off", "w300"),
+        ("cut off", "w200"),
+        ("behind", "w100"),
+    ]
+
+
+def test_a_lost_host_takes_two_lines():
+    assert StatusFormatter().new_messages(SEEN) == [
+        "each of w24-w31 was killed by signal 9",
+        "view 2: 1015 members (each of w24-w31 was killed by signal 9)",
+    ]
+
+
+def test_many_different_events_are_counted():
+    lines = event_lines([("assigned", f"w{index} is assigned to host node{index // 8}") for index in range(80)])
+    assert lines[0] == "each of w0-w7 is assigned to host node0"
+    assert lines[5:] == ['and 40 more events of the kind "assigned": see events.jsonl']
+    assert reason_text("w1.1 and w2.1, w3.1, w4.1, w5.1, w6.1 cannot reach each other; w9.2 joins") == (
+        "w1.1 and w2-w6 cannot reach each other; w9.2 joins"
+    )
+    assert slot_ranges(["s0.1", "w10.2", "w9.1", "w2.1", "w4.1", "w6.1", "s1.1"]) == "w2, w4, w6, w9-w10 and 2 more"
+
+
+def test_the_status_line_groups_the_workers_that_it_waits_for():
+    workers = [
+        replace(row, doing="waiting" if row.id != "w9.1" else "computing shard 9") for row in SEEN.progress.workers
+    ]
+    processes = tuple(Process(row.id, 1, 0.0) for row in workers)
+    seen, formatter = (
+        replace(SEEN, progress=replace(SEEN.progress, workers=workers), processes=processes),
+        StatusFormatter(),
+    )
+    formatter.line(seen, 0.0)
+    line = formatter.line(seen, 2.0)
+    assert "1015 workers  9 missing" in line
+    assert line.endswith("w9: computing shard 9, 2 s  w0-w8, w10-w1023: waiting, 2 s")

@@ -1,0 +1,136 @@
+"""Tests of what `orch run` reports about a job's earlier runs, and which of their checkpoints it keeps."""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from orch_checkpoint_local.store import LocalStore
+from orch_core.contracts.ids import JobName
+from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder as folders
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli import old_checkpoints
+from orch_runtime.cli.options.run_options import parse_run
+from orch_testing.checkpoint import write_empty
+
+FINISHED = {"over": "steps"}
+Orch = Callable[..., tuple[object, str, str]]
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> LocalStore:
+    """Provide the checkpoint store of a job named `mine`."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("ORCH_HOME", raising=False)
+    Path("train.py").write_text("")
+    folder = folders.claim(tmp_path / ".orch", JobName("mine"))
+    folder.describe(JobSpec(JobName("mine"), script="train.py", checkpoint="checkpoints"), 1)
+    folder.close()
+    return LocalStore(folder.path / "checkpoints")
+
+
+def startup_messages(*words: str) -> list[str]:
+    return old_checkpoints.startup_messages(parse_run([*words, "train.py"]))
+
+
+@pytest.mark.parametrize("name", [[], ["--job", "mine"]])
+def test_a_start_says_how_to_continue_a_run_that_did_not_finish(store: LocalStore, name: list[str]) -> None:
+    assert startup_messages(*name) == []
+    first = manifests.run_of(write_empty(store, 1000, 50))
+    [words] = startup_messages(*name)
+    assert "an earlier run of job mine came to step 50" in words
+    assert parse_run(["--resume-from", first, *name, "train.py"]).spec("").resume[-1].startswith(first)
+    write_empty(store, 2000, 10)
+    words, *more = startup_messages(*name)
+    assert f"--resume-from {first} continues it" in words
+    assert [line.partition(":")[0] for line in more] == ["2 such runs keep 0.0 kB"] * bool(name)
+    assert startup_messages("--resume", "--job", "mine")[1].startswith("another run of this job came to step 50")
+
+
+def test_jobs_that_nobody_has_named_are_compared_like_runs_of_one(store: LocalStore) -> None:
+    """The user repeats the same command after each power cut, without --job."""
+    same = {"source": "script", "args": manifests.digest(())}
+    for number, (name, step) in enumerate((("first", 50), ("second", 10), ("third", 20))):
+        folder = folders.claim(Path(".orch").absolute(), JobName(name))
+        folder.describe(JobSpec(JobName(name), script="train.py", checkpoint="checkpoints"), 1)
+        folder.close()
+        write_empty(LocalStore(folder.path / "checkpoints"), 1000 + number, step, **same)
+        write_empty(LocalStore(Path("kept") / name), 1000 + number, step, **same)
+    for way in ("--resume", "--auto-resume"):
+        for place in ([], ["--checkpoint", "kept"]):
+            resumed = parse_run([way, *place, "train.py"]).resumed
+            assert resumed is not None
+            assert (resumed.job, resumed.step) == ("first", 50)
+    write_empty(LocalStore(Path(".orch/second/checkpoints")), 1001, 60, FINISHED, **same)
+    resumed = parse_run(["--resume", "train.py"]).resumed
+    assert resumed is not None
+    assert (resumed.job, resumed.step) == ("third", 20), "what was started after the end of training is a new one"
+
+
+def test_what_is_in_a_location_of_its_own_is_told_once(store: LocalStore) -> None:
+    start = ["--checkpoint", "kept", "--job", "other"]
+    folder = folders.claim(Path(".orch").absolute(), JobName("other"))
+    folder.describe(parse_run([*start, "train.py"]).spec("other"), 1)
+    folder.close()
+    write_empty(LocalStore(Path("kept/other")), 1000, 50)
+    assert len(startup_messages(*start)) == 1
+
+
+def test_a_run_that_has_finished_is_no_news(store: LocalStore) -> None:
+    write_empty(store, 1000, 60, FINISHED)
+    assert startup_messages("--job", "mine") == []
+
+
+def test_only_finished_runs_are_deleted_and_the_newest_of_these_stays(store: LocalStore) -> None:
+    path = Path(".orch/mine")
+    cut_off = [write_empty(store, run, 50) for run in (1000, 3000)]
+    continued = write_empty(store, 4000, 60, FINISHED)
+    finished = [write_empty(store, run, 60, FINISHED) for run in (2000, 5000, 6000)]
+    goes_on = write_empty(store, 7000, 70, {"origins": [continued]})
+    old_checkpoints.tidy(path, None)
+    assert manifests.found(store) == [*cut_off[:1], *cut_off[1:], continued, finished[-1], goes_on]
+    write_empty(store, 8000, 60, FINISHED)
+    resumed = parse_run(["--resume-from", finished[-1], "--job", "mine", "train.py"]).resumed
+    old_checkpoints.tidy(path, resumed)
+    assert finished[-1] in manifests.found(store), "it is to go on"
+    old_checkpoints.tidy(path, None)
+    assert finished[-1] not in manifests.found(store)
+
+
+def test_the_subcommands_take_the_best_one_and_list_it_last(store: LocalStore, orch: Orch) -> None:
+    same = {"source": "script", "args": "arguments"}
+    best, short = write_empty(store, 1000, 50, **same), write_empty(store, 2000, 10, **same)
+    _, listed, _ = orch("checkpoint", "ls", "--job", "mine")
+    assert [line.split()[0] for line in listed.splitlines()] == [short, best]
+    assert best in orch("checkpoint", "verify", "--job", "mine")[1]
+    assert orch("status", "--job", "mine")[1].count("saved: step 50") == 1
+    store.put(f"{short}/{manifests.MANIFEST}", b"{")
+    code, listed, why = orch("checkpoint", "ls", "--job", "mine")
+    assert (code, best in listed, short in why) == (0, True, True), "a damaged one hides no others"
+
+
+def test_what_a_run_has_left_can_be_deleted_at_once(store: LocalStore, orch: Orch) -> None:
+    first = [write_empty(store, 1000, step) for step in (40, 50)]
+    kept = write_empty(store, 2000, 10)
+    orch("checkpoint", "rm", manifests.run_of(first[0]), "--job", "mine")
+    assert manifests.found(store) == [kept]
+    for word in ("10", "best"):
+        code, _, why = orch("checkpoint", "rm", word, "--job", "mine")
+        assert (code, f"{word} is not the name of a checkpoint or a run" in why) == (2, True), (
+            "other runs have that, too"
+        )
+    code, _, why = orch("checkpoint", "rm", first[0], "--job", "mine")
+    assert (code, f"there is no checkpoint '{first[0]}'" in why) == (2, True)
+    assert manifests.found(store) == [kept]
+
+
+def test_checkpoints_are_found_although_a_later_run_wrote_none(store: LocalStore, orch: Orch) -> None:
+    write_empty(store, 1000, 50)
+    folder = folders.claim(Path(".orch").absolute(), JobName("mine"))
+    folder.describe(JobSpec(JobName("mine"), script="train.py", checkpoint=""), 1)
+    folder.close()
+    assert "step 50" in orch("checkpoint", "ls", "--job", "mine")[1]
+    resumed = parse_run(["--resume", "train.py"]).resumed
+    assert resumed is not None
+    assert (resumed.step, resumed.checkpoint) == (50, "checkpoints")

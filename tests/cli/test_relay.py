@@ -1,0 +1,38 @@
+"""Tests of the relay through which telemetry follows a dashboard that moves."""
+
+import socket
+from contextlib import closing
+
+from orch_core.contracts.address import split
+from orch_runtime.cli.multihost.relay import Relay
+
+WAIT_S = 20.0
+
+
+def address(server: socket.socket) -> str:
+    return f"127.0.0.1:{server.getsockname()[1]}"
+
+
+def greet(client: socket.socket, server: socket.socket) -> socket.socket:
+    """Exchange one byte in each direction, and return the server's end of the connection."""
+    server.settimeout(WAIT_S)
+    client.sendall(b"?")
+    accepted = server.accept()[0]
+    assert accepted.recv(1) == b"?"
+    accepted.sendall(b"!")
+    assert client.recv(1) == b"!"
+    return accepted
+
+
+def test_connections_leave_the_old_target_and_wait_for_the_new_one() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as old, socket.create_server(("127.0.0.1", 0)) as new:
+        target = address(old)
+        with closing(Relay(lambda: target)) as relay:
+            port = split(relay.start())
+            with socket.create_connection(port, WAIT_S) as first, greet(first, old):
+                target = ""
+                with socket.create_connection(port, WAIT_S) as second:
+                    assert first.recv(1) == b""
+                    target = address(new)
+                    greet(second, new).close()
+                    assert second.recv(1) == b""

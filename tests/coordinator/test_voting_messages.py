@@ -1,0 +1,43 @@
+"""Tests of the messages of a replica that cannot vote."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from orch_core.contracts.consensus import ConsensusStatus
+from orch_core.contracts.ids import CoordinatorId, Term
+from orch_runtime.coordinator.voting_messages import PATIENCE_S, Obstacles, obstacle
+
+C0, C1, C2 = (CoordinatorId(f"c{number}") for number in range(3))
+VOTES = ConsensusStatus(C1, "follower", Term(3), C0, quorum=True)
+REFUSED = replace(VOTES, role="refused", refused=(C1,))
+WAITS = replace(VOTES, role="joining", leader=None, missing=(C0, C2))
+
+
+@pytest.mark.parametrize(
+    ("status", "words"),
+    [
+        (REFUSED, "type `orch evict c1 --dead`"),
+        (replace(REFUSED, leader=None), "start the others, too"),
+        (WAITS, "c1 waits for c0, c2"),
+    ],
+)
+def test_it_says_what_to_do(status: ConsensusStatus, words: str) -> None:
+    assert words in obstacle(status, Path("folder"))
+
+
+def test_it_is_silent_while_others_are_refused() -> None:
+    assert obstacle(replace(VOTES, refused=(C2,)), Path("folder")) == ""
+
+
+def test_what_lasts_is_said_once_and_its_end_too(capsys: pytest.CaptureFixture[str]) -> None:
+    obstacles = Obstacles(Path("folder"))
+    obstacles.look(WAITS, 10.0)
+    obstacles.look(VOTES, 10.1)
+    assert capsys.readouterr().err == ""
+    for now in (11.0, 11.5, 11.0 + PATIENCE_S, 13.0):
+        obstacles.look(WAITS, now)
+    obstacles.look(VOTES, 14.0)
+    said = capsys.readouterr().err.splitlines()
+    assert [line.split(" for ")[0] for line in said] == ["orch: c1 waits", "orch: c1 has a vote now"]

@@ -1,0 +1,109 @@
+"""Tests of the lock that a dying process releases, and of reading the fatal signal from /proc."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from orch_runtime.local import lifeline
+from orch_runtime.local.lifeline import Lifeline, killed_by
+
+HANG_S = 30.0
+HOLDS = """
+import ctypes, os, sys, threading, time
+from orch_runtime.local import lifeline
+death_detection_lock.hold(os.environ[death_detection_lock.VARIABLE])
+def ready(): print("ready", flush=True)
+"""
+WAITS = "ready(); time.sleep(600)"
+
+
+@pytest.fixture
+def held():
+    """A lifeline and the process that holds it, as soon as it says so."""
+    with Lifeline() as line:
+        started = []
+
+        def start(program):
+            process = subprocess.Popen(
+                [sys.executable, "-c", HOLDS + program],
+                env={**os.environ, lifeline.VARIABLE: line.path},
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
+            started.append(process)
+            assert process.stdout.readline() == b"ready\n"
+            return process
+
+        yield line, start
+        for process in started:
+            process.kill()
+            process.wait()
+            process.stdin.close()
+            process.stdout.close()
+
+
+def stat(process):
+    return Path(f"/proc/{process.pid}/stat").read_bytes()
+
+
+def test_a_living_process_holds_on(held):
+    line, start = held
+    process = start(WAITS)
+    assert line.held
+    assert not line.wait(0.1)
+    assert killed_by(stat(process)) is None
+
+
+def test_the_signal_that_kills_is_known_before_anybody_has_reaped(held):
+    line, start = held
+    process = start(WAITS)
+    process.kill()
+    assert line.wait(HANG_S)
+    assert killed_by(stat(process)) == 9
+
+
+def test_a_main_thread_that_ends_is_not_a_dead_process(held):
+    line, start = held
+    process = start(
+        "threading.Thread(target=time.sleep, args=(600,)).start(); ready(); ctypes.CDLL(None).pthread_exit(None)"
+    )
+    assert line.wait(HANG_S)
+    assert killed_by(stat(process)) is None
+    assert process.poll() is None
+
+
+def test_another_program_in_the_same_process_is_not_a_death(held):
+    line, start = held
+    process = start("ready(); os.execv('/bin/sleep', ['sleep', '600'])")
+    assert line.wait(HANG_S)
+    assert killed_by(stat(process)) is None
+    assert process.poll() is None
+
+
+def test_an_ordinary_end_is_left_to_who_reaps(held):
+    line, start = held
+    process = start("ready(); sys.stdin.read(); os._exit(17)")
+    process.stdin.close()
+    assert line.wait(HANG_S)
+    os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+    assert killed_by(stat(process)) is None
+
+
+def test_a_forked_child_that_ends_lets_go_of_nothing(held):
+    line, start = held
+    start("pid = os.fork() or os._exit(0); os.waitpid(pid, 0); ready(); time.sleep(600)")
+    assert not line.wait(0.1)
+
+
+def test_a_stopped_main_thread_that_has_ended_is_not_killed():
+    fields = ["1", "(a) b)", "Z", *["0"] * 49]
+    fields[8], fields[51] = str(0x404), "19"
+    assert killed_by(" ".join(fields).encode()) is None
+    fields[51] = "11"
+    assert killed_by(" ".join(fields).encode()) == 11
+    fields[8] = str(0x400)
+    assert killed_by(" ".join(fields).encode()) is None
+    assert killed_by(b"") is None

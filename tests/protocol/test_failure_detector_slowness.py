@@ -1,0 +1,82 @@
+"""Tests that the leader's deadlines run from the last progress, and that real silence is still found in time."""
+
+import pytest
+
+from orch_core.contracts.ids import Shard, Step
+from orch_core.contracts.status import Phase, ProcessState, WorkerStatus
+from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALL_S, Observed, is_stale
+from orch_runtime.protocol.leader.hang_detector import PATIENCE_S
+from orch_runtime.protocol.leader.leader_state import LeaderState
+from orch_runtime.protocol.leader.next_cluster_state import decide
+from orch_runtime.protocol.leader.views import START_PATIENCE_S
+from tests.protocol.test_hang_detector import at, beats
+from tests.protocol.test_next_cluster_state import A, B, C, Job, running
+
+
+def only_a_reports(job, seconds):
+    for _ in range(round(2 * seconds)):
+        job.now += 0.5
+        job.goes_on(A)
+    return job
+
+
+def test_a_late_worker_with_a_late_agent_stays_while_its_host_is_heard():
+    job = only_a_reports(running(A, B), STALL_S - 1)
+    assert job.members == (A, B)
+    assert only_a_reports(job, 1).members == (A,)
+
+
+def test_a_stopped_worker_goes_as_soon_as_ever_although_its_host_is_heard():
+    job = running(A, B).reports(B, ProcessState.STOPPED)
+    assert only_a_reports(job, SILENCE_S).members == (A,)
+
+
+def test_a_new_leader_waits_while_members_keep_arriving_and_no_longer():
+    workers, now = [f"w{index}.1" for index in range(20)], 0.0
+    judge = LeaderState(lambda: now, decide, alone=False)
+    judge.committed(running(*workers).cluster_state)
+    for tick in range(1, 100):
+        now = tick / 10
+        for worker in workers[: min(19, 1 + tick // 3)]:  # the 19th arrives after 5.4 s, and the last one never
+            judge.post(WorkerStatus(worker, tick, 1, "host", f"{worker}:1", Phase.TRAINING, view=1, applied=3))
+        judge.hear()
+        if (new := judge.decide(1000.0 + now)) is not None and new.view.number > 1:
+            break
+    assert new.view.workers == tuple(workers[:19])
+    assert 5.4 < now < 6.2
+
+
+def test_the_first_view_waits_while_workers_keep_starting():
+    job = Job(3).ready(A).decides(START_PATIENCE_S - 1).says(B, Phase.STARTING)
+    assert job.decides(START_PATIENCE_S - 1).view is None
+    assert job.decides(1).members == (A,)
+
+
+def test_nobody_is_stuck_while_members_keep_finishing_their_passes():
+    job = running(A, B, C)
+    for worker, shard in ((A, None), (B, Shard(1)), (C, Shard(2))):
+        at(job, worker, 3, Step(4), shard)
+    beats(job, A, B, C, seconds=PATIENCE_S - 1)
+    at(job, C, 3, Step(4))
+    assert not beats(job, A, B, C, seconds=PATIENCE_S - 1).cluster_state.stuck
+    assert [entry.worker for entry in beats(job, A, B, C, seconds=1).cluster_state.stuck] == [B]
+
+
+@pytest.mark.parametrize(("count", "first_at", "others_at"), [(3, 8.0, 9.5), (80, 0.5, 15.2), (80, 8.0, 12.0)])
+def test_members_that_come_late_from_a_leader_that_hung_are_not_evicted(count, first_at, others_at):
+    workers, now = [f"w{index}.1" for index in range(count)], 0.0
+    judge = LeaderState(lambda: now, decide, alone=False)
+    judge.committed(running(*workers).cluster_state)
+    for tick in range(1, round(10 * others_at) + 5):
+        now = tick / 10
+        for worker in workers[: count if now >= others_at else now >= first_at]:
+            judge.post(WorkerStatus(worker, tick, 1, "host", f"{worker}:1", Phase.TRAINING, view=1, applied=3))
+        judge.hear()
+        new = judge.decide(1000.0 + now)
+        assert new is None or new.view.number == 1
+
+
+def test_a_new_leaders_grace_does_not_make_a_worker_fresh_that_has_fallen_silent():
+    observed = Observed(running(A, B).statuses, leading_since=5.0)
+    assert is_stale(A, observed, 4.5)
+    assert not is_stale(C, observed, 4.5)

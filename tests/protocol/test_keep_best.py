@@ -1,0 +1,45 @@
+"""Tests of `--keep-best` metrics, whose direction is inferred from the name or given explicitly."""
+
+import math
+
+import pytest
+
+from orch_runtime.protocol.keep_best import Metric
+
+
+@pytest.mark.parametrize(
+    ("text", "meant"),
+    [
+        ("loss", "min:loss"),
+        ("val_loss", "min:val_loss"),
+        ("eval/WER", "min:eval/WER"),
+        ("accuracy", "max:accuracy"),
+        ("top5_acc", "max:top5_acc"),
+        ("F1", "max:F1"),
+        ("max:quality", "max:quality"),
+        ("min:accuracy", "min:accuracy"),
+        ("max:a:b", "max:a:b"),
+    ],
+)
+def test_a_name_says_what_is_good_unless_somebody_says_it(text, meant):
+    assert str(Metric.of(text)) == meant
+    assert str(Metric.of(meant)) == meant
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("quality", "^say whether a high or a low value is good: max:quality or min:quality"),
+        ("acuracy", "^did you mean accuracy"),
+        ("loss_of_accuracy", "^say whether"),
+        ("", "^say whether"),
+    ],
+)
+def test_nobody_guesses(text, words):
+    with pytest.raises(ValueError, match=words):
+        Metric.of(text)
+
+
+def test_the_higher_the_better_and_what_is_not_finite_is_no_score():
+    values = {"loss": 2.0, "accuracy": 0.5, "f1": math.nan}
+    assert [Metric.of(name).score(values) for name in ("loss", "accuracy", "f1", "recall")] == [-2.0, 0.5, None, None]

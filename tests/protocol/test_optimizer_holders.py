@@ -1,0 +1,80 @@
+"""Tests that optimizer state always has a holder while it moves, and ends up with the wanted owners."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from orch_runtime.protocol.sharding.optimizer_holders import (
+    STEP_BYTES,
+    Holdings,
+    lost,
+    nothing,
+    pack,
+    unpack,
+    value_senders,
+)
+from orch_runtime.protocol.worker.stepper import Stepper
+
+MEMBERS = 4
+MEMBER_SETS = st.frozensets(st.integers(0, MEMBERS - 1), min_size=1)
+PARAMETERS = st.lists(st.tuples(MEMBER_SETS, MEMBER_SETS, st.integers(0, STEP_BYTES)), min_size=1, max_size=12)
+
+
+@given(st.integers(1, 70).flatmap(lambda count: st.tuples(st.just(count), st.frozensets(st.integers(0, count - 1)))))
+def test_a_hello_says_which_parameters_and_of_how_many(held):
+    count, which = held
+    assert unpack(pack(which, count)) == which
+    assert nothing(pack(which, count)) == pack((), count)
+    assert lost([pack(which, count)]) == count - len(which)
+    assert lost([pack(which, count), pack(set(range(count)) - which, count), ""]) == 0
+
+
+def test_where_nothing_is_owned_nothing_is_lost():
+    assert lost(["", ""]) == lost([]) == 0
+    assert nothing("") == ""
+
+
+@given(PARAMETERS)
+def test_state_moves_until_every_owner_has_it(parameters):
+    held, wanted, sizes = (list(column) for column in zip(*parameters, strict=True))
+    holdings = Holdings(held, wanted, sizes, at_once=False)
+    for _ in range(sum(map(len, wanted)) + 1):
+        if holdings.settled:
+            break
+        before, received = list(holdings.holders), dict.fromkeys(range(MEMBERS), 0)
+        transfers = holdings.begin_step()
+        for transfer in transfers:
+            assert transfer.source in before[transfer.parameter], "only a holder can send"
+            assert transfer.target not in before[transfer.parameter]
+            if received[transfer.target]:
+                assert received[transfer.target] + sizes[transfer.parameter] <= STEP_BYTES
+            received[transfer.target] += sizes[transfer.parameter]
+        holdings.moved()
+        if transfers:
+            assert all(old <= new for old, new in zip(before, holdings.holders, strict=True)), (
+                "nobody drops anything yet"
+            )
+    assert holdings.settled
+    assert holdings.begin_step() == ()
+    for member in range(MEMBERS):
+        assert holdings.held_by(member) == {index for index, members in enumerate(wanted) if member in members}
+
+
+def test_before_any_state_exists_nothing_has_to_move():
+    holdings = Holdings([{0, 1}, {0, 1}], [{0}, {1}], [5, 5], at_once=True)
+    assert holdings.settled
+
+
+def test_a_view_that_has_ended_settles_nothing():
+    machine = Stepper(1, owned=pack((0,), 1))
+    machine.close()
+    machine.settle(settled=True)
+    assert not machine.settled
+
+
+@given(PARAMETERS)
+def test_new_values_come_from_a_holder_and_all_holders_help(parameters):
+    holders = [held for held, _, _ in parameters]
+    chosen = value_senders(holders, [1] * len(holders), range(len(holders)))
+    assert all(speaker in holders[index] for index, speaker in chosen.items())
+    everywhere = value_senders([frozenset(range(MEMBERS))] * 8, [1] * 8, range(8))
+    assert sorted(everywhere.values()) == sorted([*range(MEMBERS)] * 2)

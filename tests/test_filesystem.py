@@ -1,0 +1,65 @@
+"""Files that are written whole or not at all."""
+
+import errno
+import os
+import stat
+from pathlib import Path
+
+import pytest
+
+from orch_consensus_raft.wal import WriteAheadLog
+from orch_core.contracts.ids import CoordinatorId
+from orch_core.filesystem import write_atomically
+
+
+def test_a_file_is_written_whole_or_not_at_all(tmp_path):
+    path = tmp_path / "summary.json"
+    path.write_text("old")
+    (tmp_path / "taken").mkdir()
+    with pytest.raises(OSError, match="directory"):
+        write_atomically(path, b"new", temporary=tmp_path / "taken")
+    (tmp_path / "taken").rmdir()
+    assert path.read_text() == "old"
+    write_atomically(path, b"new")
+    assert path.read_text() == "new"
+    assert os.listdir(tmp_path) == ["summary.json"]
+    write_atomically(Path("/dev/null"), b"x")
+    assert stat.S_ISCHR(os.stat("/dev/null").st_mode)
+
+
+def test_a_writer_that_fails_half_way_leaves_the_old_file_and_nothing_else(tmp_path):
+    path = tmp_path / "model"
+    path.write_text("old")
+
+    def write(file):
+        file.write(b"half of the")
+        raise ValueError("no more")
+
+    with pytest.raises(ValueError, match="no more"):
+        write_atomically(path, write)
+    assert (path.read_text(), os.listdir(tmp_path)) == ("old", ["model"])
+
+
+def test_what_a_writer_writes_is_the_file(tmp_path):
+    write_atomically(tmp_path / "model", lambda file: file.write(b"new"), temporary=tmp_path / "scratch")
+    assert (tmp_path / "model").read_bytes() == b"new"
+    assert os.listdir(tmp_path) == ["model"]
+
+
+def test_a_private_file_is_private(tmp_path):
+    write_atomically(tmp_path / "job.json", b"{}", mode=0o600)
+    assert stat.S_IMODE((tmp_path / "job.json").stat().st_mode) == 0o600
+
+
+@pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOTSUP])
+def test_a_folder_that_cannot_be_flushed_is_no_failure(tmp_path, monkeypatch, code):
+    def flush(file):
+        if stat.S_ISDIR(os.fstat(file).st_mode):
+            raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "fsync", flush)
+    write_atomically(tmp_path / "summary.json", b"new")
+    assert (tmp_path / "summary.json").read_bytes() == b"new"
+    log = WriteAheadLog(tmp_path / "c0", CoordinatorId("c0"))
+    log.open()
+    log.close()

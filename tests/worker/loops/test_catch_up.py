@@ -1,0 +1,103 @@
+"""Workers that follow the members before they join them."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from orch_core.contracts.ids import WorkerId
+from orch_runtime.protocol.worker import catch_up
+from orch_runtime.protocol.worker.catch_up import feeder_for
+from orch_runtime.worker.diagnostics.reproducibility import DIFFERENT
+from orch_runtime.worker.view import state_sender
+from tests.worker.loops.threaded_job import (
+    BATCH,
+    EPOCHS,
+    Job,
+    data,
+    door,
+    initial,
+    joins,
+    reference,
+    same,
+    strategy,
+    wait_until,
+)
+
+__all__ = ["door", "reference", "strategy"]  # fixtures
+
+
+class TestFollowing:
+    """A joiner is fed beside the view, and is taken in when it is level."""
+
+    def test_a_follower_is_taken_in_without_a_copy_of_the_state(self, reference, door):
+        job = Job(["w0.1", "w1.1"], happened=joins("w2.1"), door=door)
+        same(job.finish(), reference)
+        joiner = job.workers[WorkerId("w2.1")]
+        assert job.view == ("w0.1", "w1.1", "w2.1")
+        assert joiner.history == reference[1]
+        assert joiner.session.steps._stepper.plan.without_state == ()
+
+    def test_who_is_never_taken_in_has_the_same_bits_all_the_same(self, reference, door):
+        """A hot spare. It has rehearsed one pass, so that no member will wait for its first one."""
+        join, passes = joins("w2.1", reluctant=True), []
+
+        def happened(job, where, run):
+            if where == "pass" and run._session.setting.worker == "w2.1":
+                passes.append(run.step)
+            join(job, where, run)
+
+        job = Job(["w0.1", "w1.1"], happened=happened, door=door)
+        same(job.finish(), reference)
+        assert job.workers[WorkerId("w2.1")].history == reference[1]
+        assert job.number == 1
+        assert len(passes) == 1
+
+    def test_who_gets_another_gradient_from_the_same_data_lacks_something(self, door, capfd):
+        done = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=forgetful, door=door).finish()
+        assert {one.bit_exact for one in done} == {False}
+        assert {one.inexact for one in done} == {DIFFERENT}
+        assert capfd.readouterr().err.count("Let run.keep() hold what the outer body changes") == 1
+
+    @pytest.mark.parametrize("at", [(4, "pass"), (4, "outer"), (5, "pass"), (5, "outer"), (8, "pass"), (8, "outer")])
+    def test_it_goes_on_when_one_that_feeds_it_dies(self, reference, door, at):
+        job = Job(["w0.1", "w1.1", "w2.1"], happened=joins("w4.1", kills="w1.1", at=at), door=door)
+        assert feeder_for(WorkerId("w4.1"), job.workers, ()) == "w1.1"
+        same(job.finish(), reference)
+        late = job.workers[WorkerId("w4.1")]
+        assert late.history in (reference[1], None, [])  # what it lacked may have died, and then it gives way
+
+    def test_who_follows_too_slowly_is_dropped_and_costs_the_members_nothing(
+        self, reference, door, monkeypatch, caplog
+    ):
+        monkeypatch.setattr(catch_up, "KEPT_RESULTS", 1)
+        monkeypatch.setattr(catch_up, "KEPT_LEAST", 1)
+        send = state_sender._Feed._send
+
+        def slowly(self, item):
+            if item.is_state:
+                send(self, item)
+            else:
+                wait_until(lambda: self.closed)
+
+        monkeypatch.setattr(state_sender._Feed, "_send", slowly)
+        late = WorkerId("w2.1")
+        job = Job(["w0.1", "w1.1"], happened=joins(late, reluctant=True), door=door)
+        same(job.finish(but=late), reference)
+        assert f"event=follower-too-slow follower={late}" in caplog.text
+
+
+def forgetful(run, happened):
+    """Its passes depend on a number that a new worker does not have."""
+    model, passes = initial(nn.Linear(3, 2)), 0
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    run.prepare(model, optimizer)
+    for _ in run.epochs(EPOCHS):
+        for batch in run.batches(data(), BATCH):
+            for x, y in batch:
+                happened("pass", run)
+                passes += 1
+                F.mse_loss(model(x) * passes, y).backward()
+            happened("outer", run)
+            optimizer.step()
+            optimizer.zero_grad()

@@ -1,0 +1,116 @@
+"""Tests of reading and changing the variables and counters of running functions, without disturbing other threads."""
+
+import gc
+import io
+import itertools
+import sys
+
+import pytest
+from tqdm import tqdm
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker.internals import frame_variables
+
+total = 1
+
+
+def test_variables_are_those_of_the_function_its_callers_and_their_module():
+    def train():
+        count = 1
+        frame = sys._getframe()
+        found = frame_variables.find(frame, ["count", "best", "total", "nowhere"])
+        frame_variables.assign(frame, {name: value + 1 for name, value in found.items()})
+        return found, count
+
+    def main():
+        best = count = 5
+        found, trained = train()
+        return found, trained, best, count
+
+    assert main() == ({"count": 1, "best": 5, "total": 1}, 2, 6, 5)
+    assert total == 2
+
+
+def test_a_name_that_is_no_variable_is_refused():
+    def train():
+        later = None  # noqa: F841 - it need not have a value yet
+        frame_variables.check(sys._getframe(), ["later", "total"])
+        with pytest.raises(ConfigurationError, match="no variable coutn"):
+            frame_variables.check(sys._getframe(), ["coutn"])
+
+    train()
+
+
+def test_a_progress_bar_around_an_iterator_goes_on_from_another_number():
+    bar = tqdm(Source(), total=9, disable=False, file=io.StringIO())
+    steps = iter(bar)
+    next(steps)
+    next(steps)  # each one is counted as the fifth after the one before
+    steps.close()
+    assert (bar.initial, bar.n) == (8, 9)
+
+
+class Source:
+    """Its first item is one that others have counted as the fifth."""
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        frame_variables.shift_count(self, sys._getframe(1), 4)
+        return "x"
+
+
+def handed_on(items):
+    yield from items
+
+
+@pytest.mark.parametrize(
+    "around",
+    [
+        lambda items: enumerate(items),
+        lambda items: enumerate(handed_on(item for item in items)),
+        lambda items: handed_on(item for item in enumerate(items)),
+    ],
+)
+def test_the_enumerate_around_an_iterator_counts_on_from_another_number(around, monkeypatch):
+    monkeypatch.delattr(gc, "get_objects")  # it shows tuples that other threads are making, and breaks them
+    other = enumerate(itertools.repeat("y"))
+    assert next(around(Source())) == (4, "x")
+    assert next(other) == (0, "y")
+
+
+def with_hidden_variable(code, name):
+    """Return the code as Python 3.12 compiles it if a comprehension in it uses this name."""
+    if name in code.co_varnames:
+        return code
+    return code.replace(co_varnames=(*code.co_varnames, name), co_nlocals=code.co_nlocals + 1)
+
+
+def test_a_comprehension_in_a_module_does_not_hide_its_variable():
+    text = "count, other = 1, 2\n[count for count in ()]\nframes.assign(sys._getframe(), {'count': 5})"
+    script = {"frames": frame_variables, "sys": sys}
+    exec(with_hidden_variable(compile(text, "<script>", "exec"), "count"), script)
+    assert (script.get("count"), script.get("other")) == (5, 2)
+
+
+@pytest.mark.parametrize(
+    ("line", "is_own"),
+    [
+        ("global count; [count for count in ()]", False),
+        ("[count for count in ()]", False),
+        ("[lambda: 0 for other, count in () if [count for count in ()]]", False),
+        ("count = 1; [count for count in ()]", True),
+        ("count = sum([count for count in (1,)])", True),
+    ],
+)
+def test_a_comprehension_in_a_function_does_not_hide_a_global(line, is_own):
+    script = {"frames": frame_variables, "sys": sys, "count": 1}
+    exec(
+        f"def train():\n {line}\n found = frames.find(sys._getframe(), ['count'])\n"
+        f" frames.assign(sys._getframe(), {{'count': 5}})\n return found, eval('count')",
+        script,
+    )
+    script["train"].__code__ = with_hidden_variable(script["train"].__code__, "count")
+    assert script["train"]() == ({"count": 1}, 5)
+    assert script["count"] == (1 if is_own else 5)

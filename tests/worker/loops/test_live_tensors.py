@@ -1,0 +1,214 @@
+"""Joiners of a job whose model is mostly frozen, which receive only the tensors that their scripts have not built."""
+
+import asyncio
+import logging
+import re
+import socket
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from orch_core.network import tls
+from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.state.live_tensors import ContentChanged
+from orch_runtime.worker.state.state_difference import OwnTensors
+from orch_runtime.worker.view import state_sender
+from orch_runtime.worker.view.state_receiver import read_header, read_state
+from tests.worker.loops.threaded_job import (
+    BATCH,
+    EPOCHS,
+    Job,
+    alone,
+    data,
+    door,
+    initial,
+    is_asked,
+    joins,
+    same,
+    strategy,
+    wait_until,
+)
+from tests.worker.view.test_state_sender import snapshot
+
+__all__ = ["door", "strategy"]  # fixtures
+
+WIDTH = 64
+LAYER_BYTES = 4 * WIDTH * WIDTH
+
+
+def fine_tuning(run, happened):
+    """Has seven square layers, of which three change: one is unfrozen for a step, and two are written to by `.data`."""
+    layers = [nn.Linear(WIDTH, WIDTH, bias=False).requires_grad_(False) for _ in range(5)]
+    model = initial(nn.Sequential(nn.Linear(3, WIDTH), *layers, nn.Linear(WIDTH, 2)))
+    teacher = initial(nn.Sequential(*(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(2))))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    run.prepare(model, optimizer)
+    run.keep(teacher=teacher)
+    is_fast_forwarding = run._session.setting.worker.startswith("w2")
+    for _ in run.epochs(EPOCHS):
+        if is_fast_forwarding:  # after the state has arrived, and before it is installed
+            layers[0].weight.data.zero_()
+            teacher[0].weight.data.zero_()
+            is_fast_forwarding = False
+        for batch in run.batches(data(), BATCH):
+            for x, y in batch:
+                happened("pass", run)
+                F.mse_loss(model(x) / WIDTH**3, y).backward()
+            happened("outer", run)
+            optimizer.step()
+            optimizer.zero_grad()
+            layers[1].requires_grad_(run.step == 0)
+            layers[2].weight.data[0, 0] += 1
+            teacher[1].weight.data[0, 0] += 1
+
+
+@pytest.fixture(scope="module")
+def reference():
+    return alone(script=fine_tuning)
+
+
+def layers_received(caplog, event):
+    return [int(size) // LAYER_BYTES for size in re.findall(rf"event={event} .*bytes=(\d+)", caplog.text)]
+
+
+def test_a_joiner_that_catches_up_receives_only_what_has_changed(reference, door, caplog):
+    caplog.set_level(logging.INFO)
+    job = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=fine_tuning, door=door)
+    same(job.finish(), reference)
+    assert layers_received(caplog, "follows") == [3]
+
+
+def test_a_joiner_within_a_view_receives_only_what_has_changed(reference, caplog):
+    def happened(job, where, run):
+        if (where, run.step) == ("outer", 5):
+            job.add_and_wait("w2.1", late=True)
+
+    caplog.set_level(logging.INFO)
+    same(Job(["w0.1"], happened=happened, script=fine_tuning).finish(), reference)
+    assert layers_received(caplog, "state-received") == [3]
+
+
+def test_the_members_train_on_while_one_of_them_compares(reference, door, monkeypatch):
+    """The comparison never ends here."""
+    asked = []
+
+    def stall(self, packed, step):
+        asked.append(step)
+        self._receive(1)
+
+    monkeypatch.setattr(state_sender._Feed, "_lacking", stall)
+    join = joins("w2.1", reluctant=True)
+
+    def happened(job, where, run):
+        if run.step < 6:
+            join(job, where, run)
+
+    same(Job(["w0.1", "w1.1"], happened=happened, script=fine_tuning, door=door).finish(but="w2.1"), reference)
+    wait_until(lambda: asked)
+
+
+def test_a_comparison_that_fills_several_tls_records_works():
+    async def seal(*ends):
+        return await asyncio.gather(*(tls.seal(end, "0123456789abcdef" * 2, accepted=end is ends[0]) for end in ends))
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        ends = socket.create_connection(server.getsockname()), server.accept()[0]
+    for end in ends:
+        end.setblocking(False)
+    member, joiner = asyncio.run(seal(*reversed(ends)))
+    joiner.setblocking(True)
+    tensors, own = [torch.full((128,), float(value)) for value in range(600)], OwnTensors()
+    with joiner, closing(state_sender.StateSender()) as feeds, own.lent(tensors[1:]):
+        feeds.accept("w2.1", member, None)
+        feeds.begin(5, lambda: replace(snapshot(5), state=Blob({}, tensors)), None)
+        state, size = read_state(joiner, read_header(joiner), own)
+    assert size == tensors[0].nbytes
+    assert torch.equal(torch.stack(state.state.tensors), torch.stack(tensors))
+
+
+def frozen_base(run, happened, spoils=""):
+    """Has three frozen square layers. The worker `spoils` writes to one before its received state is installed."""
+    layers = [nn.Linear(WIDTH, WIDTH, bias=False).requires_grad_(False) for _ in range(3)]
+    model = initial(nn.Sequential(nn.Linear(3, WIDTH), *layers, nn.Linear(WIDTH, 2)))
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    run.prepare(model, optimizer)
+    for _ in run.epochs(EPOCHS):
+        if run._session.setting.worker == spoils:
+            layers[0].weight.data.zero_()
+        for batch in run.batches(data(), BATCH):
+            for x, y in batch:
+                happened("pass", run)
+                F.mse_loss(model(x) / WIDTH**2, y).backward()
+            happened("outer", run)
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def test_the_frozen_weights_of_a_large_model_are_neither_copied_nor_sent(door, caplog, monkeypatch):
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    caplog.set_level(logging.INFO)
+    job = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=frozen_base, door=door)
+    same(job.finish(), alone(script=frozen_base))
+    assert layers_received(caplog, "captured") == layers_received(caplog, "follows") == [0]
+
+
+def test_a_joiner_exits_if_its_script_changes_a_frozen_weight_of_which_it_has_no_copy(door, monkeypatch):
+    def happened(job, where, run):
+        if (where, run.step) == ("pass", 2):
+            job.follow("w2.1")
+        if (where, run.step) == ("pass", 4):
+            wait_until(lambda: job.workers["w2.1"].dead or any(map(is_asked, job.alive())))
+        if (where, run.step) == ("outer", 6):
+            wait_until(lambda: job.workers["w2.1"].dead)
+
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    job = Job(["w0.1", "w1.1"], happened=happened, script=partial(frozen_base, spoils="w2.1"), door=door)
+    same(job.finish(), alone(script=frozen_base))
+
+
+def transfer(feeds, joiner, members, own, before_sending=lambda: None):
+    """Send the frozen tensors `members` to a joiner that has built `own`, and return what it has received."""
+    header, lender = {"requires_grad": [False] * len(members)}, OwnTensors()
+    ends = socket.socketpair()
+    with ends[0], lender.lent(own):
+        feeds.accept(joiner, ends[1], None)
+        feeds.begin(5, lambda: replace(snapshot(5), state=Blob(header, members)), None)
+        before_sending()
+        return read_state(ends[0], read_header(ends[0]), lender)[0]
+
+
+def squares(*values):
+    return [torch.arange(1024.0).view(32, 32).t() * value for value in values]
+
+
+@pytest.mark.parametrize("own", [(1, 2), (1, 3)], ids=["hashed", "sent"])
+def test_a_members_change_of_a_frozen_weight_ends_the_transfer_and_the_next_one_has_copies(monkeypatch, own):
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    members = squares(1, 2)
+    with closing(state_sender.StateSender()) as feeds:
+        with pytest.raises(EOFError):
+            transfer(feeds, "w2.1", members, squares(*own), lambda: members[1].data[0, 0].add_(1))
+        members = squares(1, 2)
+        state = transfer(feeds, "w2.2", members, squares(*own), lambda: members[1].data[0, 0].add_(1))
+    assert not state.live.tensors
+    assert all(map(torch.equal, state.state.tensors, squares(1, 2)))
+
+
+def test_a_joiners_tensor_stays_in_place_only_for_the_same_position_in_the_state(monkeypatch):
+    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    own = squares(1, 2, 3, 4)
+    with closing(state_sender.StateSender()) as feeds:
+        state = transfer(feeds, "w2.1", squares(1, 3, 2, 5), own)
+    assert [*state.live.tensors] == [0]
+    for tensor in own[1:]:
+        tensor.zero_()
+    state.live.check(own)
+    with pytest.raises(ContentChanged):
+        state.live.check([own[0].clone(), *own[1:]])
+    assert all(map(torch.equal, state.state.tensors, squares(1, 3, 2, 5)))
+    assert state.state.tensors[0].data_ptr() == own[0].data_ptr()

@@ -1,0 +1,256 @@
+"""Tests of ``run.carry`` on one worker. Deaths and joins are covered in tests/integration."""
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.job import NEWEST
+from orch_runtime.worker.state.carried_values import CarriedValues, decode, encode
+
+SAMPLES, BATCH = 12, 4
+
+
+def data(samples=SAMPLES):
+    """Return a data set in which sample n has the value n."""
+    return TensorDataset(torch.arange(samples, dtype=torch.float32)[:, None])
+
+
+def train(run, body, *, epochs=1, samples=SAMPLES, outer=lambda: None, head=lambda: None):
+    """Run a training loop that calls `body` with the sample numbers of each pass, in order."""
+    weight = nn.Parameter(torch.ones(1))
+    run.prepare(weight, torch.optim.SGD([weight], lr=0.1))
+    for _ in run.epochs(epochs):
+        head()
+        for batch in run.batches(data(samples), BATCH, shuffle=False):
+            for (x,) in batch:
+                body([int(number) for number in x[:, 0]])
+                (weight * x).mean().backward()
+            outer()
+
+
+def test_with_one_shard_truncated_backpropagation_is_that_of_plain_pytorch(alone):
+    def network():
+        g = torch.Generator().manual_seed(3)
+        rnn, head = nn.LSTMCell(2, 5), nn.Linear(5, 1)
+        for parameter in (*rnn.parameters(), *head.parameters()):
+            parameter.data = torch.randn(parameter.shape, generator=g)
+        return rnn, head, torch.optim.SGD([*rnn.parameters(), *head.parameters()], lr=0.05)
+
+    x, y = torch.randn(40, 2), torch.randn(40, 1)
+    rnn, head, optimizer = network()
+    state = None
+    for _ in range(3):
+        for at in range(0, 40, 8):
+            state = rnn(x[at : at + 8], state)
+            (head(state[0]) - y[at : at + 8]).pow(2).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            state = tuple(part.detach() for part in state)
+    plain = [*rnn.parameters(), *head.parameters()]
+
+    run = alone(shards=1)
+    rnn, head, optimizer = network()
+    run.prepare(rnn, head, optimizer)
+    carried = run.carry(state=None)
+    for _ in run.epochs(3):
+        for batch in run.batches(TensorDataset(x, y), 8, shuffle=False):
+            for a, b in batch:
+                carried.state = rnn(a, carried.state)
+                (head(carried.state[0]) - b).pow(2).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    assert all(map(torch.equal, [*rnn.parameters(), *head.parameters()], plain))
+
+
+def test_each_shard_gets_what_its_own_last_pass_has_left_and_epochs_change_nothing(alone):
+    run, found = alone(shards=2), []
+    carried = run.carry(last=None)
+
+    def body(numbers):
+        found.append((carried.last, numbers[0]))
+        carried.last = numbers[-1]
+
+    train(run, body, epochs=2)
+    assert found == [
+        (None, 0),
+        (None, 2),
+        (1, 4),
+        (3, 6),
+        (5, 8),
+        (7, 10),
+        (9, 0),
+        (11, 2),
+        (1, 4),
+        (3, 6),
+        (5, 8),
+        (7, 10),
+    ]
+
+
+def test_what_is_set_between_passes_is_for_all_shards(alone):
+    run, found = alone(shards=2), []
+    carried = run.carry(count=0)
+
+    def head():
+        carried.count = 10 * run.epoch
+
+    def body(numbers):
+        found.append(carried.count)
+        carried.count += 1
+
+    train(run, body, epochs=2, samples=8, head=head)
+    assert found == [0, 0, 1, 1, 10, 10, 11, 11]
+
+
+def test_a_pass_may_change_what_it_gets_and_nothing_else_does(alone):
+    run, found = alone(shards=1), []
+    first = torch.zeros(2)
+    carried = run.carry(seen=[], total=first)
+
+    def body(numbers):
+        found.append((list(carried.seen), carried.total.tolist()))
+        carried.seen.append(numbers[0])
+        mine = carried.total
+        mine += 1
+        alias.append(mine)
+
+    def outer():
+        alias.pop().fill_(99)
+        first.fill_(98)
+
+    alias = []
+    train(run, body, outer=outer)
+    assert found == [([], [0, 0]), ([0], [1, 1]), ([0, 4], [2, 2])]
+
+
+def test_a_shard_that_the_last_batch_leaves_out_keeps_its_values(alone):
+    run, found = alone(shards=2), []
+    carried = run.carry(last=None)
+
+    def body(numbers):
+        found.append((carried.last, numbers))
+        carried.last = numbers[-1]
+
+    train(run, body, epochs=2, samples=5)
+    assert found[:3] == [(None, [0, 1]), (None, [2, 3]), (1, [4])]
+    assert found[3:] == [(4, [0, 1]), (3, [2, 3]), (1, [4])]
+
+
+def test_after_the_passes_one_can_read_what_each_shard_has(alone):
+    run = alone(shards=2)
+    carried = run.carry(seen=None)
+    read = []
+
+    def body(numbers):
+        carried.seen = numbers
+
+    train(run, body, outer=lambda: read.append([values["seen"] for values in carried]))
+    assert read == [[[0, 1], [2, 3]], [[4, 5], [6, 7]], [[8, 9], [10, 11]]]
+
+
+def test_new_shards_begin_anew(alone):
+    run, found = alone(shards=1, cuts=((2, 2),)), []
+    carried = run.carry(passes=0)
+
+    def body(numbers):
+        found.append(carried.passes)
+        carried.passes += 1
+
+    train(run, body, epochs=2)
+    assert found == [0, 1, 0, 0, 1, 1, 2, 2, 3, 3]
+
+
+def test_it_may_be_new_in_a_script_that_goes_on_from_a_checkpoint(alone, tmp_path):
+    train(alone(shards=3, checkpoint=str(tmp_path)), lambda numbers: None)
+    run, found = alone(shards=1, checkpoint=str(tmp_path), resume=(NEWEST,)), []
+    carried = run.carry(passes=0)
+
+    def body(numbers):
+        found.append(carried.passes)
+        carried.passes += 1
+
+    train(run, body, epochs=2)
+    assert found == [0, 0, 0, 1, 1, 1, 2, 2, 2]
+
+
+def test_an_evaluation_begins_anew_and_leaves_the_values_of_training(alone):
+    run, trained, evaluated = alone(shards=1), [], []
+    carried = run.carry(passes=0)
+
+    def body(numbers):
+        trained.append(carried.passes)
+        carried.passes += 1
+
+    def outer():
+        for _ in run.evaluate(data(), BATCH):
+            evaluated.append(carried.passes)
+            carried.passes += 1
+
+    train(run, body, outer=outer)
+    assert trained == [0, 1, 2]
+    assert evaluated == [0, 1, 2] * 3
+
+
+@pytest.mark.parametrize(
+    ("act", "error", "message"),
+    [
+        (lambda run, carried: carried.hidden, LoopError, "hidden was read outside of a pass"),
+        (lambda run, carried: carried.hiden, AttributeError, "not given hiden, only hidden"),
+        (lambda run, carried: setattr(carried, "state", 1), AttributeError, "not given state, only hidden"),
+        (
+            lambda run, carried: setattr(carried, "hidden", object()),
+            ConfigurationError,
+            r"carry\(hidden\) is a .*object",
+        ),
+        (lambda run, carried: run.carry(hidden=1), ConfigurationError, "twice"),
+        (lambda run, carried: run.carry(), ConfigurationError, "given nothing"),
+    ],
+)
+def test_misuse_is_said_in_a_sentence(alone, act, error, message):
+    run = alone()
+    with pytest.raises(error, match=message):
+        act(run, run.carry(hidden=None))
+
+
+def test_it_has_to_be_named_before_the_loops(alone):
+    run = alone()
+    with pytest.raises(LoopError, match=r"run.carry\(\) after run.epochs\(\) has begun"):
+        train(run, lambda numbers: run.carry(late=0))
+
+
+def test_values_travel_as_they_are():
+    values = {
+        "state": (
+            torch.randn(2, 3),
+            torch.randn(0, 3),
+            torch.tensor(1.5, dtype=torch.bfloat16),
+            torch.ones(2, dtype=torch.complex128),
+        ),
+        "seen": {"a": [1, None, "b"], 3: float("inf")},
+        "flags": torch.randn(4, 6).T > 0,
+    }
+    found = decode(encode(values))
+    assert found.keys() == values.keys()
+    assert all(map(torch.equal, found["state"], values["state"]))
+    assert found["seen"] == values["seen"]
+    assert torch.equal(found["flags"], values["flags"])
+
+
+def test_a_dtype_that_safetensors_lacks_travels_too():
+    hidden = torch.tensor([1 + 2j], dtype=torch.complex128)
+    assert decode(encode({"hidden": hidden}))["hidden"].equal(hidden)
+
+
+@pytest.mark.parametrize(("holds_results", "read"), [(True, ["of 0", "of 1"]), (False, [None] * 3)])
+def test_only_the_results_of_an_adapter_outlive_a_new_shard_count(holds_results, read):
+    values = CarriedValues(lambda: torch.device("cpu"))
+    values.add({"outcomes": None})
+    values.holds_results = holds_results
+    values.cut(2)
+    values.apply([encode({"outcomes": f"of {shard}"}) for shard in range(2)])
+    values.cut(3)
+    assert [shard["outcomes"] for shard in values.by_shard] == read
+    values.set("outcomes", None)
+    assert len(values.by_shard) == 3

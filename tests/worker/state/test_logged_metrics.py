@@ -1,0 +1,74 @@
+"""Tests of the values by which checkpoints are compared, and of when a value triggers a checkpoint."""
+
+import math
+
+from orch_runtime.protocol.keep_best import Metric
+from orch_runtime.worker.checkpoint.logged_metrics import STEPS, LoggedMetrics
+
+ACCURACY = Metric.of("accuracy")
+
+
+def after(steps, metric=ACCURACY, first=0):
+    """Return the logged metrics of a worker that has seen the given steps."""
+    measures = LoggedMetrics(metric)
+    for number in range(first, first + steps):
+        measures.step(number, {"loss": float(number)})
+    return measures
+
+
+def test_an_evaluation_is_worth_a_checkpoint_if_the_best_one_is_chosen_by_it():
+    measures = after(3)
+    measures.evaluate({"precision": 0.5})
+    assert not measures.waits
+    measures.evaluate({"accuracy": 0.75})
+    assert measures.waits
+    assert measures.take()["measured"] == {"precision": 0.5, "accuracy": 0.75}
+    assert not measures.waits
+
+
+def test_a_value_waits_for_the_next_checkpoint_and_others_are_forgotten_with_the_next_step():
+    measures, other = after(3), after(3)
+    measures.evaluate({"accuracy": 0.75})
+    other.evaluate({"precision": 0.5})
+    for each in (measures, other):
+        each.step(3, {"loss": 1.0})
+    assert measures.take()["measured"] == {"accuracy": 0.75}
+    assert other.take()["measured"] == {}
+
+
+def test_what_the_outer_body_says_in_each_step_goes_along_and_orders_nothing():
+    measures = LoggedMetrics(ACCURACY)
+    for step in range(5):
+        measures.step(step, {})
+        measures.say({"accuracy": step / 10})
+        assert measures.waits == (step == 0)
+        assert measures.take()["measured"] == {"accuracy": step / 10}
+    for step in range(5, 7):
+        measures.step(step, {})
+    measures.say({"accuracy": 0.9})
+    assert measures.waits, "it has become rare"
+
+
+def test_where_a_value_comes_between_epochs_it_will_again():
+    measures = after(3)
+    measures.say({"lr": 0.1, "accuracy": 0.5}, after_loop=True)
+    for step in range(3, 6):
+        measures.step(step, {})
+        measures.say({"lr": 0.1})
+        assert measures.after_epochs
+    measures.say({"accuracy": 0.5})
+    assert not measures.after_epochs
+
+
+def test_passes_count_with_their_mean_over_the_newest_steps_as_far_as_they_are_known():
+    assert after(3).take()["logged"] == {"loss": 1.0}
+    assert after(STEPS + 10).take()["logged"] == {"loss": 10 + (STEPS - 1) / 2}
+    assert after(3, first=500).take()["logged"] == {}, "one lucky batch is not the best"
+
+
+def test_since_when_a_value_is_not_finite():
+    measures = LoggedMetrics()
+    for step, loss in enumerate([1.0, math.inf, 1.0, math.nan, math.nan]):
+        measures.step(step, {"loss": loss, "accuracy": 0.5})
+    taken = measures.take()
+    assert (taken["lost"], taken["logged"]) == ({"loss": 3}, {"accuracy": 0.5})
