@@ -154,10 +154,10 @@ class Plugins:
     def make_dashboard(
         self, name: str, job: JobSpec, folder: Path, port: int, host: str = "127.0.0.1", url: str = ""
     ) -> Dashboard | None:
-        made = self._call(
+        created = self._call(
             "dashboard", name, "orch_make_dashboard", job=job, folder=folder, port=port, host=host, url=url
         )
-        return cast("Dashboard | None", made)
+        return cast("Dashboard | None", created)
 
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
@@ -168,9 +168,9 @@ class Plugins:
 
     def call_mode(self, mode: str, hook: str, **arguments: Any) -> Any:
         """Return what a hook of the command plugin `mode` creates for its jobs. Raises PluginError."""
-        if (made := self._call("command", mode, hook, **arguments)) is None:
+        if (created := self._call("command", mode, hook, **arguments)) is None:
             raise PluginError(f"{self.find('command', mode)} cannot run jobs: its {hook} returned None")
-        return made
+        return created
 
     def make_panel(self, name: str, jobs: Sequence[Any]) -> object:
         """Return the content of a plugin's tab for the selected `jobs`. Raises OrchError."""
@@ -247,10 +247,10 @@ class Plugins:
             raise PluginError(f"{plugin} does not implement {FACTORIES[plugin.kind]}: the @hookimpl is missing")
 
     def _make(self, kind: str, name: str, /, **arguments: Any) -> Any:
-        made = self._call(kind, name, FACTORIES[kind], **arguments)
-        if made is None:
+        created = self._call(kind, name, FACTORIES[kind], **arguments)
+        if created is None:
             raise PluginError(f"{self.find(kind, name)} made nothing: its {FACTORIES[kind]} returned None")
-        return made
+        return created
 
     def _call(self, kind: str, name: str, hook: str, /, **arguments: Any) -> Any:
         module = self.load(kind, name)

@@ -29,9 +29,8 @@ from typing import NamedTuple, Protocol
 
 from opentelemetry import _logs, metrics, trace
 
-from orch_core import (
-    telemetry_sampling,
-)
+from orch_core import cgroups as cgroups  # for exporters
+from orch_core import telemetry_sampling
 from orch_core.contracts.ids import WorkerId
 
 sampling = telemetry_sampling  # for exporters

@@ -547,22 +547,22 @@ class ClusterState:
     @property
     def filled(self) -> tuple[Slot, ...]:
         """The slots that have a live worker or will get one, excluding those vacated for good."""
-        seats = self.seat_set
-        return tuple(slot for slot in self.places if slot.state is not IncarnationState.GONE or slot.id in seats)
+        wanted_slots = self.wanted_slot_set
+        return tuple(slot for slot in self.places if slot.state is not IncarnationState.GONE or slot.id in wanted_slots)
 
     @property
-    def seats(self) -> tuple[SlotId, ...]:
+    def wanted_slots(self) -> tuple[SlotId, ...]:
         """The ids of the slots that should be filled, including servers."""
-        return _seats(self.wanted, self.job.servers, self.drained)
+        return _wanted_slots(self.wanted, self.job.servers, self.drained)
 
     @cached_property
-    def seat_set(self) -> frozenset[SlotId]:
-        return frozenset(self.seats)
+    def wanted_slot_set(self) -> frozenset[SlotId]:
+        return frozenset(self.wanted_slots)
 
     @property
-    def worker_seats(self) -> tuple[SlotId, ...]:
+    def worker_slots(self) -> tuple[SlotId, ...]:
         """The ids of the worker slots that should be filled: the lowest `wanted` ones that are not drained."""
-        return _seats(self.wanted, 0, self.drained)
+        return _wanted_slots(self.wanted, 0, self.drained)
 
     @cached_property
     def _draining_set(self) -> frozenset[WorkerId]:
@@ -570,11 +570,11 @@ class ClusterState:
 
     def sends_away(self, worker: WorkerId) -> bool:
         """Return whether `worker` must leave, because it is being drained or its slot is no longer wanted."""
-        return worker in self._draining_set or slot_and_incarnation(worker)[0] not in self.seat_set
+        return worker in self._draining_set or slot_and_incarnation(worker)[0] not in self.wanted_slot_set
 
 
 @lru_cache(16)
-def _seats(workers: int, servers: int, drained: tuple[SlotId, ...]) -> tuple[SlotId, ...]:
+def _wanted_slots(workers: int, servers: int, drained: tuple[SlotId, ...]) -> tuple[SlotId, ...]:
     empty = {*drained}
     lowest = [slot for i in range(workers + len(drained)) if (slot := SlotId(f"w{i}")) not in empty][:workers]
     return (*lowest, *(slot for i in range(servers) if (slot := SlotId(f"s{i}")) not in empty))

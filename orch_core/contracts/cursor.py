@@ -42,13 +42,13 @@ class Cursor:
     offset: int = 0  # samples of the epoch before this batch
     size: int = 0  # samples in the batch; 0 if unknown, see the runtime's `worker/resume/partial_epoch.py`
 
-    def made(self, step: Step) -> GlobalStep:
+    def global_step(self, step: Step) -> GlobalStep:
         """Convert the number of the protocol step at this cursor to the number of training steps before it."""
         return GlobalStep(step - self.evaluations)
 
-    def step(self, made: int) -> Step:
-        """Convert a global step at this cursor to its protocol step; the inverse of :meth:`made`."""
-        return Step(made + self.evaluations)
+    def step(self, global_step: int) -> Step:
+        """Convert a global step at this cursor to its protocol step; the inverse of :meth:`global_step`."""
+        return Step(global_step + self.evaluations)
 
     @property
     def kind(self) -> ExchangeKind:
@@ -153,7 +153,7 @@ def parse_reshardings(text: str) -> Reshardings:
 
 def planned_resharding(cuts: Reshardings, cursor: Cursor, step: Step, number: int) -> Resharding | None:
     """Return the successor of resharding `number` that `cuts` plan after protocol step `step` at `cursor`, if any."""
-    shards = dict(cuts).get(cursor.made(step) + (cursor.kind is ExchangeKind.STEP))
+    shards = dict(cuts).get(cursor.global_step(step) + (cursor.kind is ExchangeKind.STEP))
     return None if shards is None else Resharding(number + 1, shards)
 
 

@@ -16,7 +16,7 @@ SlotId = NewType("SlotId", str)
 WorkerId = NewType("WorkerId", str)
 
 Step = NewType("Step", int)  # a protocol step, from 0: any joint exchange, including evaluations and updates
-GlobalStep = NewType("GlobalStep", int)  # training steps as users count them: see `Cursor.made`
+GlobalStep = NewType("GlobalStep", int)  # training steps as users count them: see `Cursor.global_step`
 Shard = NewType("Shard", int)  # the index of a micro-batch within the global batch, from 0
 ViewNumber = NewType("ViewNumber", int)  # from 1, only grows
 Term = NewType("Term", int)  # Raft's, or whatever fences the writer of another backend
@@ -31,9 +31,9 @@ _IDS_CACHED = 16_384  # far more than a job has at a time: a scan of all would e
 _LAST = 1_000_000  # servers come after all other workers
 
 
-def worker_id(place: SlotId, life: int) -> WorkerId:
+def worker_id(slot: SlotId, incarnation: int) -> WorkerId:
     """Return the id of an incarnation of a slot, for example ``worker_id("w2", 3) == "w2.3"``."""
-    return WorkerId(f"{place}.{life}")
+    return WorkerId(f"{slot}.{incarnation}")
 
 
 @functools.lru_cache(_IDS_CACHED)
@@ -73,8 +73,8 @@ def workers_in(workers: Iterable[WorkerId]) -> int:
 @functools.lru_cache(_IDS_CACHED)
 def worker_order(worker: WorkerId) -> tuple[int, int]:
     """Return a key that sorts worker ids by slot number, then incarnation, with servers last."""
-    place, life = slot_and_incarnation(worker)
-    return int(place[1:]) + _LAST * is_server(place), life
+    slot, incarnation = slot_and_incarnation(worker)
+    return int(slot[1:]) + _LAST * is_server(slot), incarnation
 
 
 # Former names, which released plugins import.

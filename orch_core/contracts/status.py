@@ -92,10 +92,10 @@ class WorkerStatus:
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
 
     @property
-    def made(self) -> GlobalStep:
+    def global_step(self) -> GlobalStep:
         """The number of global steps that the worker has completed, as far as its status shows."""
         step = Step(0 if self.applied is None else self.applied + 1)
-        return GlobalStep(step) if self.cursor is None else self.cursor.made(step)
+        return GlobalStep(step) if self.cursor is None else self.cursor.global_step(step)
 
 
 class ProcessState(StrEnum):

@@ -91,7 +91,10 @@ def test_stop_of_a_job_that_is_over_says_so(orch, tmp_path, monkeypatch):
 
 
 def test_the_agent_and_its_command_never_load_torch(tmp_path):
-    modules = "orch_runtime.agent.agent, orch_runtime.cli.commands.run, orch_runtime.cli.output.display, orch_runtime.cli.commands.status"
+    modules = ", ".join(
+        f"orch_runtime.{name}"
+        for name in ("agent.agent", "cli.commands.run", "cli.output.display", "cli.commands.status")
+    )
     program = f"import sys, {modules}\nsys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     told = subprocess.run([sys.executable, "-c", program], check=False)
     assert told.returncode == 0

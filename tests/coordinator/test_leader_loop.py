@@ -280,7 +280,7 @@ def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> 
                 count = len(looked)
                 stage.now += leader_state.PENDING_S
                 await until(lambda count=count: len(looked) > count)
-            assert looked[-1] >= 4 * leader_state.PENDING_S  # small steps, so that the judge's clock keeps up
+            assert looked[-1] >= 4 * leader_state.PENDING_S  # small steps, so that the leader's clock keeps up
 
     asyncio.run(scenario())
 

@@ -46,28 +46,28 @@ def refused(cluster_state, name, **args):
 
 def test_scaled_down_the_highest_places_leave():
     cluster_state = scaled(job("w0.1", "w1.2", "w2.1"), 1)
-    assert cluster_state.seats == ("w0",)
+    assert cluster_state.wanted_slots == ("w0",)
     assert cluster_state.draining == ("w1.2", "w2.1")
     assert cluster_state.events[-1].text == "scaled from 3 to 1"
 
 
 def test_scaled_up_the_lowest_empty_places_are_wanted():
-    assert scaled(job("w0.1"), 4).seats == ("w0", "w1", "w2", "w3")
+    assert scaled(job("w0.1"), 4).wanted_slots == ("w0", "w1", "w2", "w3")
 
 
 def test_who_was_told_to_leave_leaves_even_if_its_place_is_wanted_again():
     cluster_state = scaled(job("w0.1", "w1.1"), 1, 2)
-    assert cluster_state.seats == ("w0", "w1")
+    assert cluster_state.wanted_slots == ("w0", "w1")
     assert cluster_state.sends_away("w1.1")
     assert not cluster_state.sends_away("w1.2")
 
 
 def test_a_drained_place_stays_empty_until_more_workers_are_wanted():
     cluster_state = asked(job("w0.1", "w1.1", "w2.1"), "drain", worker="w1.1")
-    assert (cluster_state.wanted, cluster_state.seats, cluster_state.draining) == (2, ("w0", "w2"), ("w1.1",))
-    assert scaled(cluster_state, 1).seats == ("w0",)
-    assert scaled(cluster_state, 3).seats == ("w0", "w1", "w2")
-    assert scaled(cluster_state, 1, 2).seats == ("w0", "w1")
+    assert (cluster_state.wanted, cluster_state.wanted_slots, cluster_state.draining) == (2, ("w0", "w2"), ("w1.1",))
+    assert scaled(cluster_state, 1).wanted_slots == ("w0",)
+    assert scaled(cluster_state, 3).wanted_slots == ("w0", "w1", "w2")
+    assert scaled(cluster_state, 1, 2).wanted_slots == ("w0", "w1")
 
 
 def test_who_has_left_for_good_is_not_shown_and_who_is_replaced_has_no_pid():
@@ -81,7 +81,7 @@ def test_who_has_left_for_good_is_not_shown_and_who_is_replaced_has_no_pid():
 
 def test_a_worker_that_is_replaced_leaves_its_place_wanted():
     cluster_state = asked(job("w0.1", "w1.1"), "drain", worker="w1.1", replace="yes")
-    assert (cluster_state.wanted, cluster_state.seats, cluster_state.draining) == (2, ("w0", "w1"), ("w1.1",))
+    assert (cluster_state.wanted, cluster_state.wanted_slots, cluster_state.draining) == (2, ("w0", "w1"), ("w1.1",))
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,11 @@ def test_a_number_out_of_bounds_is_refused(number, words):
 
 def test_the_main_worker_is_replaced_when_it_is_drained_and_the_highest_place_is_emptied():
     cluster_state = asked(job("w0.1", "w1.1", "w2.1"), "drain", worker="w0")
-    assert (cluster_state.wanted, cluster_state.seats, cluster_state.draining) == (2, ("w0", "w1"), ("w0.1", "w2.1"))
+    assert (cluster_state.wanted, cluster_state.wanted_slots, cluster_state.draining) == (
+        2,
+        ("w0", "w1"),
+        ("w0.1", "w2.1"),
+    )
     assert "w2 is removed instead" in cluster_state.events[-1].text
 
 

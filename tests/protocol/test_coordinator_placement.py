@@ -260,7 +260,7 @@ def test_random_faults_keep_every_promise(schedule, seeds):
 
 
 PLACEMENT = "leader.coordinator_placement"
-CHANGES = f"{PLACEMENT}.Placement.changes"
+CHANGES = f"{PLACEMENT}.CoordinatorPlacement.changes"
 FAULTS = [  # the function, a piece of its source, the replacement, the scenario and the promise that it then breaks
     (CHANGES, "_removal(replica, lost[replica.id])", "without(cluster_state, replica)", "a_host_that_has", "a voter"),
     (CHANGES, "(len(healthy) + len(free) - 1) | 1", "len(healthy) + len(free)", "two_machines", "one voter"),
@@ -269,11 +269,23 @@ FAULTS = [  # the function, a piece of its source, the replacement, the scenario
     (CHANGES, ">= EVEN_S", "< 0", "all_replacements", "not settled"),
     (CHANGES, "self._avoid(replica, observed, now)", "pass", "the_third_machine", "again and again"),
     (CHANGES, "lost |= _sharing", "_sharing", "the_submitting_host_returns", "not settled"),
-    (f"{PLACEMENT}.Placement._avoid", " or _why_given_up(replica, heard.status)", "", "a_host_that_has", "not settled"),
-    (f"{PLACEMENT}.Placement._avoid", "heard.phase_since", "-CATCH_UP_S", "the_leaders_host", "not settled"),
-    (f"{PLACEMENT}.Placement._listed", " + len(new)", "", "a_job_outlives", "reused"),
-    (f"{PLACEMENT}.Placement._free_agents", "host_of(status.ports[0]) not in taken and", "", "two_machines", "share"),
-    (f"{PLACEMENT}.Placement._promotions", "now - LOST_S", "0.0", "a_learner_waits", "not settled"),
+    (
+        f"{PLACEMENT}.CoordinatorPlacement._avoid",
+        " or _why_given_up(replica, heard.status)",
+        "",
+        "a_host_that_has",
+        "not settled",
+    ),
+    (f"{PLACEMENT}.CoordinatorPlacement._avoid", "heard.phase_since", "-CATCH_UP_S", "the_leaders_host", "not settled"),
+    (f"{PLACEMENT}.CoordinatorPlacement._listed", " + len(new)", "", "a_job_outlives", "reused"),
+    (
+        f"{PLACEMENT}.CoordinatorPlacement._free_agents",
+        "host_of(status.ports[0]) not in taken and",
+        "",
+        "two_machines",
+        "share",
+    ),
+    (f"{PLACEMENT}.CoordinatorPlacement._promotions", "now - LOST_S", "0.0", "a_learner_waits", "not settled"),
     (f"{PLACEMENT}._why_given_up", '"its agent has restarted"', '""', "the_agent_of_a_learner", "not settled"),
     ("leader.fleet_manager_choice.choose", " and not status.cannot_launch", "", "the_fleet_goes", "cannot launch"),
     ("leader.fleet_manager_choice.choose", "current not in observed.agents", "False", "an_election", "has changed"),

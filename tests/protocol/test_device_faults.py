@@ -101,12 +101,12 @@ def test_an_offer_shrinks_to_the_room_and_keeps_the_slots_in_use():
 
 
 @pytest.mark.parametrize(
-    ("gone", "seats", "draining"), [("w1", ("w0", "w2", "w3"), ()), ("w0", ("w0", "w1", "w2"), ("w3.1",))]
+    ("gone", "wanted_slots", "draining"), [("w1", ("w0", "w2", "w3"), ()), ("w0", ("w0", "w1", "w2"), ("w3.1",))]
 )
-def test_a_job_on_one_host_gives_up_a_slot_but_never_the_main_one(gone, seats, draining):
+def test_a_job_on_one_host_gives_up_a_slot_but_never_the_main_one(gone, wanted_slots, draining):
     heard = observed(agent(out_of_service=(OUT,), room=3))
     new = device_faults.respond(job(gone), heard, 0.0, 0.0)
-    assert (new.seats, new.draining, new.cut, new.out_of_service) == (seats, draining, None, (OUT,))
+    assert (new.wanted_slots, new.draining, new.cut, new.out_of_service) == (wanted_slots, draining, None, (OUT,))
     assert [event.kind for event in new.events] == ["device", "drain"]
     assert device_faults.respond(new, heard, 0.0, 0.0) == new
     assert device_faults.respond(new, observed(), 0.0, 0.0) == new  # a new leader
@@ -114,7 +114,7 @@ def test_a_job_on_one_host_gives_up_a_slot_but_never_the_main_one(gone, seats, d
 
 def test_no_healthy_worker_leaves_for_one_whose_death_is_reported_together_with_its_device():
     new = device_faults.respond(job(dead=("w1.1",)), observed(agent(out_of_service=(OUT,), room=3)), 0.0, 0.0)
-    assert new.seats == ("w0", "w2", "w3")
+    assert new.wanted_slots == ("w0", "w2", "w3")
 
 
 @pytest.mark.parametrize(("room", "text"), [(0, "no device is left"), (2, "only 2 of --min-workers 3")])

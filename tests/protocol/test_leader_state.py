@@ -5,10 +5,10 @@ from orch_runtime.protocol.leader.leader_state import LeaderClock
 
 def test_a_stalled_judge_advances_its_clock_by_a_tenth_of_a_second() -> None:
     now = [10.0]
-    judge = LeaderClock(lambda: now[0])
+    leader_state = LeaderClock(lambda: now[0])
     now[0] += 0.03
-    assert judge.wake() == pytest.approx(0.03)
+    assert leader_state.wake() == pytest.approx(0.03)
     now[0] += 3600.0
-    assert judge.wake() == pytest.approx(0.13)
+    assert leader_state.wake() == pytest.approx(0.13)
     now[0] -= 1.0  # a clock that goes back does not take the judge with it
-    assert judge.wake() == pytest.approx(0.13)
+    assert leader_state.wake() == pytest.approx(0.13)

@@ -98,11 +98,11 @@ def test_a_barrier_part_shows_what_only_another_rank_knows():
 
 
 def test_the_data_checksum_covers_all_slices():
-    def taste(*checksums):
-        return merged([BarrierPart(0, (0,), taste=one) for one in checksums]).taste
+    def data_checksum(*checksums):
+        return merged([BarrierPart(0, (0,), data_checksum=one) for one in checksums]).data_checksum
 
-    assert (taste(7), taste(7, 0)) == (7, 0)
-    assert len({0, taste(7, 8), taste(7, 9)}) == 3
+    assert (data_checksum(7), data_checksum(7, 0)) == (7, 0)
+    assert len({0, data_checksum(7, 8), data_checksum(7, 9)}) == 3
 
 
 def test_results_that_rank_0_has_not_accepted_take_no_room_in_the_next_attempt():

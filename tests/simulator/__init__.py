@@ -1,7 +1,7 @@
 """The simulator: runs the real protocol code in virtual time, with random faults that all follow from one seed.
 
 ``Simulation(seed).run()`` runs one random job; ``python -m tests.simulator --seeds N`` many. What is real:
-`Member`, `Stepper`, `cluster.decide`, `children.reconcile`, `deal`, `feeding`, the judge's clock. What is modelled:
+`Member`, `Stepper`, `cluster.decide`, `children.reconcile`, `deal`, `feeding`, the leader's clock. What is modelled:
 processes, links, the script's thread, and consensus, which is replaced by its guarantees.
 """
 

@@ -397,7 +397,7 @@ class Checks:
     def _may_fail(self, cluster_state: ClusterState) -> bool:
         """Return whether a store is silent, or the worker in the only slot has fallen back and can save nothing."""
         is_stranded = cluster_state.failure is not None and cluster_state.failure.message == STRANDED
-        if is_stranded and len(cluster_state.seats) == 1 and not self.simulation.swarm.save_every_s:
+        if is_stranded and len(cluster_state.wanted_slots) == 1 and not self.simulation.swarm.save_every_s:
             return True
         return not all(store.answers for store in self.simulation.stores.values())
 

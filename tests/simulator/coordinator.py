@@ -134,7 +134,7 @@ class Coordinator(Process):
 
     @property
     def cluster_state(self) -> ClusterState | None:
-        return self._judge.cluster_state
+        return self._leader_state.cluster_state
 
     @property
     def leads(self) -> bool:
@@ -146,7 +146,7 @@ class Coordinator(Process):
 
     def heard(self, worker: WorkerId) -> WorkerStatus | None:
         """Its newest status, as far as this leader knows."""
-        return self._judge.observed.status(worker)
+        return self._leader_state.observed.status(worker)
 
     # leadership
 
@@ -189,7 +189,7 @@ class Coordinator(Process):
             return
         self.point("end-committed" if _ends(self.cluster_state, cluster_state) else "committed")
         self._in_flight = False
-        self._judge.committed(cluster_state)
+        self._leader_state.committed(cluster_state)
         for connection in list(self.clients.values()):
             connection.send(self, cluster_state)
         self._hinted = True
@@ -207,9 +207,9 @@ class Coordinator(Process):
             self.clients[name] = connection
             connection.send(self, self.cluster_state)
         if isinstance(payload, ClusterState):
-            self._judge.remind(name, payload)
+            self._leader_state.remind(name, payload)
         else:
-            self._judge.post(payload)
+            self._leader_state.post(payload)
         self._hint()
 
     def command(self, name: str, **args: str) -> None:
@@ -227,7 +227,7 @@ class Coordinator(Process):
 
     def _begin(self) -> None:
         """Forget what was heard: it belongs to one term as a leader."""
-        self._judge = LeaderState(lambda: self.world.now, next_cluster_state.decide, alone=self._is_alone)
+        self._leader_state = LeaderState(lambda: self.world.now, next_cluster_state.decide, alone=self._is_alone)
         self._commands: list[tuple[str, dict[str, str]]] = []
         self._in_flight = self._hinted = False
         self._timer = 0
@@ -245,13 +245,13 @@ class Coordinator(Process):
     def _look(self, timer: int) -> None:
         if timer != self._timer or self._in_flight or not self.leads:
             return
-        self._judge.hear()
-        hinted, self._hinted = self._hinted or self._judge.is_due, False
-        cluster_state = self._judge.recall(self.world.now, self._name())
-        if cluster_state is None and hinted and not self._judge.listens():
-            cluster_state = self._obey() or self._judge.decide(self.world.now)
+        self._leader_state.hear()
+        hinted, self._hinted = self._hinted or self._leader_state.is_due, False
+        cluster_state = self._leader_state.recall(self.world.now, self._name())
+        if cluster_state is None and hinted and not self._leader_state.listens():
+            cluster_state = self._obey() or self._leader_state.decide(self.world.now)
         if cluster_state is None:
-            self._look_after(self._judge.wait_s)
+            self._look_after(self._leader_state.wait_s)
         else:
             self._commit(cluster_state)
 

@@ -40,4 +40,4 @@ class Course:
 
     def number(self, step: int) -> GlobalStep:
         """As the script counts."""
-        return self.cursor(step).made(Step(step))
+        return self.cursor(step).global_step(Step(step))

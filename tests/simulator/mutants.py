@@ -192,7 +192,7 @@ last-formed-evicted: if only silent formed members are left, they stay
 last-holder-leaves: the last member with the state cannot leave
     leader.views._removals: status.leaving and others => status.leaving
 leavers-by-age: if all members leave, the first to go is one whose replacement the others wait for
-    leader.views._has_successor: in cluster_state.seat_set => is None
+    leader.views._has_successor: in cluster_state.wanted_slot_set => is None
 leaver-gone-at-once: a leaving worker exits when the view without it is formed
     worker.member.Member._leave_if_free: if self._formed < self._left_out.number: => if False:
 formed-without-a-word: a view is formed only when a member has reported in it that it holds the state
@@ -206,8 +206,8 @@ unheard-parted-from-who-came-back: after a leaving worker returns, no member is 
 overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
     worker.view_plan.stand: for w in late if w in rest) => for w in ())
 drained-place-filled: a drained slot stays empty
-    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.seat_set => False
-    leader.commands.with_slots: drained=drained => drained=()
+    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.wanted_slot_set =>
+    False leader.commands.with_slots: drained=drained => drained=()
 last-place-kept: a leaving member does not keep a waiting worker out of the view
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
 formed-on-arrival: a view is formed when each member holds the state
@@ -227,7 +227,7 @@ silence-is-death: only an agent's report makes a death certain
 new-leader-evicts-at-once: a new leader waits one full period first
     leader.failure_detector._last_status_at: max(heard.at, observed.leading_since) if heard else observed.leading_since
         => heard.at if heard else float('-inf')
-stalled-judge-accuses: the judge's clock advances by at most 100 ms per wake-up
+stalled-leader-accuses: the leader's clock advances by at most 100 ms per wake-up
     leader.leader_state.LeaderClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
@@ -242,8 +242,8 @@ first-word-on-a-link-counts: a broken view is replaced only once it is clear tha
 lost-steps-unsaid: lost steps are counted
     leader.views.form: lost_steps=cluster_state.lost_steps + lost => lost_steps=cluster_state.lost_steps
 lost-steps-said-twice: lost steps are counted only once
-    leader.views.form: lost, stands = max(0, stands.made - begins.made), begins
-        => lost = max(0, stands.made - begins.made)
+    leader.views.form: lost, stands = max(0, stands.global_step - begins.global_step), begins
+        => lost = max(0, stands.global_step - begins.global_step)
 number-used-twice: one view per number
     leader.views.install: _next_number(cluster_state) => cluster_state.view.number if cluster_state.view else 1
 

@@ -232,7 +232,7 @@ class Worker(Client):
     def _done(self) -> Finished:
         script = self.script
         cursor = self.simulation.course.cursor(script.steps.next_step)
-        steps, digest = cursor.made(script.steps.next_step), str(script.state)
+        steps, digest = cursor.global_step(script.steps.next_step), str(script.state)
         return Finished(steps, digest, digest, {}, TRAINING, cursor=cursor)
 
     def receive(self, connection: Connection, payload: Any) -> None:

@@ -82,4 +82,4 @@ def store_of(job: LiveJob, place: str) -> CheckpointStore:
 def newest(store: CheckpointStore) -> int:
     """Return the step of the newest checkpoint, or 0. Every checkpoint is loaded, to verify that it is intact."""
     snapshots = [load(store, name).snapshot for name in manifests.found(store)]
-    return max((snapshot.made for snapshot in snapshots), default=0)
+    return max((snapshot.global_step for snapshot in snapshots), default=0)

@@ -22,10 +22,10 @@ from orch_runtime.api.training import (
     StreamLoader,
     checksum,
     cut,
+    data_checksum,
     moved,
     seed_of,
     seed_sample,
-    taste,
 )
 
 _SEEDS_BY_RANK = ("seed_worker", "pl_worker_init_function")  # of transformers and Lightning; orch seeds by sample
@@ -147,7 +147,7 @@ class IndexedMicroBatches(MicroBatches, Loader):
         finally:
             generators.put_back()
 
-    def tastes(self, start: int, shards: int, shard: Shard) -> set[int]:
+    def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
         """Load a shard of an earlier batch again, and return the checksums that it may have had then.
 
         How that batch was divided among the shards is no longer known, so every possible division is tried.
@@ -156,9 +156,9 @@ class IndexedMicroBatches(MicroBatches, Loader):
         divisions = [Division.NONE, Division.WHOLE, *([Division.SPLIT] if len(sizes) < shards else [])]
         for division in divisions:
             self.load(self._task(start, shard, divide(sizes, shards, division)[shard]))
-            found.add(self.taste)
+            found.add(self.data_checksum)
         uncollated = self.samples(start, cut(sum(sizes), shards, self.order.usual)[1])  # as at commit 566e0ff
-        return {*found, taste(uncollated)}
+        return {*found, data_checksum(uncollated)}
 
 
 class StreamMicroBatches(MicroBatches, StreamLoader):
@@ -252,17 +252,17 @@ def make_loader(
     **order_options: Any,
 ) -> IndexedMicroBatches | StreamMicroBatches:
     """Return orch's loader for a script's training data. See :meth:`Training.loader`."""
-    made: IndexedMicroBatches | StreamMicroBatches
+    result: IndexedMicroBatches | StreamMicroBatches
     if is_plain and isinstance(loader.dataset, IterableDataset):
         options = _options_of(loader) | {"drop_last": getattr(loader.batch_sampler, "drop_last", False)}
         if loader.batch_sampler is None:  # the stream gives whole batches
             options["collate_fn"] = lambda batches: loader.collate_fn(batches[0])
         size = 1 if loader.batch_sampler is None else loader.batch_sampler.batch_size * size_factor
-        made = StreamMicroBatches(session, loader.dataset, size, accumulation, ranks, **options)
+        result = StreamMicroBatches(session, loader.dataset, size, accumulation, ranks, **options)
     elif is_plain and loader.batch_sampler is not None:
         sampler = loader.batch_sampler if batch_sampler is None else batch_sampler
         order = EpochOrder(sampler, generator=loader.generator, **order_options)
-        made = IndexedMicroBatches(session, loader.dataset, order, limit, **_options_of(loader))
+        result = IndexedMicroBatches(session, loader.dataset, order, limit, **_options_of(loader))
     elif ranks or size_factor > 1 or not length_hint(loader):
         needs = "each process needs batches of its own" if length_hint(loader) else "it has no len()"
         raise ConfigurationError(
@@ -271,9 +271,9 @@ def make_loader(
         )
     else:
         batches = OpaqueOrder(loader, accumulation, **order_options)
-        made = IndexedMicroBatches(session, batches, batches, limit, collate_fn=itemgetter(0))
-    made.accumulation, made.ranks = accumulation, ranks
-    return made
+        result = IndexedMicroBatches(session, batches, batches, limit, collate_fn=itemgetter(0))
+    result.accumulation, result.ranks = accumulation, ranks
+    return result
 
 
 def _options_of(loader: Any) -> dict[str, Any]:

@@ -29,13 +29,13 @@ class MissedReports:
         self.deliver: Callable[[Any], None] = lambda report: None
         self._reports: deque[tuple[int, Any]] = deque(maxlen=MOST)
         self._count = 0
-        self._made = 0  # by this worker, if it is the main one
+        self._sent = 0  # by this worker, if it is the main one
 
     def record(self, report: Any) -> None:
         """Record a report that the framework is about to send to its trackers, if it is plain data and small."""
         self.catch_up()
         if object_changes.can_send(report, REPORT_BYTES):
-            self._made = self._count = self._count + 1
+            self._sent = self._count = self._count + 1
             self._reports.append((self._count, object_changes.detached(report)))
 
     def after_exchange(self) -> None:
@@ -47,9 +47,9 @@ class MissedReports:
 
         A worker that has restored a checkpoint sends none.
         """
-        if self._made == self._count:
+        if self._sent == self._count:
             return
-        missed, self._made = [report for number, report in self._reports if number > self._made], self._count
+        missed, self._sent = [report for number, report in self._reports if number > self._sent], self._count
         if self._session.is_main and not self._session.steps.resumed_at:
             for report in missed:
                 self.deliver(report)

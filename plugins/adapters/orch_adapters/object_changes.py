@@ -227,7 +227,7 @@ def _apply(table: Table, path: Path, operation: str, value: Any) -> bool:
     if operation == DICTIONARY:
         if entry is not None and entry.kind is Kind.DICTIONARY:
             return True
-        return (made := new_dictionary(value)) is not None and table.rebind(path, made)
+        return (created := new_dictionary(value)) is not None and table.rebind(path, created)
     if operation == ALIAS:
         return value in table.entries and table.rebind(path, table.entries[value].value)
     value = copied(value)

@@ -114,11 +114,16 @@ class Training:
         Raises:
             ConfigurationError: The data cannot be divided.
         """
-        made = make_loader(self.session, loader, accumulation, self.ranks, **options)
-        made.decide = self.decide
-        if _is_stream(made) and loader.batch_sampler is None and not self.ranks and accumulation < self.run.shards:
+        micro_batch_loader = make_loader(self.session, loader, accumulation, self.ranks, **options)
+        micro_batch_loader.decide = self.decide
+        if (
+            _is_stream(micro_batch_loader)
+            and loader.batch_sampler is None
+            and not self.ranks
+            and accumulation < self.run.shards
+        ):
             self.report_obstacle("the stream gives whole batches")
-        return made
+        return micro_batch_loader
 
     def with_state_dict(self, names: Collection[str], but: Callable[[Any], bool]) -> list[Any]:
         """Return the script's objects that have `state_dict` and `load_state_dict`, and are bound to one of `names`.

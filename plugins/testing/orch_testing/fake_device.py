@@ -253,7 +253,7 @@ class FakeTensor(Tensor):
 
     @staticmethod
     def __new__(cls, memory: Tensor) -> "FakeTensor":
-        made: FakeTensor = Tensor._make_wrapper_subclass(
+        result: FakeTensor = Tensor._make_wrapper_subclass(
             cls,
             memory.shape,
             strides=memory.stride(),
@@ -261,17 +261,17 @@ class FakeTensor(Tensor):
             dtype=memory.dtype,
             device=torch.device(DEVICE),
         )
-        made.memory = memory
+        result.memory = memory
         first = int(memory.storage_offset())
         reach = 1 + sum((size - 1) * stride for size, stride in zip(memory.shape, memory.stride(), strict=True))
-        made.span = first * memory.itemsize, (first + (reach if memory.numel() else 0)) * memory.itemsize
+        result.span = first * memory.itemsize, (first + (reach if memory.numel() else 0)) * memory.itemsize
         storage = memory.untyped_storage()
-        made.writes = vars(storage).setdefault("fake_writes", {})
+        result.writes = vars(storage).setdefault("fake_writes", {})
         if "fake_allocation" not in vars(storage):
             vars(storage)["fake_allocation"] = _Allocation(storage.nbytes())
-        if not made.writes:  # a view writes nothing
-            _module.current_stream().write(made)
-        return made
+        if not result.writes:  # a view writes nothing
+            _module.current_stream().write(result)
+        return result
 
     def __repr__(self, **_: object) -> str:  # type: ignore[override]
         return f"{self.memory!r} on {DEVICE}"
@@ -390,10 +390,10 @@ def _run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     def wrap(value: Tensor) -> Tensor:
         if id(value) in wrappers:
             return wrappers[id(value)]
-        made = FakeTensor(value)
+        wrapped = FakeTensor(value)
         if func.is_view:  # share the empty storage, by which PyTorch recognizes aliases
-            torch._functionalize_unsafe_set(made, ours[0])
-        return made
+            torch._functionalize_unsafe_set(wrapped, ours[0])
+        return wrapped
 
     return _each(wrap, result)
 

@@ -67,11 +67,11 @@ def _write(folder: Path, files: dict[str, str]) -> None:
     """Create a folder with the given files atomically. Raises ConfigurationError if it exists or cannot be written."""
     if os.path.lexists(folder):
         raise ConfigurationError(f"{str(folder)!r} exists already: choose another folder with --dir")
-    made = None
+    temporary = None
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
-        made = Path(tempfile.mkdtemp(prefix=".orch-new-", dir=folder.parent))
-        whole = made / "whole"  # unlike the private temporary folder, this one gets default permissions
+        temporary = Path(tempfile.mkdtemp(prefix=".orch-new-", dir=folder.parent))
+        whole = temporary / "whole"  # unlike the private temporary folder, this one gets default permissions
         for path, text in files.items():
             (whole / path).parent.mkdir(parents=True, exist_ok=True)
             (whole / path).write_text(text)
@@ -79,5 +79,5 @@ def _write(folder: Path, files: dict[str, str]) -> None:
     except OSError as error:
         raise ConfigurationError(f"{str(folder)!r} cannot be written: {error.strerror or error}") from error
     finally:
-        if made is not None:
-            shutil.rmtree(made, ignore_errors=True)
+        if temporary is not None:
+            shutil.rmtree(temporary, ignore_errors=True)

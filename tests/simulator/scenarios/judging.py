@@ -36,7 +36,7 @@ def two_lives_of_a_place_are_never_in_one_view(play: Play) -> None:
         without = next(v for v in play.checks.views.values() if v.number > 1 and "w1.1" not in v.workers)
         return without.cause is Cause.DEATH
 
-    play.when(play.applies("w0.1", 0), play.ask_to_leave("w2.1"))  # so that a seat is free
+    play.when(play.applies("w0.1", 0), play.ask_to_leave("w2.1"))  # so that a slot is free
     play.when(
         lambda: len(play.view()) == play.cluster_state.formed == 2, play.cut_ways(("agent", "c0")), play.kill("w1.1")
     )

@@ -25,9 +25,10 @@ from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.view_plan import make_plan
 from orch_runtime.worker.checkpoint import part_writer, storage_format
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_once import FileSaver
 from orch_runtime.worker.checkpoint.storage_format import load
-from orch_runtime.worker.checkpoint.writer import CheckpointWriter, Policy
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.sharded import local_shards, whole_tensors
 from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
@@ -92,7 +93,7 @@ class Process:
         self.parameters = {name: Sharded(WHOLE[name], at, ranks.rank, ranks.size) for name, at in DIMENSION.items()}
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(local_ranks, "_current", ranks)
-            given = lambda: store, Policy(FACTS, Rule(2)), self.tell, lambda: self.news
+            given = lambda: store, RetentionPolicy(FACTS, Rule(2)), self.tell, lambda: self.news
             self.checkpoints = CheckpointWriter(*given, read_unwritten=lambda: self.unwritten)
 
     def tell(self, *, saved=None, unsaved=None, warnings=(), unwritten=None):

@@ -26,8 +26,9 @@ from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.view_plan import make_plan
 from orch_runtime.worker.checkpoint import part_writer, store_connection, write_queue
 from orch_runtime.worker.checkpoint.cleanup import RESERVE
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.storage_format import load, share
-from orch_runtime.worker.checkpoint.writer import CheckpointWriter, Policy
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.tensorfile import parse, pieces
@@ -55,7 +56,7 @@ class Member:
 
     def __init__(self, place, workers, store, **options):
         self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
-        job = Policy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
+        job = RetentionPolicy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
         self.polls, self.on_poll = 0, lambda: None
         self.checkpoints = CheckpointWriter(lambda: store, job, self.tell, self.poll)
         self.number = self.checkpoints.open()
@@ -128,11 +129,12 @@ def test_members_find_a_shared_store_that_cannot_tell_who_is_first(monkeypatch):
     monkeypatch.setattr(store_connection, "SETTLED_S", 0.2)
     stores = [Plain(), Plain()]
     members = [
-        CheckpointWriter(lambda store=store: store, Policy(FACTS, Rule(), one_host=False)) for store in 4 * stores
+        CheckpointWriter(lambda store=store: store, RetentionPolicy(FACTS, Rule(), one_host=False))
+        for store in 4 * stores
     ]
     with ThreadPoolExecutor(len(members)) as pool:
         numbers = list(pool.map(CheckpointWriter.open, members))
-    late = CheckpointWriter(lambda: stores[0], Policy(FACTS, Rule(), one_host=False))
+    late = CheckpointWriter(lambda: stores[0], RetentionPolicy(FACTS, Rule(), one_host=False))
     assert {late.open()} == {*numbers[::2]} != {*numbers[1::2]}
     assert len({*numbers}) == 2
     for member in (late, *members):
@@ -794,7 +796,7 @@ def test_a_store_that_cannot_be_opened_is_told_when_a_checkpoint_is_ordered():
         raise ConfigurationError("there is no such bucket")
 
     told = []
-    checkpoints = CheckpointWriter(refuse, Policy(FACTS, Rule()), lambda **news: told.append(news))
+    checkpoints = CheckpointWriter(refuse, RetentionPolicy(FACTS, Rule()), lambda **news: told.append(news))
     assert checkpoints.open() == 0
     checkpoints.decide(1, ViewNumber(1))
     checkpoints.close()
@@ -816,7 +818,7 @@ def test_a_store_that_is_back_later_than_the_workers_is_waited_for_unless_others
         return store
 
     monkeypatch.setattr("orch_runtime.worker.checkpoint.reader.AGAIN_S", 0.001)
-    late = CheckpointWriter(slow, Policy(FACTS, Rule()), news=lambda: News(0, others))
+    late = CheckpointWriter(slow, RetentionPolicy(FACTS, Rule()), news=lambda: News(0, others))
     assert late.open() == 0
     found = late.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})
     assert (found and found.name, len(tries)) == ((None, 2) if others else (name, 4))

@@ -60,7 +60,7 @@ def in_pass() -> bool:
 
 def steps_made() -> int:
     """Return the number of steps that the job has made, or -1 outside of training."""
-    return int(_session().steps.made) if exists() and _session().loops.in_epochs else -1
+    return int(_session().steps.global_step) if exists() and _session().loops.in_epochs else -1
 
 
 def step_means() -> Mapping[str, float]:

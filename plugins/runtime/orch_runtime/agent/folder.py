@@ -211,8 +211,8 @@ def claim(root: Path, name: JobName) -> JobFolder:
                 os.pread(lock, NAMESPACE_BYTES, IDENTITY_BYTES).decode("ascii", "replace"),
             )
         _sign(lock)
-        made = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
-        before = previous_runs.archive_last_run(path, LOCK, made)
+        empty_folders = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
+        before = previous_runs.archive_last_run(path, LOCK, empty_folders)
         (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)

@@ -24,18 +24,18 @@ OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process 
 PREVIOUS, LEAVING = "previous", "previous.new"
 
 
-def archive_last_run(path: Path, lock: str, made: Iterable[Path]) -> Path | None:
+def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Path | None:
     """Move the last run's files to ``previous/``, and return that path, or None if there was no run.
 
     This can safely be interrupted and repeated. ``job.json`` is copied, so it stays until a new one replaces it. `lock`
-    names a file that is not moved. `made` lists the directories that every start creates; they are deleted if the last
-    start logged no events.
+    names a file that is not moved. `empty_folders` lists the directories that every start creates; they are deleted if
+    the last start logged no events.
     """
     previous, leaving = path / PREVIOUS, path / LEAVING
     bring_back(path)
     if not leaving.exists():
         if not (path / EVENTS).exists():
-            for entry in made:
+            for entry in empty_folders:
                 shutil.rmtree(entry, ignore_errors=True)
             return None
         leaving.mkdir(mode=0o700)

@@ -93,10 +93,10 @@ def _combined(dumps: Sequence[tuple[str, str]]) -> tuple[int, str, str]:
     The others wait for that rank. On a GPU they do so in the script, but then usually all at one line. So the best
     guess is a rank that is not visibly waiting, at a line with the fewest other ranks.
     """
-    places = [(stack_dumps.waits_for_others(text), frame) for frame, text in dumps]
-    order = sorted(range(len(dumps)), key=lambda rank: (places[rank][0], places.count(places[rank])))
-    first, share = places[order[0]], max(LEAST_SHOWN, STACKS_LIMIT // len(dumps))
-    ranks = [str(rank) for rank, place in enumerate(places) if place == first]
+    locations = [(stack_dumps.waits_for_others(text), frame) for frame, text in dumps]
+    order = sorted(range(len(dumps)), key=lambda rank: (locations[rank][0], locations.count(locations[rank])))
+    first, share = locations[order[0]], max(LEAST_SHOWN, STACKS_LIMIT // len(dumps))
+    ranks = [str(rank) for rank, location in enumerate(locations) if location == first]
     frame = f"{first[1] or 'an unknown line'} (local rank{'s' * (len(ranks) > 1)} {', '.join(ranks)})"
     text = "\n\n".join(f"Local rank {rank}:\n{dumps[rank][1] or 'no answer'}"[:share] for rank in order)
     return order[0], frame, text[:STACKS_LIMIT]

@@ -117,7 +117,9 @@ class Workers:
         self._cluster_state = cluster_state
         if self._reporter.offer is None:
             spec = self._job.spec
-            self._devices.expect(spec.workers + spec.servers if cluster_state is None else len(cluster_state.seats))
+            self._devices.expect(
+                spec.workers + spec.servers if cluster_state is None else len(cluster_state.wanted_slots)
+            )
         for rejection in () if cluster_state is None else cluster_state.rejected:
             if rejection.worker in self._groups and not self._devices.is_blamed(rejection.worker):
                 self._devices.retire(rejection.worker, rejection.why)

@@ -3,7 +3,7 @@
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.protocol.sharding.sample_order import cut
 from orch_runtime.worker import accelerator
-from orch_runtime.worker.data.loader import Loader, moved, taste
+from orch_runtime.worker.data.loader import Loader, data_checksum, moved
 from orch_runtime.worker.data.samples import ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder, checksum
 from orch_runtime.worker.internals import frame_variables, loop_body, split_by_rank

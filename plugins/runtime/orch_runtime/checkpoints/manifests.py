@@ -180,7 +180,7 @@ def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
     """Summarize a manifest as a `Checkpoint`. Manifests of older releases never mark their weights as non-finite."""
     return Checkpoint(
         name,
-        made(manifest),
+        global_step(manifest),
         own_bytes(manifest),
         not spoilt(manifest),
         is_beginning(manifest),
@@ -239,16 +239,16 @@ def is_beginning(manifest: Mapping[str, Any]) -> bool:
     return not header["irregular"] or Cursor.of(header["cursor"]).is_epoch_start
 
 
-def made(manifest: Mapping[str, Any]) -> GlobalStep:
+def global_step(manifest: Mapping[str, Any]) -> GlobalStep:
     """Return the number of global steps that were done when the checkpoint was taken."""
-    return Cursor.of(manifest["header"]["cursor"]).made(Step(int(manifest["step"])))
+    return Cursor.of(manifest["header"]["cursor"]).global_step(Step(int(manifest["step"])))
 
 
 def is_end(manifest: Mapping[str, Any]) -> bool:
     """Return whether the checkpoint was taken after all epochs or steps that the script asked for."""
     header = manifest["header"]
     limit = Training(*header["training"]).limit
-    return header["over"] == FINISHED or (limit is not None and made(manifest) >= limit)
+    return header["over"] == FINISHED or (limit is not None and global_step(manifest) >= limit)
 
 
 def planned(manifest: Mapping[str, Any]) -> int | None:

@@ -102,8 +102,8 @@ class Leader:
             began_ns = self._elections.began_ns
             logger.info("event=leading term=%d", leadership.term)
             is_alone = self._alone and len(self._consensus.status().voters) <= 1
-            judge = LeaderState(self._clock, self._rules.decide, alone=is_alone)
-            leader_term = _LeaderLoop(leadership, self._consensus, self._board, judge, self._clock, self._wall)
+            leader_state = LeaderState(self._clock, self._rules.decide, alone=is_alone)
+            leader_term = _LeaderLoop(leadership, self._consensus, self._board, leader_state, self._clock, self._wall)
             leader_term.rules, leader_term.replaces_lost_replicas = self._rules, self._replaces
             if (cluster := self._spec.cluster) is not None and cluster.coordinators:
                 leader_term.membership = ConsensusMembership(self._consensus, cluster.coordinators)
@@ -156,14 +156,14 @@ class _LeaderLoop:
         leadership: Leadership,
         consensus: Consensus,
         board: Publisher,
-        judge: LeaderState,
+        leader_state: LeaderState,
         clock: Clock,
         wall: Clock,
     ) -> None:
         self._leadership = leadership
         self._consensus = consensus
         self._board = board
-        self._judge = judge
+        self._leader_state = leader_state
         self._clock = clock
         self._wall = wall
         self.patience_s = RESIGN_AFTER_S
@@ -180,18 +180,18 @@ class _LeaderLoop:
     # ---------------------------------------------------------------------------------------- what others call
 
     def post(self, status: Status) -> None:
-        if not self._judge.post(status):
+        if not self._leader_state.post(status):
             who = status.worker if isinstance(status, WorkerStatus) else status.agent
             logger.warning("event=status-dropped who=%s why=%r", who, f"more than {HEARD_LIMIT} processes report")
         if isinstance(status, AgentStatus):
-            known = self._judge.agents.get(status.agent)
+            known = self._leader_state.agents.get(status.agent)
             ended = (report for report in status.processes if report.state is not ProcessState.RUNNING)
             if known is not None and any(report not in known.status.processes for report in ended):
                 self._urgent.set()
         self._wake.set()
 
     def remind(self, client: str, cluster_state: ClusterState) -> None:
-        self._judge.remind(client, cluster_state)
+        self._leader_state.remind(client, cluster_state)
         self._wake.set()
 
     async def command(self, name: str, args: Mapping[str, str]) -> int:
@@ -216,22 +216,22 @@ class _LeaderLoop:
         term, known = self._leadership.term, self._leadership.document
         cluster_state = first if known is None else codec.decode(ClusterState, known)
         cluster_state = next_cluster_state.next_run(cluster_state, spec, started_at) or cluster_state
-        name = secrets.token_hex(4) if self._judge.alone else ""
+        name = secrets.token_hex(4) if self._leader_state.alone else ""
         return await self._commit(next_cluster_state.took_over(cluster_state, term, self._wall(), name))
 
     async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
-        judge = self._judge
+        leader_state = self._leader_state
         while True:
             await self._wait()
             self._woke_at = self._clock()
             self._collect_statuses()
-            if (recalled := judge.recall(self._wall(), secrets.token_hex(4))) is not None:
+            if (recalled := leader_state.recall(self._wall(), secrets.token_hex(4))) is not None:
                 await self._publish(recalled)
-            if not judge.listens():
+            if not leader_state.listens():
                 await self._execute_commands()
                 await self._replace_lost_replicas()
-                while (cluster_state := judge.decide(self._wall())) is not None:
+                while (cluster_state := leader_state.decide(self._wall())) is not None:
                     await self._publish(cluster_state)
                     self._publish_progress()  # the heartbeat, which a series of commits must not hold up
                     self._wake.set()
@@ -246,18 +246,18 @@ class _LeaderLoop:
 
     def _should_resign(self) -> bool:
         """Return whether the job is training but no status has arrived for `patience_s`."""
-        assert self._judge.cluster_state is not None
-        trains = self._judge.cluster_state.view is not None and self._judge.cluster_state.finished is None
-        since = max(self._judge.heard_at, self._judge.observed.leading_since)
-        return trains and not self.resigned and self._judge.now - since > self.patience_s
+        assert self._leader_state.cluster_state is not None
+        trains = self._leader_state.cluster_state.view is not None and self._leader_state.cluster_state.finished is None
+        since = max(self._leader_state.heard_at, self._leader_state.observed.leading_since)
+        return trains and not self.resigned and self._leader_state.now - since > self.patience_s
 
     async def _wait(self) -> None:
         """Wait until there is something to decide.
 
-        The judge's clock advances by a limited amount per round. Because the loop queues behind the statuses that have
+        The leader's clock advances by a limited amount per round. Because the loop queues behind the statuses that have
         arrived, a leader that cannot keep up does not take their senders for silent.
         """
-        wait_s, workers = self._judge.wait_s, len(self._judge.workers)
+        wait_s, workers = self._leader_state.wait_s, len(self._leader_state.workers)
         rest_s = min(REST_S * workers, PENDING_S) if workers >= RESTS_FROM else 0.0
         if rest_s:
             await _until_set(self._urgent, rest_s)
@@ -267,17 +267,17 @@ class _LeaderLoop:
         self._urgent.clear()
 
     def _collect_statuses(self) -> None:
-        consensus, known = self._consensus.status(), {*self._judge.workers}
+        consensus, known = self._consensus.status(), {*self._leader_state.workers}
         refused = () if self.replaces_lost_replicas or self.membership else consensus.refused
         unheard = {*consensus.unheard} - {*consensus.learners}  # a learner may still be starting
-        self._news |= self._judge.hear(unheard, refused)
-        for worker in self._judge.workers.keys() - known:
-            status = self._judge.workers[worker].status
+        self._news |= self._leader_state.hear(unheard, refused)
+        for worker in self._leader_state.workers.keys() - known:
+            status = self._leader_state.workers[worker].status
             logger.info("event=worker-heard worker=%s pid=%d phase=%s", worker, status.pid, status.phase)
 
     async def _execute_commands(self) -> None:
         """Execute the queued commands in order, with at most one new cluster state each."""
-        assert self._judge.cluster_state is not None
+        assert self._leader_state.cluster_state is not None
         while self._commands:
             command = self._commands[0]
             try:
@@ -292,21 +292,23 @@ class _LeaderLoop:
 
     async def _execute(self, name: str, args: Mapping[str, str]) -> int:
         """Execute one command and return the revision that includes it. Raises ConfigurationError if it is invalid."""
-        assert self._judge.cluster_state is not None
-        cluster_state = self.rules.command(self._judge.cluster_state, name, args, self._wall())
+        assert self._leader_state.cluster_state is not None
+        cluster_state = self.rules.command(self._leader_state.cluster_state, name, args, self._wall())
         if name == "evict" and "coordinator" in args:
             await self._leadership.replace(CoordinatorId(args["coordinator"]))
-        if cluster_state.revision != self._judge.cluster_state.revision:
+        if cluster_state.revision != self._leader_state.cluster_state.revision:
             await self._publish(cluster_state)
         logger.info("event=command name=%s args=%r", name, dict(args))
         return cluster_state.revision
 
     async def _move_coordinators(self) -> None:
         """Make the next change to the group of coordinators, if they move and one is due."""
-        judge = self._judge
-        assert judge.cluster_state is not None
-        if self.membership is not None and not judge.cluster_state.status.final:
-            new = await self.membership.step(judge.cluster_state, judge.observed, judge.now, self._wall())
+        leader_state = self._leader_state
+        assert leader_state.cluster_state is not None
+        if self.membership is not None and not leader_state.cluster_state.status.final:
+            new = await self.membership.step(
+                leader_state.cluster_state, leader_state.observed, leader_state.now, self._wall()
+            )
             if new is not None:
                 await self._publish(new)
 
@@ -329,7 +331,7 @@ class _LeaderLoop:
         self._news = True
 
     async def _commit(self, cluster_state: ClusterState) -> ClusterState:
-        before = self._judge.cluster_state
+        before = self._leader_state.cluster_state
         ends = cluster_state.finished is not None and before is not None and before.finished is None
         if ends:
             failpoints.reach("before-end-commit")
@@ -338,7 +340,7 @@ class _LeaderLoop:
         took = self._clock() - began
         if ends:
             failpoints.reach("after-end-commit")
-        self._judge.committed(cluster_state)
+        self._leader_state.committed(cluster_state)
         telemetry.RAFT_COMMIT_DURATION.record(took)
         _log_changes(before, cluster_state, self._clock() - self._woke_at)
         return cluster_state
@@ -347,17 +349,21 @@ class _LeaderLoop:
         """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
         now = self._clock()
         since = now - self._showed_at
-        assert self._judge.cluster_state is not None
-        if since < (PROGRESS_S if self._news and not self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S):
+        assert self._leader_state.cluster_state is not None
+        if since < (
+            PROGRESS_S if self._news and not self._leader_state.cluster_state.is_large else HEARTBEAT_INTERVAL_S
+        ):
             return
         self._showed_at, self._news = now, False
-        interval_s = LARGE_JOB_HEARTBEAT_S if self._judge.cluster_state.is_large else HEARTBEAT_INTERVAL_S
+        interval_s = LARGE_JOB_HEARTBEAT_S if self._leader_state.cluster_state.is_large else HEARTBEAT_INTERVAL_S
         to_workers = now - self._showed_workers_at >= interval_s
         if to_workers:
             self._showed_workers_at = now
-        progress = self.rules.progress(self._judge.cluster_state, self._judge.observed, self._judge.now)
+        progress = self.rules.progress(
+            self._leader_state.cluster_state, self._leader_state.observed, self._leader_state.now
+        )
         self._board.show(progress, to_workers=to_workers)
-        self._measure(self._judge.cluster_state, now)
+        self._measure(self._leader_state.cluster_state, now)
 
     def _measure(self, cluster_state: ClusterState, now: float) -> None:
         if now - self._measured_at >= MEASURED_S:
@@ -369,20 +375,22 @@ class _LeaderLoop:
             telemetry.VIEW.number.set(view.number)
             has_ended = cluster_state.job.mode and cluster_state.status is JobStatus.WAITING  # it waits for hosts
             telemetry.VIEW.members.set(0 if has_ended else len(view.members))
-            telemetry.VIEW.wanted.set(len(cluster_state.seats))
+            telemetry.VIEW.wanted.set(len(cluster_state.wanted_slots))
         gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
-        for worker in self._judge.workers.keys() - gone:  # departed workers have no heartbeat age
-            telemetry.HEARTBEAT_AGE.set(self._judge.now - self._judge.workers[worker].at, {"orch.worker": worker})
+        for worker in self._leader_state.workers.keys() - gone:  # departed workers have no heartbeat age
+            telemetry.HEARTBEAT_AGE.set(
+                self._leader_state.now - self._leader_state.workers[worker].at, {"orch.worker": worker}
+            )
         living = {*cluster_state.living_members}
-        for report, agent in self._judge.observed.reports() if cluster_state.job.mode else ():
+        for report, agent in self._leader_state.observed.reports() if cluster_state.job.mode else ():
             if report.worker in living:  # only its agent reports for such a worker
-                telemetry.HEARTBEAT_AGE.set(self._judge.now - agent.at, {"orch.worker": report.worker})
+                telemetry.HEARTBEAT_AGE.set(self._leader_state.now - agent.at, {"orch.worker": report.worker})
         if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
             # Before the first checkpoint, the age counts from the first step: that much training would be lost.
             telemetry.CHECKPOINT_AGE.set(
                 max(0.0, self._wall() - (saved_at(cluster_state) or cluster_state.first_step_at))
             )
-            speed = max((heard.status.steps_per_s for heard in self._judge.workers.values()), default=0.0)
+            speed = max((heard.status.steps_per_s for heard in self._leader_state.workers.values()), default=0.0)
             if every_s := cluster_state.job.checkpoint_every_s or (
                 speed and cluster_state.job.checkpoint_every_steps / speed
             ):

@@ -26,8 +26,9 @@ from orch_runtime.local.crash_note import NoteWriter
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker import accelerator, script_errors
+from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_once import FileSaver
-from orch_runtime.worker.checkpoint.writer import CheckpointWriter, Policy
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
@@ -72,7 +73,7 @@ class Session:
         curves = CurveRecorder(setting, bridge)
         self._checkpoints = CheckpointWriter(
             self._open_checkpoints if spec.checkpoint else None,
-            Policy(
+            RetentionPolicy(
                 self._facts,
                 Rule(spec.keep_last, spec.keep_older, Metric.of(spec.keep_best) if spec.keep_best else None),
                 one_host=setting.on_one_host,
@@ -159,7 +160,7 @@ class Session:
         step = self.loops.where[0]
         if step is None and self.steps.applied is None and not self.loops.in_epochs:
             return self._begins_with()
-        return self.steps.made if step is None else step
+        return self.steps.global_step if step is None else step
 
     def _begins_with(self) -> GlobalStep:
         """Return the job's step before this worker has received any state, so that progress bars can start there."""

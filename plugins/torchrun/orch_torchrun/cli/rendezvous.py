@@ -102,11 +102,11 @@ def execute(options: RunOptions, meeting: Meeting) -> int:
         claimed, name = _claim_folder(spec)
         stack.callback(claimed.close)
         stack.enter_context(log_to(claimed.path / "agent.log"))
-        return _run(options, meeting, _Seat(claimed, name, spec, is_founder, follows), found, stack, runner)
+        return _run(options, meeting, _LocalHost(claimed, name, spec, is_founder, follows), found, stack, runner)
 
 
 @dataclass(frozen=True, slots=True)
-class _Seat:
+class _LocalHost:
     folder: folder.JobFolder
     name: str  # of this host
     spec: JobSpec  # as this host's command line gives it
@@ -117,21 +117,21 @@ class _Seat:
 def _run(
     options: RunOptions,
     meeting: Meeting,
-    seat: _Seat,
+    local: _LocalHost,
     found: ClusterState | None,
     stack: contextlib.ExitStack,
     runner: asyncio.Runner,
 ) -> int:
     from orch_runtime.api.agent import ClusterHost, Part, send_to_dashboard
 
-    claimed, agent = seat.folder, AgentId(f"{seat.name}-{seat.folder.identity()}")
-    address = meeting.local_address or (host_of(meeting.endpoint) if seat.has_endpoint else _own_address(meeting))
+    claimed, agent = local.folder, AgentId(f"{local.name}-{local.folder.identity()}")
+    address = meeting.local_address or (host_of(meeting.endpoint) if local.has_endpoint else _own_address(meeting))
     ports = claimed.reserve_ports(address)
-    if seat.has_endpoint:
+    if local.has_endpoint:
         claimed.reserve([meeting.endpoint])
         ports = meeting.endpoint, ports[1]
-    state = found or _first_state(seat, options.coordinators, Replica(FOUNDER, agent, seat.name, *ports))
-    job = _description(seat.spec, meeting, state, founds=found is None)
+    state = found or _first_state(local, options.coordinators, Replica(FOUNDER, agent, local.name, *ports))
+    job = _description(local.spec, meeting, state, founds=found is None)
     claimed.write(job)
     words: Sequence[str] = ()
     if found is None:
@@ -143,8 +143,8 @@ def _run(
         os.environ[RECEIVER] = state.dashboard.receiver
         send_to_dashboard(claimed.path, meeting.secret)
     offer = Offer(settings_of(job.spec).processes)
-    part = Part(agent, seat.name, offer, address, state, is_watched=state.dashboard is not None)
-    host = ClusterHost(agent, seat.name, ports, _no_launcher)
+    part = Part(agent, local.name, offer, address, state, is_watched=state.dashboard is not None)
+    host = ClusterHost(agent, local.name, ports, _no_launcher)
     return run_agent(claimed, job, options.summary, part, words, cluster=host, run=runner.run)
 
 
@@ -201,10 +201,10 @@ def _own_address(meeting: Meeting) -> str:
         raise ConfigurationError(f"there is no route to {meeting.endpoint}: give --local-addr") from error
 
 
-def _first_state(seat: _Seat, coordinators: int, founder: Replica) -> ClusterState:
-    processes, path = settings_of(seat.spec).processes, str(seat.folder.path)
-    cluster = ClusterSpec("", per_host=processes, coordinators=coordinators, folder=path, follows=seat.follows)
-    first = initial_cluster_state(replace(seat.spec, cluster=cluster), time.time())
+def _first_state(local: _LocalHost, coordinators: int, founder: Replica) -> ClusterState:
+    processes, path = settings_of(local.spec).processes, str(local.folder.path)
+    cluster = ClusterSpec("", per_host=processes, coordinators=coordinators, folder=path, follows=local.follows)
+    first = initial_cluster_state(replace(local.spec, cluster=cluster), time.time())
     return replace(first, coordinators=(founder,), coordinators_total=1, manager=None)
 
 

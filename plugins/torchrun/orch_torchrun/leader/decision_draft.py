@@ -24,7 +24,7 @@ class Presence(Enum):
 
 
 class Draft:
-    """The next cluster state while it is being computed. `now` is on the judge's clock, and `wall` is Unix time."""
+    """The next cluster state while it is being computed. `now` is on the leader's clock, and `wall` is Unix time."""
 
     def __init__(self, cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> None:
         self.cluster, self.state = cluster_state, state_of(cluster_state)

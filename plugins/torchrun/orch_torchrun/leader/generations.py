@@ -35,7 +35,7 @@ ABSENCES = {
 
 
 def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
-    """Compute the next cluster state, if anything has to change. `now` is on the judge's clock; `wall` is Unix time."""
+    """Compute the next cluster state, if anything must change. `now` is on the leader's clock; `wall` is Unix time."""
     if cluster_state.status.final:
         return NextClusterState(None)
     draft = Draft(cluster_state, observed, now, wall)

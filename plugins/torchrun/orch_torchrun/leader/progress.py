@@ -30,7 +30,7 @@ def slots(draft: Draft) -> tuple[Slot, ...]:
 
 
 def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Progress:
-    """Summarize the agents' reports as the uncommitted progress shown to users. `now` is on the judge's clock."""
+    """Summarize the agents' reports as the uncommitted progress shown to users. `now` is on the leader's clock."""
     draft, agents = Draft(cluster_state, observed, now, 0.0), heard_agents(cluster_state, observed, now)
     lacking = 0 if cluster_state.job.cluster is None else cluster_state.wanted - sum(agent.room for agent in agents)
     known = Progress(first_step_at=cluster_state.first_step_at, agents=agents, unhosted=max(0, lacking))

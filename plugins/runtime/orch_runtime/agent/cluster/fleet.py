@@ -174,7 +174,7 @@ class Fleet:
 
     def _look(self) -> None:
         cluster_state, now = self._cluster_state, time.monotonic()
-        wanted = self._backend.begins_with if cluster_state is None else len(cluster_state.seats)
+        wanted = self._backend.begins_with if cluster_state is None else len(cluster_state.wanted_slots)
         if self._stop_requested:
             try:
                 self._dismiss(self._launcher.agents())
@@ -284,7 +284,7 @@ class Fleet:
     def _warn_if_one_machine(self, cluster_state: ClusterState) -> None:
         """Warn once if all agents run on one machine, although several agents suggest several machines."""
         hosts = cluster_state.addresses_of_hosts
-        is_whole = len(cluster_state.living_members) >= len(cluster_state.seats)
+        is_whole = len(cluster_state.living_members) >= len(cluster_state.wanted_slots)
         if is_whole and len(hosts) > 1 and len(machines := {*hosts.values()}) == 1 and not self._is_crowded:
             self._is_crowded = True
             self._announce(

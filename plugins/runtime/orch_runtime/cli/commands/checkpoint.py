@@ -263,7 +263,7 @@ def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "
     cursor, (epochs, samples, batch_size, *_) = Cursor.of(header["cursor"]), header["training"]
     written = datetime.fromtimestamp(manifest["written_at"]).strftime("%Y-%m-%d %H:%M:%S")
     yield "job", f"{manifest['job']}, seed {manifest['seed']}, shards {shown(header['cuts'])}, {manifest['script']}"
-    step = cursor.made(manifest["step"])
+    step = cursor.global_step(manifest["step"])
     data = f"{samples:,} samples" if samples else "a stream"
     yield "step", f"{step}: {cursor}, of {epochs} epochs of {data} in batches of {batch_size}"
     yield "logged", ", ".join(f"{name} {value:.4g}" for name, value in manifests.values(manifest).items()) or "nothing"

@@ -298,7 +298,7 @@ async def _claim(
             async for cluster_state in states:
                 newest = cluster_state
                 held = {a.place for a in cluster_state.assignments if a.agent == agent}
-                if held >= {*cluster_state.seats} & {*wanted.offer.places}:
+                if held >= {*cluster_state.wanted_slots} & {*wanted.offer.places}:
                     return
     except TimeoutError:
         found = None if newest is None else conflict(newest, agent, wanted.offer.places)

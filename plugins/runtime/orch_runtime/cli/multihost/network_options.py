@@ -51,8 +51,8 @@ def token(file: Path | None, *, make: bool) -> str:
     try:
         if make and not file.exists():
             descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-            with os.fdopen(descriptor, "w") as made:
-                made.write(secrets.token_hex(16) + "\n")
+            with os.fdopen(descriptor, "w") as stream:
+                stream.write(secrets.token_hex(16) + "\n")
             click.echo(f"orch: a new token is in {file}: copy the file to the other hosts", err=True)
         found = file.read_text().strip()
     except OSError as error:

@@ -123,13 +123,13 @@ class DeviceRound:
         self._sum = torch.empty(padded, dtype=dtype, device=device) if call.spare is None else call.spare[:padded]
         self._padded = self._sum.view(count, -1)[rank]
         self._slice = self._padded[: self._sizes[rank]]
-        self._made = moment(device)
+        self._summed_at = moment(device)
         self._on_host = partial(pinned, device=device) if pins else empty_once
         self._leaving: dict[Subtree, Tensor] = {}  # peers may read these and `_arriving` until the barrier completes
         self._arriving: Tensor | None = None
 
     def start(self) -> None:
-        self._give(OUT, Job(self._way_out, (lambda: None) if self._stays else self._over_links, self._made))
+        self._give(OUT, Job(self._way_out, (lambda: None) if self._stays else self._over_links, self._summed_at))
         if self._stays:
             self._come_back()
 

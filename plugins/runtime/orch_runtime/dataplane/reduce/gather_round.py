@@ -68,7 +68,7 @@ class Pieces(PartialSums):
 
 
 class GatherRound:
-    """One gather in progress over the links: the counterpart of :class:`~orch_runtime.dataplane.reduce.rounds.Round`."""
+    """One gather in progress over the links: the counterpart of :class:`~.rounds.Round`."""
 
     def __init__(self, call: Call[Gather], context: RoundContext, ended: Callable[[tuple[Tensor, ...]], None]) -> None:
         self._call = call
@@ -156,8 +156,8 @@ class GatherRound:
         call, context = self._call, self._context
         return StrategyError(
             f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
-            f"{call.round} of step {context.made}: here it is a {call.operation}, there something else; every shard "
-            f"must issue the same rounds"
+            f"{call.round} of step {context.global_step}: here it is a {call.operation}, there something else; "
+            f"every shard must issue the same rounds"
         )
 
 

@@ -108,15 +108,15 @@ class RoundContext:
         group: PeerGroup | None,
         shards: int,
         mark: int = 0,
-        made: int | None = None,
+        global_step: int | None = None,
         hosts: Sets = (),
     ) -> None:
         """Create the context for protocol step `step`, with the shard assignment `deal`.
 
-        `mark` is a checksum of the script's position. `made` is the global step, which is used only in messages.
+        `mark` is a checksum of the script's position. `global_step` is the global step, which is used only in messages.
         """
         self.step = step
-        self.made = step if made is None else made
+        self.global_step = step if global_step is None else global_step
         self.mark = mark
         self.me = me
         self.group = group
@@ -298,8 +298,8 @@ class Round:
             call, context = self._call, self._context
             raise StrategyError(
                 f"strategy {call.strategy}: members {context.me} and {member} disagree in bucket {call.bucket}, round "
-                f"{call.round} of step {context.made}: here it is a {call.operation}, there something else; every "
-                f"shard must issue the same rounds with the same shapes"
+                f"{call.round} of step {context.global_step}: here it is a {call.operation}, there something else; "
+                f"every shard must issue the same rounds with the same shapes"
             )
 
 

@@ -36,7 +36,7 @@ class MemberReport(msgspec.Struct, frozen=True, kw_only=True):
     cursor: Cursor | None = None
     resharding: Resharding = NO_RESHARDING  # cut
     pass_us: int = 0  # cost
-    data_checksum: int = 0  # taste
+    data_checksum: int = 0
     gradient_checksum: int = 0  # learnt
     inexact: str = ""
     payload: str = ""  # said
@@ -65,7 +65,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     cursor: Cursor | None = None  # where its script is
     cut: Resharding = NO_RESHARDING  # the newest resharding request that it has received
     saves: int = 0  # the number of the newest checkpoint request that it can follow now
-    taste: int = 0  # a checksum of part of the data that it has read for shard 0; 0 if unknown
+    data_checksum: int = 0  # a checksum of part of the data that it has read for shard 0; 0 if unknown
     learnt: int = 0  # a checksum of part of shard 0's gradient, while a joiner is expected; else 0
     inexact: str = ""  # why the weights depend on the workers, as far as it knows
     said: str = ""  # its payload in a gather, or the findings of its stream readers
@@ -143,9 +143,9 @@ def strays(parts: Parts) -> tuple[int, ...]:
     return tuple(part.member for part in parts if part.cursor != parts[0].cursor)
 
 
-def taste(parts: Parts) -> int:
+def data_checksum(parts: Parts) -> int:
     """Return the checksum of the data that were read for shard 0; 0 if unknown."""
-    return max(part.taste for part in parts)
+    return max(part.data_checksum for part in parts)
 
 
 def learnt(parts: Parts) -> int:
@@ -228,7 +228,7 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         "cost": part.cost,
         "cut": [part.cut.number, part.cut.shards],
         "saves": part.saves,
-        "taste": part.taste,
+        "taste": part.data_checksum,  # the name in stored checkpoints
         "learnt": part.learnt,
         "inexact": part.inexact,
         "cursor": None if part.cursor is None else part.cursor.row,
@@ -259,7 +259,7 @@ def decode(raw: Any) -> BarrierPart:
             cost=int(raw["cost"]),
             cut=Resharding(*(int(number) for number in raw["cut"])),
             saves=int(raw["saves"]),
-            taste=int(raw["taste"]),
+            data_checksum=int(raw["taste"]),
             learnt=int(raw.get("learnt", 0)),  # older checkpoints have none of these
             inexact=str(raw.get("inexact", "")),
             misled=bool(raw.get("misled")),

@@ -32,14 +32,14 @@ class GradientBuckets:
         self.strategy, self._name, self._seed = strategy, name, seed
         self._laid_out: int | None = None  # the choice of parameters that `layout` follows
         self._dtypes: list[torch.dtype] = []
-        self._made = GlobalStep(0)
+        self._global_step = GlobalStep(0)
 
     # ---------------------------------------------------------------- a step
 
-    def open(self, made: GlobalStep, parameters: Sequence[Tensor]) -> None:
-        """Begin global step `made` with `parameters`, which may be left out if none is ever frozen or cast."""
-        self._made = made
-        self.trained.open(made, parameters)
+    def open(self, global_step: GlobalStep, parameters: Sequence[Tensor]) -> None:
+        """Begin global step `global_step` with `parameters`, which may be left out if none is ever frozen or cast."""
+        self._global_step = global_step
+        self.trained.open(global_step, parameters)
         if self.strategy.is_mean and (dtypes := [parameter.dtype for parameter in parameters]) != self._dtypes:
             self._dtypes, self.layout = dtypes, self.layout.with_dtypes_of(parameters)
         self._rearrange(self.layout.buckets)
@@ -100,7 +100,7 @@ class GradientBuckets:
                 for key, value in rounds.staged():
                     staged.setdefault(key, value)
         self.state.apply(staged.items(), steps[0].contributions)
-        self.trained.apply(self._made, decision)
+        self.trained.apply(self._global_step, decision)
         return self._rearrange([bucket for step in steps if step.layout for bucket in step.layout.buckets])
 
     # ---------------------------------------------------------------- the state that all shards share
@@ -130,5 +130,10 @@ class GradientBuckets:
 
     def _comm(self, shard: Shard, bucket: int) -> ShardComm:
         return ShardComm(
-            step=self._made, shard=shard, shards=self.shards, seed=self._seed, bucket=bucket, read=self.state.read
+            step=self._global_step,
+            shard=shard,
+            shards=self.shards,
+            seed=self._seed,
+            bucket=bucket,
+            read=self.state.read,
         )

@@ -168,23 +168,23 @@ class GradientReducer:
         self,
         step: Step,
         present_buffers: Sequence[Tensor] = (),
-        made: GlobalStep | None = None,
+        global_step: GlobalStep | None = None,
         *,
         sums: bool = True,
         parameters: Sequence[Tensor] = (),
     ) -> None:
         """Open protocol step `step`, and drop all earlier contributions.
 
-        `present_buffers` are the model's buffers at the start of the step, and `made` is the global step, which the
-        strategy sees. Without `sums` the step has no gradients, and consists only of a barrier. `parameters` show which
-        are frozen; without them, all stay in the buckets.
+        `present_buffers` are the model's buffers at the start of the step, and `global_step` is the global step, which
+        the strategy sees. Without `sums` the step has no gradients, and consists only of a barrier. `parameters` show
+        which are frozen; without them, all stay in the buckets.
         """
-        made = GlobalStep(step) if made is None else made
+        global_step = GlobalStep(step) if global_step is None else global_step
         self._start = self.buffer_layout.capture(present_buffers, self._start)
         if sums:
-            self._buckets.open(made, parameters)
+            self._buckets.open(global_step, parameters)
             self.overlap.follow(self.layout)
-        self._begin(step, made, sums=sums)
+        self._begin(step, global_step, sums=sums)
 
     @property
     def start_buffers(self) -> BufferValues:
@@ -319,7 +319,7 @@ class GradientReducer:
         contributions = self._open.contributions
         if self._open.layout is None or self.strategy.is_mean:
             return
-        self._begin(self._open.step, self._open.made)
+        self._begin(self._open.step, self._open.global_step)
         for shard, contribution in contributions.items():
             self._contribute(self._open, shard, contribution, contribution.reduces)
 
@@ -362,7 +362,7 @@ class GradientReducer:
                 f"the shard assignment {[sorted(mine) for mine in deal]} does not match {self.shards} shards"
             )
         if missing := {*deal[me]} - self._open.contributions.keys():
-            raise StrategyError(f"shards {sorted(missing)} have not contributed to step {self._open.made} yet")
+            raise StrategyError(f"shards {sorted(missing)} have not contributed to step {self._open.global_step} yet")
         if self._waiting is not None and (group is not None or keep):
             self._bring_in()
         if group is not self.transport.group:
@@ -419,7 +419,7 @@ class GradientReducer:
         if self._open.layout is None or not (uncovered := decision.presence & ~self.layout.covered):
             return None
         layout = self.layout.covering(uncovered, len(self._open.buckets))
-        extra = self._extra = OpenStep(self.step, layout, self._buckets.rounds(layout), self._open.made)
+        extra = self._extra = OpenStep(self.step, layout, self._buckets.rounds(layout), self._open.global_step)
         for shard, one in self._open.contributions.items():
             kept = one.uncovered or [None] * len(layout.parameters)
             grads = [None if grad is None else grad.clone() for grad in kept]  # they may be added to in place
@@ -432,13 +432,15 @@ class GradientReducer:
         if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
             return CursorMismatch(error.peer)
         return StrategyError(
-            f"strategy {self.name}: members do not issue the same rounds in step {self._open.made}: {error}; every "
-            f"shard must issue the same rounds with the same shapes"
+            f"strategy {self.name}: members do not issue the same rounds in step {self._open.global_step}: {error}; "
+            f"every shard must issue the same rounds with the same shapes"
         )
 
     def _context(self, deal: ShardAssignment, me: int, cursor: Cursor | None) -> RoundContext:
         transport, mark = self.transport, 0 if cursor is None else cursor.mark
-        return RoundContext(self.step, deal, me, transport.group, self.shards, mark, self._open.made, transport.hosts)
+        return RoundContext(
+            self.step, deal, me, transport.group, self.shards, mark, self._open.global_step, transport.hosts
+        )
 
     @in_plain_mode
     def finish_by(self, decision: Decision) -> Results:
@@ -583,15 +585,15 @@ class GradientReducer:
     def _all_rounds(self) -> tuple[OpenStep, ...]:
         return (self._open,) if self._extra is None else (self._open, self._extra)
 
-    def _begin(self, step: Step, made: GlobalStep, *, sums: bool = True) -> None:
+    def _begin(self, step: Step, global_step: GlobalStep, *, sums: bool = True) -> None:
         for rounds in self._all_rounds:
             rounds.close()
         self._waiting = self._extra = None
         if not sums:
-            self._open = OpenStep(step, made=made)
+            self._open = OpenStep(step, global_step=global_step)
             return
         others = ["buffers"] * bool(self.buffer_layout.names) + ["carried"] * self._carries
-        self._open = OpenStep(step, self.layout, self._buckets.rounds(self.layout, others), made)
+        self._open = OpenStep(step, self.layout, self._buckets.rounds(self.layout, others), global_step)
 
     def _others(self, buffers: BufferValues, share: float, carried: Callable[[], Tensor] | None) -> Iterator[Reducer]:
         """Yield one shard's reduce functions for the model's `buffers` and for carried values."""
@@ -618,7 +620,7 @@ class GradientReducer:
         parts.sort(key=lambda part: part.member)
         if wrong := barrier.uncovered(parts, self.shards):
             raise StrategyError(
-                f"shards {list(wrong)} of step {self._open.made} were not carried by exactly one member"
+                f"shards {list(wrong)} of step {self._open.global_step} were not carried by exactly one member"
             )
         return tuple(parts)
 

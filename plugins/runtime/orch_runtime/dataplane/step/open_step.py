@@ -41,11 +41,11 @@ class OpenStep:
         step: Step,
         layout: Layout | None = None,
         buckets: Sequence[BucketRounds | MeanRound] = (),
-        made: GlobalStep | None = None,
+        global_step: GlobalStep | None = None,
     ) -> None:
-        """Create protocol step `step`, whose global step is `made`. A step without gradients has no `layout`."""
+        """Create protocol step `step`, whose global step is `global_step`. A step without gradients has no `layout`."""
         self.step = step
-        self.made = GlobalStep(step) if made is None else made
+        self.global_step = GlobalStep(step) if global_step is None else global_step
         self.layout = layout
         self.buckets = buckets  # those of the layout, then the model's buffers, then carried values
         self.means = [bucket for bucket in buckets if isinstance(bucket, MeanRound)]
@@ -61,7 +61,7 @@ class OpenStep:
     def contribute(self, shard: Shard, contribution: Contribution, reduces: Iterable[Reducer]) -> None:
         """Record a shard, and start its coroutine in each bucket that is not a plain mean. Raises StrategyError."""
         if shard in self.contributions:
-            raise StrategyError(f"shard {shard} has contributed to step {self.made} already")
+            raise StrategyError(f"shard {shard} has contributed to step {self.global_step} already")
         for bucket, reduce in zip(self._coroutines, reduces, strict=True):
             bucket.contribute(shard, reduce)
         self.contributions[shard] = contribution
@@ -155,7 +155,7 @@ class OpenStep:
             cursor=report.cursor,
             cut=report.resharding,
             saves=report.saves,
-            taste=report.data_checksum,
+            data_checksum=report.data_checksum,
             learnt=report.gradient_checksum,
             inexact=report.inexact,
             said=report.payload,

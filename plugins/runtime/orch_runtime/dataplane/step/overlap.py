@@ -149,7 +149,9 @@ class Overlap:
         if weight == last.guessed_weight and torch.equal(guess, checksums(whole(value))):
             return
         if not self._is_off:
-            logger.info("event=overlap-off step=%d why='a gradient has changed after it was taken'", last.step.made)
+            logger.info(
+                "event=overlap-off step=%d why='a gradient has changed after it was taken'", last.step.global_step
+            )
         self._is_off = True
         if last.driver is not None:
             self.has_misled = True

@@ -80,9 +80,9 @@ class Decision:
         return min(part.saves for part in self.parts)
 
     @property
-    def taste(self) -> int:
+    def data_checksum(self) -> int:
         """A checksum of part of the data that were read for shard 0; 0 if unknown."""
-        return barrier.taste(self.parts)
+        return barrier.data_checksum(self.parts)
 
     @property
     def learnt(self) -> int:

@@ -41,21 +41,21 @@ class TrainedParameters:
         if self.mask is None:
             self.mask = mask_of(requires_grad)
 
-    def open(self, made: GlobalStep, parameters: Sequence[Tensor]) -> None:
-        """Look at the parameters with which global step `made` begins, if that step needs them."""
+    def open(self, global_step: GlobalStep, parameters: Sequence[Tensor]) -> None:
+        """Look at the parameters with which global step `global_step` begins, if that step needs them."""
         self._frozen = 0
-        if parameters and (self.mask is None or not made % WINDOW):
+        if parameters and (self.mask is None or not global_step % WINDOW):
             requires_grad = [parameter.requires_grad for parameter in parameters]
             self.choose(requires_grad)
-            self._frozen = 0 if made % WINDOW else (self.mask or 0) & ~mask_of(requires_grad)
+            self._frozen = 0 if global_step % WINDOW else (self.mask or 0) & ~mask_of(requires_grad)
 
-    def apply(self, made: GlobalStep, decision: Decision) -> None:
-        """Update the choice from the barrier of global step `made`."""
+    def apply(self, global_step: GlobalStep, decision: Decision) -> None:
+        """Update the choice from the barrier of global step `global_step`."""
         if self.mask is None:
             return
         self._recent |= decision.presence
         self.mask |= self._recent
-        if not made % WINDOW:
+        if not global_step % WINDOW:
             frozen = functools.reduce(operator.and_, (int(part.frozen or "0", 16) for part in decision.parts))
             self.mask, self._recent = self.mask & ~(frozen & ~self._recent), 0
 

@@ -100,9 +100,9 @@ async def hand_on(value: Tensor, comm: ShardComm) -> Tensor:
 
 def generator(text: str) -> torch.Generator:
     """Return a torch generator seeded with the first 8 bytes of the SHA-256 of `text`."""
-    made = torch.Generator()
-    made.manual_seed(int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big"))
-    return made
+    generator = torch.Generator()
+    generator.manual_seed(int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big"))
+    return generator
 
 
 Reducer = Callable[[ShardComm], Coroutine[Any, Any, Tensor]]  # a strategy, given one shard's part of a bucket

@@ -293,7 +293,7 @@ def _terminate_all(
 
 def _wanted_slots(cluster_state: ClusterState | None, spec: JobSpec) -> list[SlotId]:
     if cluster_state is not None:
-        return list(cluster_state.seats)
+        return list(cluster_state.wanted_slots)
     return [SlotId(f"{kind}{i}") for kind, count in (("w", spec.workers), ("s", spec.servers)) for i in range(count)]
 
 

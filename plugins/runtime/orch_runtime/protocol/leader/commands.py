@@ -71,10 +71,10 @@ def _scale(cluster_state: ClusterState, text: str) -> Changed | None:
         return None if cluster_state is before else (cluster_state, f"scaled to {wanted}: no worker counts as missing")
     if wanted == cluster_state.wanted:
         return cluster_state, f"each batch is now cut into {wanted} shards, one per worker"
-    seats = list(cluster_state.worker_seats)[:wanted]
-    lowest = (SlotId(f"w{i}") for i in range(wanted + len(seats)))
-    seats += [slot for slot in lowest if slot not in seats][: wanted - len(seats)]
-    return with_slots(cluster_state, seats), f"scaled from {cluster_state.wanted} to {wanted}"
+    wanted_slots = list(cluster_state.worker_slots)[:wanted]
+    lowest = (SlotId(f"w{i}") for i in range(wanted + len(wanted_slots)))
+    wanted_slots += [slot for slot in lowest if slot not in wanted_slots][: wanted - len(wanted_slots)]
+    return with_slots(cluster_state, wanted_slots), f"scaled from {cluster_state.wanted} to {wanted}"
 
 
 def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Changed | None:
@@ -98,10 +98,10 @@ def _drain(cluster_state: ClusterState, worker: str, *, replaced: bool) -> Chang
         )
     if slot.id != MAIN:
         return with_slots(
-            cluster_state, [s for s in cluster_state.worker_seats if s != slot.id]
+            cluster_state, [s for s in cluster_state.worker_slots if s != slot.id]
         ), f"{slot.worker} is drained"
-    emptied = cluster_state.worker_seats[-1]
-    changed = with_slots(cluster_state, list(cluster_state.worker_seats[:-1]))
+    emptied = cluster_state.worker_slots[-1]
+    changed = with_slots(cluster_state, list(cluster_state.worker_slots[:-1]))
     changed = replace(changed, draining=tuple(sorted({*changed.draining, slot.worker}, key=worker_order)))
     return changed, f"{slot.worker}, the main worker, is drained and replaced, and {emptied} is removed instead of it"
 
@@ -143,19 +143,19 @@ def _is_last_holder(cluster_state: ClusterState, worker: WorkerId) -> bool:
     return worker in holders and staying in ([], [worker])
 
 
-def with_slots(cluster_state: ClusterState, seats: list[SlotId]) -> ClusterState:
-    """Return the cluster state with `seats` as the worker slots to fill.
+def with_slots(cluster_state: ClusterState, wanted_slots: list[SlotId]) -> ClusterState:
+    """Return the cluster state with `wanted_slots` as the worker slots to fill.
 
     The workers in other slots are drained by id, so that they leave even if their slot is wanted again before they are
     gone.
     """
-    highest = max((_index(slot) for slot in seats), default=-1)
+    highest = max((_index(slot) for slot in wanted_slots), default=-1)
     servers = [slot for slot in cluster_state.drained if is_server(slot)]
-    drained = (*(SlotId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in seats), *servers)
-    others = [p for p in cluster_state.places if p.id not in seats and not is_server(p.id)]
+    drained = (*(SlotId(f"w{i}") for i in range(highest + 1) if f"w{i}" not in wanted_slots), *servers)
+    others = [p for p in cluster_state.places if p.id not in wanted_slots and not is_server(p.id)]
     leaving = [p.worker for p in others if p.state is not IncarnationState.GONE]
     draining = sorted({*cluster_state.draining, *leaving}, key=worker_order)
-    return replace(cluster_state, wanted=len(seats), drained=drained, draining=tuple(draining))
+    return replace(cluster_state, wanted=len(wanted_slots), drained=drained, draining=tuple(draining))
 
 
 def _index(slot: SlotId) -> int:

@@ -14,7 +14,7 @@ vote. The leader reconciles both with the agents that report, one change at a ti
 * The leader never removes itself. If its agent is leaving, it transfers leadership as soon as another voter can take
   it, so the last coordinator of a job whose hosts all leave is the leader.
 
-All times are seconds on the judge's clock.
+All times are seconds on the leader's clock.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -15,7 +15,7 @@ from orch_runtime.protocol.leader.slot_assignment import LOST_S
 
 
 def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
-    """Return the cluster state with the dashboard's placement. `now` is on the judge's clock, `wall` is Unix time."""
+    """Return the cluster state with the dashboard's placement. `now` is on the leader's clock, `wall` is Unix time."""
     if not cluster_state.job.coordinators_move or cluster_state.is_ending:
         return cluster_state
     current = cluster_state.dashboard or DashboardPlacement(SUBMITTER)

@@ -21,9 +21,9 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     """Record the devices that are out of service, reject joiners that do not fit, and remove slots without a device."""
     cluster_state = _reject(_record(cluster_state, observed, now, wall), observed, wall)
     rooms = [h.status.room for h in observed.agents.values() if h.status.offer is None and h.status.room is not None]
-    if not rooms or cluster_state.is_ending or rooms[0] >= len(cluster_state.seats):
+    if not rooms or cluster_state.is_ending or rooms[0] >= len(cluster_state.wanted_slots):
         return cluster_state
-    return _shrink(cluster_state, cluster_state.wanted + rooms[0] - len(cluster_state.seats), wall)
+    return _shrink(cluster_state, cluster_state.wanted + rooms[0] - len(cluster_state.wanted_slots), wall)
 
 
 def may_join(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> bool:
@@ -105,6 +105,6 @@ def _shrink(cluster_state: ClusterState, workers: int, wall: float) -> ClusterSt
         return replace(cluster_state, failure=Failure(last.worker, "device", message, at=wall))
     dead = cluster_state.dead  # the slot of a death in this decision is not marked as gone yet
     filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE and p.worker not in dead}
-    seats = sorted(cluster_state.worker_seats, key=lambda slot: (slot != MAIN, slot not in filled))[:workers]
+    wanted_slots = sorted(cluster_state.worker_slots, key=lambda slot: (slot != MAIN, slot not in filled))[:workers]
     text = f"training continues with {workers} of {cluster_state.wanted} workers, because no other device is free"
-    return with_slots(cluster_state, seats).told(wall, "drain", text)
+    return with_slots(cluster_state, wanted_slots).told(wall, "drain", text)

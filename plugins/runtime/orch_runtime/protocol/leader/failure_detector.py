@@ -12,7 +12,7 @@ A member is removed from the view for one of three reasons:
   reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `host_partitions` may
   wait for more reports.
 
-All times are seconds on the judge's clock, which advances by at most 100 ms per wake-up. So a leader that was itself
+All times are seconds on the leader's clock, which advances by at most 100 ms per wake-up. So a leader that was itself
 stalled does not mistake others for silent.
 """
 
@@ -294,7 +294,7 @@ class TrainingPoint(NamedTuple):
     evaluations: int
 
     @property
-    def made(self) -> GlobalStep:
+    def global_step(self) -> GlobalStep:
         """The number of global steps, which excludes evaluations."""
         return GlobalStep(self.step - self.evaluations)
 

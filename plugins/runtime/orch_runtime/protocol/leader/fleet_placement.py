@@ -19,7 +19,7 @@ from orch_runtime.protocol.leader.slot_assignment import LOST_S
 
 
 def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
-    """Return the cluster state with the best fleet manager. `now` is on the judge's clock and `wall` is Unix time."""
+    """Return the cluster state with the best fleet manager. `now` is on the leader's clock and `wall` is Unix time."""
     current = cluster_state.manager
     if not cluster_state.job.coordinators_move or cluster_state.status.final:
         return cluster_state

@@ -159,7 +159,7 @@ def _entry(heard: Heard[WorkerStatus], outcome: Outcome, now: float, wall: float
         at=wall,
         for_s=status.device_wait_s if device else round(now - heard.moved_at, 1),
         replaced=outcome.kills,
-        made=status.made,
+        made=status.global_step,
         device=device,
         shards=status.shards,
         outcome=outcome.value,
@@ -218,7 +218,7 @@ def _check_last_member(
     timeout_s = cluster_state.job.step_timeout_s
     if heard is None or location is None or not timeout_s:
         return cluster_state, None
-    global_step, shard = heard.status.made, location[1]
+    global_step, shard = heard.status.global_step, location[1]
     earlier = [d.worker for d in cluster_state.deaths if d.stuck and (d.step, d.shard) == (global_step, shard)]
     if not earlier:
         return cluster_state, None

@@ -6,7 +6,7 @@ Its driver (`coordinator/leader_loop.py` or the simulator) posts statuses as the
 :meth:`LeaderState.decide`. One commit is in flight at a time, and the driver calls :meth:`LeaderState.committed` after
 each.
 
-The judge's clock
+The leader's clock
     A leader that was itself stalled (SIGSTOP, a starved host) must not mistake others for silent. So the clock that
     `decide` uses advances by at most 100 ms per wake-up. After a stall of any length, the statuses waiting in the
     sockets are read long before any timeout expires.
@@ -38,7 +38,7 @@ from orch_runtime.protocol.leader.log_recovery import Memory
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
 from orch_runtime.protocol.leader.slot_assignment import forgotten
 
-CLOCK_STEP_S = 0.1  # the judge's clock advances by no more than this per wake-up
+CLOCK_STEP_S = 0.1  # the leader's clock advances by no more than this per wake-up
 PENDING_S = 0.05  # the driver wakes up this often while `decide` waits for something
 IDLE_S = 0.1
 SHORTEST_S = 0.001
@@ -77,7 +77,7 @@ class LeaderState:
         self.workers: dict[WorkerId, Heard[WorkerStatus]] = {}
         self.agents: dict[AgentId, Heard[AgentStatus]] = {}
         self.observed = Observed(self.workers, self.agents)
-        self.heard_at = 0.0  # when any status last arrived, on the judge's clock
+        self.heard_at = 0.0  # when any status last arrived, on the leader's clock
         self._clock = LeaderClock(clock)
         self._decide = decide
         self._memory = Memory(alone=alone)
@@ -87,7 +87,7 @@ class LeaderState:
 
     @property
     def now(self) -> float:
-        """The current time on the judge's clock, which excludes stalls of this process."""
+        """The current time on the leader's clock, which excludes stalls of this process."""
         return self._clock.now
 
     @property

@@ -47,7 +47,7 @@ COLLECT_S = 1.0  # how long to collect cluster states after the first one arrive
 class Memory:
     """The cluster states that clients have sent to a leader that may have lost its log.
 
-    Times are on the judge's clock.
+    Times are on the leader's clock.
     """
 
     def __init__(self, *, alone: bool) -> None:

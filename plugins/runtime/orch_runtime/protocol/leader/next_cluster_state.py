@@ -165,7 +165,7 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
 def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
     """Compute the next cluster state, if anything has to change, from the current one and the received statuses.
 
-    `now` is the time on the judge's clock and `wall` is Unix time, both in seconds.
+    `now` is the time on the leader's clock and `wall` is Unix time, both in seconds.
     """
     if cluster_state.status.final:
         return NextClusterState(None)
@@ -216,7 +216,7 @@ def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observ
 
 
 def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Progress:
-    """Summarize the statuses as the uncommitted progress shown to users. `now` is on the judge's clock."""
+    """Summarize the statuses as the uncommitted progress shown to users. `now` is on the leader's clock."""
     statuses = [h.status for w, h in observed.workers.items() if w not in cluster_state.dead_set]
     members = cluster_state.view.worker_set if cluster_state.view else frozenset()
     ahead = max(
@@ -224,7 +224,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
     )
     step = GlobalStep(0)
     if ahead is not None and ahead.applied is not None:
-        step = ahead.made
+        step = ahead.global_step
     if cluster_state.finished is not None:
         step = cluster_state.finished.steps
     by_worker, unheard = {s.worker: s for s in statuses}, {*unheard_members(cluster_state, observed, now)}
@@ -267,7 +267,7 @@ def _is_main_expected(cluster_state: ClusterState, observed: Observed, now: floa
     The end of training waits for it, because the code after the loops may run only on the main worker.
     """
     view = cluster_state.view
-    if cluster_state.stop or view is None or MAIN not in cluster_state.seat_set:
+    if cluster_state.stop or view is None or MAIN not in cluster_state.wanted_slot_set:
         return False
     if any(slot_and_incarnation(w)[0] == MAIN for w in view.workers):
         return False
@@ -310,7 +310,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         cluster_state.stop, JobStatus.FINISHED
     )
     has_main = any(slot_and_incarnation(worker)[0] == MAIN for worker in cluster_state.ended)
-    if how is JobStatus.FINISHED and MAIN in cluster_state.seat_set and not has_main:
+    if how is JobStatus.FINISHED and MAIN in cluster_state.wanted_slot_set and not has_main:
         text = (
             f"the main worker, {MAIN}, has not completed the script, so files that only it writes may be missing: run "
             "the job again with --resume"
@@ -379,7 +379,7 @@ def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, w
         other = continuing[gone.left + 1][0]
         if (newcomer := latest_newcomer(view.workers, gone, other)) is not None:
             return _evict_newcomer(cluster_state, newcomer, wall)
-        last = GlobalStep(gone.made - 1)
+        last = GlobalStep(gone.global_step - 1)
         message = (
             f"{gone.worker} left its loops after step {last}, but {other.worker} continued: base that "
             "decision on run.step, batch.means or objects given to run.keep, which are equal on all workers, "
@@ -438,10 +438,10 @@ def _worker_progress(
 ) -> WorkerProgress:
     step = None
     if status is not None and status.applied is not None:
-        step = status.made
+        step = status.global_step
     doing = status.doing if status else "starting"
     if status is not None and status.computing is not None:
-        doing = f"computing shard {status.computing} of step {status.made}"
+        doing = f"computing shard {status.computing} of step {status.global_step}"
     if slot.state is IncarnationState.LEAVING:
         doing = "leaves as soon as another worker has the state"
     if slot.worker in unheard:

@@ -117,8 +117,8 @@ def _healed(partition: Partition, cluster_state: ClusterState, observed: Observe
         if cluster_state.coordinators and all(one.id not in partition.ends for one in cluster_state.coordinators):
             return f"the job continues without coordinator {partition.ends[0]}"
         return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"
-    seats, view = cluster_state.seat_set, cluster_state.view
-    if any(slot not in seats for slot in slots):
+    wanted_slots, view = cluster_state.wanted_slot_set, cluster_state.view
+    if any(slot not in wanted_slots for slot in slots):
         return f"{' and '.join(partition.ends)}: the partition ended with the removal of a worker"
     if view is None or cluster_state.formed != view.number or not view.slots.issuperset(slots):
         return None

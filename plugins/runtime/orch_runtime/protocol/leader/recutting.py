@@ -90,9 +90,9 @@ def fall_back(cluster_state: ClusterState, observed: Observed, wall: float) -> C
             cluster_state = _rule_out(cluster_state, record, fallback.too_few)
             text = (
                 f"{worker} ran out of memory with {fallback.too_few} shards: the job returns to {record.shards}, and "
-                f"new workers repeat step {heard.status.made}"
+                f"new workers repeat step {heard.status.global_step}"
             )
-            cluster_state = cluster_state.told(wall, "recut", text, worker, step=heard.status.made)
+            cluster_state = cluster_state.told(wall, "recut", text, worker, step=heard.status.global_step)
     return cluster_state
 
 
@@ -104,9 +104,9 @@ def end_if_stranded(cluster_state: ClusterState, observed: Observed, wall: float
         return cluster_state
     if cluster_state.stop:  # agents start no more workers
         return replace(cluster_state, status=JobStatus(cluster_state.stop))
-    if cluster_state.seats != (slot_and_incarnation(status.worker)[0],):
+    if cluster_state.wanted_slots != (slot_and_incarnation(status.worker)[0],):
         return cluster_state
-    return replace(cluster_state, failure=Failure(status.worker, "script", STRANDED, step=status.made, at=wall))
+    return replace(cluster_state, failure=Failure(status.worker, "script", STRANDED, step=status.global_step, at=wall))
 
 
 def stays_until(
@@ -126,14 +126,16 @@ def stays_until(
     if not heard.status.fallback.is_adopted or any(status.opened != view.number for status in working):
         return until  # a member in a long pass adopts the plan only afterwards
     record = None if cluster_state.stop else cluster_state.recutting
-    holders = 1 if record is None else min(record.holders, len(cluster_state.seats) - 1)
+    holders = 1 if record is None else min(record.holders, len(cluster_state.wanted_slots) - 1)
     is_spare = len(survivors) - (worker in survivors) >= holders
     return None if is_spare or any(status.entered is not None for status in working) else until  # they wait for it
 
 
 def _rule_out(cluster_state: ClusterState, record: Recutting, too_few: int) -> ClusterState:
     """Request the full shard count, and record that `too_few` shards do not fit."""
-    in_use = sum(slot_and_incarnation(worker)[0] in cluster_state.seat_set for worker in cluster_state.living_members)
+    in_use = sum(
+        slot_and_incarnation(worker)[0] in cluster_state.wanted_slot_set for worker in cluster_state.living_members
+    )
     holders = max(1, min(HOLDERS, in_use - 1))  # one slot must be free for a replacement
     record = replace(record, too_few=too_few, holders=holders, missing_since=None)
     return _request(replace(cluster_state, recutting=record), record.shards)

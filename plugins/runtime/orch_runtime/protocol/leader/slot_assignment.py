@@ -44,7 +44,7 @@ def assign(
 ) -> tuple[ClusterState, float | None]:
     """Assign slots to agents. Return the cluster state and the time at which to check again.
 
-    `now` is on the judge's clock and `wall` is Unix time. `trained` is true once all members have left their loops.
+    `now` is on the leader's clock and `wall` is Unix time. `trained` is true once all members have left their loops.
     """
     offers = _offers(observed, now)
     if (
@@ -55,10 +55,10 @@ def assign(
         return cluster_state, None
     held, slots_by_id = dict(cluster_state.assignment_of), cluster_state.slots_by_id
     waiting, load = _waiting(cluster_state, offers, observed, now)
-    for slot in cluster_state.seat_set.difference(waiting):
-        if (life := _allowed_incarnation(slots_by_id.get(slot))) > held[slot].life:
-            held[slot] = Assignment(slot, held[slot].agent, life)
-    chosen = _distribute(waiting, cluster_state.seats, held, offers, load)
+    for slot in cluster_state.wanted_slot_set.difference(waiting):
+        if (incarnation := _allowed_incarnation(slots_by_id.get(slot))) > held[slot].life:
+            held[slot] = Assignment(slot, held[slot].agent, incarnation)
+    chosen = _distribute(waiting, cluster_state.wanted_slots, held, offers, load)
     again = _next_loss(observed, now)
     if MAIN in waiting and MAIN not in chosen:
         until = now if trained else _main_waits_until(held, observed, now)
@@ -123,18 +123,18 @@ def _waiting(
     load: Counter[AgentId] = Counter()
     waiting = set()
     filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE}
-    for slot in sorted(cluster_state.seats, key=lambda slot: slot not in filled):  # live workers keep their room
+    for slot in sorted(cluster_state.wanted_slots, key=lambda slot: slot not in filled):  # live workers keep their room
         current = held.get(slot)
         if current is None or _is_free(current, slots_by_id.get(slot), offers, load, observed, now):
             waiting.add(slot)
         else:
             load[current.agent] += 1
-    return [slot for slot in cluster_state.seats if slot in waiting], load
+    return [slot for slot in cluster_state.wanted_slots if slot in waiting], load
 
 
 def _distribute(
     waiting: Sequence[SlotId],
-    seats: Sequence[SlotId],
+    wanted_slots: Sequence[SlotId],
     held: Mapping[SlotId, Assignment],
     offers: Mapping[AgentId, Offer],
     load: Counter[AgentId],
@@ -156,7 +156,7 @@ def _distribute(
             if (taken := load[agent] + shares[agent]) < offers[agent].workers:
                 heapq.heappush(free, (taken / offers[agent].workers, agent))
     before, left = NOBODY, shares.total()
-    for slot in seats if left else ():
+    for slot in wanted_slots if left else ():
         if slot in others and left:
             chosen[slot] = before if shares[before] else min(shares, key=lambda agent: (-shares[agent], agent))
             shares[chosen[slot]] -= 1
@@ -205,7 +205,7 @@ def _slot_to_yield(
 
     The last live member is not eligible, because it cannot leave before the main worker has started.
     """
-    for slot in reversed(cluster_state.worker_seats):
+    for slot in reversed(cluster_state.worker_slots):
         mine, newest = held.get(slot), cluster_state.slots_by_id.get(slot)
         if slot == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
             continue
@@ -217,8 +217,8 @@ def _slot_to_yield(
 
 def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
     """Return the capacity and load of each agent that offers workers and is neither lost nor leaving."""
-    seats = cluster_state.seat_set
-    held = Counter(a.agent for a in cluster_state.assignments if a.place in seats)
+    wanted_slots = cluster_state.wanted_slot_set
+    held = Counter(a.agent for a in cluster_state.assignments if a.place in wanted_slots)
     offers = _offers(observed, now)
     return tuple(
         AgentProgress(_host(agent, observed), offer.room, min(held[agent], offer.room) if lost else held[agent], lost)
@@ -244,9 +244,9 @@ def forgotten(cluster_state: ClusterState, observed: Observed, now: float) -> Co
 
 def is_superseded(worker: WorkerId, cluster_state: ClusterState) -> bool:
     """Return whether the worker's incarnation was skipped, because its slot was reassigned before it reported."""
-    slot, life = slot_and_incarnation(worker)
+    slot, incarnation = slot_and_incarnation(worker)
     assigned = cluster_state.assignment_of.get(slot)
-    return assigned is not None and life < assigned.life and worker not in cluster_state.slot_of
+    return assigned is not None and incarnation < assigned.life and worker not in cluster_state.slot_of
 
 
 def _is_free(

@@ -115,7 +115,7 @@ def next_view(
         return _start(cluster_state, waiting, observed, now, wall, "all workers had died")
     new: list[ViewMember] = []
     if waiting:
-        room = len(cluster_state.seats) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
+        room = len(cluster_state.wanted_slots) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
         new = joiners(cluster_state, observed, stay, max(0, room), now, wall)
     reasons = list(change.out.values())
     cause = change.cause
@@ -167,9 +167,9 @@ def _begin(
     )
     if not begins.step:
         return _start(cluster_state, ready, observed, now, wall, "the first view")
-    reason = f"the first view, which continues from a checkpoint with step {begins.made}"
+    reason = f"the first view, which continues from a checkpoint with step {begins.global_step}"
     cluster_state = replace(
-        cluster_state, reached=begins.step, reached_evaluations=begins.evaluations, resumed_at=begins.made
+        cluster_state, reached=begins.step, reached_evaluations=begins.evaluations, resumed_at=begins.global_step
     )
     return _start(cluster_state, ready, observed, now, wall, reason)
 
@@ -207,7 +207,7 @@ def _start(
     if not ready:
         return cluster_state, None
     expected = max(
-        cluster_state.job.min_workers, len(cluster_state.seats) - without_device(cluster_state, observed, now)
+        cluster_state.job.min_workers, len(cluster_state.wanted_slots) - without_device(cluster_state, observed, now)
     )
     if cluster_state.checkpoints not in ((), (UNHEARD,)) and all(
         observed.workers[m.worker].status.applied is None for m in ready
@@ -229,7 +229,7 @@ def _start(
             return cluster_state, patience if now < patience else None
     first = cluster_state.view is None
     cause = Cause.START if first else Cause.RESTART
-    members = tuple(ready[: len(cluster_state.seats)])
+    members = tuple(ready[: len(cluster_state.wanted_slots)])
     found = any(observed.workers[m.worker].status.applied is not None for m in members)
     return install(cluster_state, members, cause, reason, observed, wall, fresh=True, rereads=found), None
 
@@ -244,7 +244,8 @@ def _last_arrival_at(ready: list[ViewMember], cluster_state: ClusterState, obser
 
 def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Add the event that the job is waiting for all workers, unless it is already present."""
-    text = f"waiting for all {len(cluster_state.seats)} workers: the host of one that is missing may have a checkpoint"
+    wanted = len(cluster_state.wanted_slots)
+    text = f"waiting for all {wanted} workers: the host of one that is missing may have a checkpoint"
     return (
         cluster_state
         if any(event.text == text for event in cluster_state.events)
@@ -270,7 +271,7 @@ def _has_successor(worker: WorkerId, cluster_state: ClusterState) -> bool:
     If all holders of the state leave, one stays until a new incarnation has taken over the state. That must not be a
     worker whose own slot the new incarnation needs, because a slot has one process at a time.
     """
-    return slot_and_incarnation(worker)[0] in cluster_state.seat_set
+    return slot_and_incarnation(worker)[0] in cluster_state.wanted_slot_set
 
 
 def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: float) -> _Change:
@@ -484,7 +485,7 @@ def install(
         members=members,
         cause=Cause.RESTART if fresh and number > 1 else cause,
         reason=reason,
-        at_step=stands.made,
+        at_step=stands.global_step,
         at_s=round(wall - cluster_state.started_at, 3),
         fresh=fresh,
         origin=origin,
@@ -521,7 +522,7 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
-        lost, stands = max(0, stands.made - begins.made), begins
+        lost, stands = max(0, stands.global_step - begins.global_step), begins
     cluster_state = replace(
         cluster_state,
         formed=view.number,

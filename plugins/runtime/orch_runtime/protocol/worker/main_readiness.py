@@ -12,7 +12,7 @@ def main_prepares(cluster_state: ClusterState) -> bool:
     An empty slot is waited for only before the first view: later the job trains without it.
     """
     slot = cluster_state.slots_by_id.get(MAIN)
-    if cluster_state.is_ending or MAIN not in cluster_state.seat_set:
+    if cluster_state.is_ending or MAIN not in cluster_state.wanted_slot_set:
         return False
     if slot is None or slot.state is IncarnationState.GONE:
         return cluster_state.view is None

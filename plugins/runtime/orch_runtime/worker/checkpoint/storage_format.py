@@ -215,7 +215,7 @@ def part_of(
         inside = [f"optimizer/{state.header[1]}/{index}" for index in range(len(state.tensors))]
         tensors |= dict(zip(inside, state.tensors, strict=True))
         apart.append((state.header, inside))
-    name = manifests.name_of(facts["started_at"], snapshot.made, writers.view)
+    name = manifests.name_of(facts["started_at"], snapshot.global_step, writers.view)
     owned = sorted(snapshot.owned)
     about = {
         "format": manifests.FORMAT,

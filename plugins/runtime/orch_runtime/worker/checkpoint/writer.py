@@ -49,8 +49,6 @@ from orch_runtime.worker.sharded.local_layout import LocalLayout
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 
-__all__ = ["CheckpointWriter", "RetentionPolicy"]
-
 ANOTHER_S = 10.0  # the wait for another worker that fails at the same time and writes the same state
 CLAIM = "claim"  # the key that decides which of those workers writes
 
@@ -263,7 +261,7 @@ class CheckpointWriter:
         if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack
             writers = writers.limited()
         part, size = part_of(snapshot, writers, self.followed, facts, self._names, self._layout)
-        self._newest = snapshot.made, replace(part, tensors={})
+        self._newest = snapshot.global_step, replace(part, tensors={})
         return part, size
 
     def _take_plain_names(self, view: ViewNumber, snapshot: Snapshot, *, last: bool = False) -> bool:
@@ -272,10 +270,10 @@ class CheckpointWriter:
         After the last planned step they are kept for the final checkpoint. All members of `view` get the same result.
         """
         training = snapshot.history.training
-        is_provisional = not last and training is not None and snapshot.made == training.steps
-        if is_provisional or self._plain == (view, snapshot.made):
+        is_provisional = not last and training is not None and snapshot.global_step == training.steps
+        if is_provisional or self._plain == (view, snapshot.global_step):
             return False
-        self._plain = view, snapshot.made
+        self._plain = view, snapshot.global_step
         return True
 
     def _queued(self, part: Part, state_size: int, copied_s: float = 0.0) -> QueuedPart:
@@ -353,7 +351,7 @@ class CheckpointWriter:
         if (heir := self._agreement.heir(ended_in)) is None or (state := snapshot()).owned:
             return
         writers, before = heir
-        self._queue.heir_of = manifests.name_of(self._policy.started_at, state.made, ended_in), before
+        self._queue.heir_of = manifests.name_of(self._policy.started_at, state.global_step, ended_in), before
         self._queue.add(self._queued(*self._final_part_of(writers, state)))
 
     def _final_part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:

@@ -73,7 +73,9 @@ class Loader:
         self._persists = persistent_workers
         self._pool = LoaderPool(self._samples, num_workers) if num_workers else None
         self._versions = _versions(dataset)
-        self.taste = 0  # data checksum of the last load; 0 for plain tensors, which `reads_the_same_as` compares
+        self.data_checksum = (
+            0  # data checksum of the last load; 0 for plain tensors, which `reads_the_same_as` compares
+        )
         self.epoch = 0
         self._order: ReadingOrder | None = None
 
@@ -161,18 +163,18 @@ class Loader:
                 loaded = self._samples.load(task)
             finally:
                 generators.put_back()
-        self.taste = 0 if self._fast else taste(loaded)
+        self.data_checksum = 0 if self._fast else data_checksum(loaded)
         return moved(loaded, self._device, pin=self._pin)
 
-    def tastes(self, start: int, shards: int, shard: Shard) -> set[int]:
+    def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
         """Load a shard of an earlier batch again, and return the checksums that it may have had then."""
         self.load(self.task(start, shards, shard))
-        return {self.taste}
+        return {self.data_checksum}
 
-    def taste_of_first_slice(self, start: int, shards: int, shard: Shard, slices: int) -> int:
+    def first_slice_checksum(self, start: int, shards: int, shard: Shard, slices: int) -> int:
         """Return the checksum that a shard of an earlier batch had on a worker that read it in `slices` slices."""
         self.load(replace(self.task(start, shards, shard), slice=Slice(0, slices)))
-        return self.taste
+        return self.data_checksum
 
     def first_sample(self) -> Any:
         """Return the loop's first sample, uncollated, in a list. The list is empty if the loop has no samples."""
@@ -249,7 +251,7 @@ def subset_of(dataset: Any) -> int:
     return found
 
 
-def taste(loaded: Any) -> int:
+def data_checksum(loaded: Any) -> int:
     """Return a nonzero checksum of a few elements of each CPU tensor in a batch, enough to detect regenerated data."""
     found = 1
 
@@ -302,9 +304,9 @@ def _map(value: Any, change: Callable[[torch.Tensor], torch.Tensor], move: Calla
 def _with(mapping: Mapping[Any, Any], values: dict[Any, Any]) -> Mapping[Any, Any]:
     """Return a copy of `mapping` with new `values`, keeping its type and attributes where possible."""
     if isinstance(mapping, MutableMapping):
-        made = copy.copy(mapping)
-        made.update(values)
-        return made
+        result = copy.copy(mapping)
+        result.update(values)
+        return result
     try:
         return type(mapping)(values)  # type: ignore[call-arg]  # most mappings accept a dict
     except TypeError:

@@ -189,10 +189,10 @@ def _tensor(raw: Any, dtype: torch.dtype, shape: tuple[int, ...], stride: tuple[
         return torch.empty(shape, dtype=dtype, device="cpu")
     if dtype.is_complex:
         real = flat.view(torch.float64 if dtype == torch.complex128 else torch.float32)
-        made = torch.view_as_complex(real.view(*shape, 2))
+        result = torch.view_as_complex(real.view(*shape, 2))
     else:
-        made = flat.view(dtype).view(shape)
-    return made if stride is None else torch.empty_strided(shape, stride, dtype=dtype, device="cpu").copy_(made)
+        result = flat.view(dtype).view(shape)
+    return result if stride is None else torch.empty_strided(shape, stride, dtype=dtype, device="cpu").copy_(result)
 
 
 def _send(sock: socket.socket, value: Any) -> None:

@@ -158,8 +158,8 @@ def _put(tensor: Any, whole: torch.Tensor) -> Any:
 
 
 def _draw_like(operator: Any, args: Sequence[Any], options: Mapping[str, Any]) -> Any:
-    made = torch.empty_like(args[0], **options)
-    return made.normal_() if operator is torch.ops.aten.randn_like.default else made.uniform_()
+    result = torch.empty_like(args[0], **options)
+    return result.normal_() if operator is torch.ops.aten.randn_like.default else result.uniform_()
 
 
 def _after_meeting(collective: Function, meet: Callable[[str], object]) -> Function:

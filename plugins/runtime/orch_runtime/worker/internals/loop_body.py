@@ -199,7 +199,7 @@ class Body:
         The factory takes `__class__`, so that super() works in the body. The body can see the function's own name, so
         that name must not clash with any of the script's.
         """
-        made: dict[str, Any] = {}
+        compiled: dict[str, Any] = {}
         text = f"def outer(__class__):\n def {AGAIN}({', '.join([*names, ITEMS])}): pass\n return {AGAIN}"
         if self.within:  # private names must be mangled with the class's name
             text = f"class {self.within}:\n" + "\n".join(f" {line}" for line in text.split("\n"))
@@ -207,15 +207,15 @@ class Body:
             tree = ast.parse(text)
         run = next(node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef) and node.name == AGAIN)
         run.body = [*([ast.Global(sorted(self._declared_global))] if self._declared_global else []), self._again()]
-        exec(self._code(tree.body), self.frame.f_globals, made)  # the script's own code
-        return vars(made[self.within])["outer"] if self.within else made["outer"]
+        exec(self._code(tree.body), self.frame.f_globals, compiled)  # the script's own code
+        return vars(compiled[self.within])["outer"] if self.within else compiled["outer"]
 
     def _code(self, body: list[ast.stmt]) -> CodeType:
         module = ast.fix_missing_locations(ast.Module(body, []))
         code = self.frame.f_code
         with _PARSING:
-            made: CodeType = compile(module, code.co_filename, "exec", code.co_flags & _FUTURE, dont_inherit=True)
-        return made
+            compiled: CodeType = compile(module, code.co_filename, "exec", code.co_flags & _FUTURE, dont_inherit=True)
+        return compiled
 
 
 def variables_again(frame: FrameType) -> dict[str, Any]:

@@ -43,8 +43,8 @@ def with_local_shard(tensor: Any, shard: torch.Tensor) -> torch.Tensor:
     from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 
     spec = DTensorSpec(tensor.device_mesh, tensor.placements, TensorMeta(tensor.shape, tensor.stride(), shard.dtype))
-    made: torch.Tensor = DTensor(shard, spec, requires_grad=False)
-    return made
+    result: torch.Tensor = DTensor(shard, spec, requires_grad=False)
+    return result
 
 
 def has_used_compile() -> bool:

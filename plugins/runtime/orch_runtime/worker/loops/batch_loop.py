@@ -136,7 +136,7 @@ class BatchLoop:
         order = loader.order
         if regular:
             remaining = order.count(position.start) + (epochs - position.epoch - 1) * len(order)
-            extra = steps.made + remaining - epochs * len(order)
+            extra = steps.global_step + remaining - epochs * len(order)
         return Training(epochs, len(order.samples), order.usual, order.drop_last, regular, limit, extra)
 
     def _begin_step(self, start: int, iteration: int = 0) -> GlobalStep | None:
@@ -152,11 +152,11 @@ class BatchLoop:
         context = self.context
         if context.sliced is not None:
             context.mesh.writes.check()
-            if is_watched(self._steps.made):
+            if is_watched(self._steps.global_step):
                 sharding_checks.check_replicas(context.mesh, context.prepared)
-        self._watch.begin(self._steps.made)
+        self._watch.begin(self._steps.global_step)
         position.prefetch()
-        return self._steps.made
+        return self._steps.global_step
 
     def _open(self, start: int, iteration: int = 0) -> bool:
         """Open a step at `start`. Return False if training is over, or a state from after this loop has arrived."""
@@ -193,7 +193,7 @@ class BatchLoop:
             return
         steps, self._is_reported = self._steps, True
         logged = steps.history.means | steps.history.outer
-        steps.curves.step(GlobalStep(steps.made - 1), logged, leads=bool(steps.is_first))
+        steps.curves.step(GlobalStep(steps.global_step - 1), logged, leads=bool(steps.is_first))
         steps.report_post_backward()
         self._watch.end_step(
             leads=bool(steps.is_first),

@@ -93,7 +93,7 @@ class Gathering:
         """Call `act(item)` with a seed that does not depend on the worker, and restore the script's RNG state."""
         before, before_there = Generators.now(), accelerator.generator_state()
         try:
-            seed_all(seed_of("map", self._loops.context.seed, self._steps.made, index))
+            seed_all(seed_of("map", self._loops.context.seed, self._steps.global_step, index))
             return act(item)
         finally:
             self._loops.context.prepared.reshard()  # so that this worker does not differ from one without an item

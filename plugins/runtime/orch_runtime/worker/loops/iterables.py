@@ -124,8 +124,8 @@ class Batch:
         """
         steps, guard, step = self._context.steps, self._context.guard, self.step
         guard.check()
-        if steps.made != step + 1:
-            if steps.made == step:
+        if steps.global_step != step + 1:
+            if steps.global_step == step:
                 raise guard.wrong(f"batch.means before the end of step {step}'s inner loop: read it in the outer body")
             raise guard.wrong("batch.means of an earlier step: read it in the outer body of its own step")
         return steps.history.means

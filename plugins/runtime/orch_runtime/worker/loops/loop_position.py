@@ -45,7 +45,7 @@ class LoopPosition:
 
     @property
     def reached_max_steps(self) -> bool:
-        return self.max_steps is not None and self._steps.made >= self.max_steps
+        return self.max_steps is not None and self._steps.global_step >= self.max_steps
 
     @property
     def is_over(self) -> bool:

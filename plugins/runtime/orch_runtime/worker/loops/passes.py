@@ -62,7 +62,7 @@ class CurrentPass:
         self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
         self.report.counted = len(task.slice.positions(len(task.samples)))
         self.had_placeholder |= len(task.samples) < task.slice.of
-        self._session.note(self._session.steps.made, shard, self.report.samples)
+        self._session.note(self._session.steps.global_step, shard, self.report.samples)
         return self.report
 
     def end(self) -> None:
@@ -189,7 +189,7 @@ class Passes:
         if loader.ahead:
             self._context.position.prefetch()
         data = loader.load_spare(task, other=late) if spare else loader.load(task)
-        self._data_checksum = loader.taste
+        self._data_checksum = loader.data_checksum
         if not late:
             steps.restore_buffers()
         steps.carried.begin_pass(max(task.shard, Shard(0)))

@@ -52,13 +52,13 @@ class ResumePoint:
         if saved is None or not isinstance(loader, Loader) or not loader.order.batch(position.next_start):
             return
         self._unchecked, decision = None, saved.decision
-        if decision is None or not decision.taste or (before := decision.parts[0].cursor) is None:
+        if decision is None or not decision.data_checksum or (before := decision.parts[0].cursor) is None:
             return
         start = before.offset - position.loop_offset
         is_there = before.epoch == position.epoch and start >= 0 and len(loader.order.batch(start)) == before.size
         if not is_there or local_ranks.current().rank:  # the checksum is that of slice 0
             return
-        if not loader.tastes(start, decision.shards, REHEARSED) & {0, decision.taste}:
-            earlier = (loader.taste_of_first_slice(start, decision.shards, REHEARSED, slices) for slices in SLICES)
-            if decision.taste not in earlier:
+        if not loader.data_checksums(start, decision.shards, REHEARSED) & {0, decision.data_checksum}:
+            earlier = (loader.first_slice_checksum(start, decision.shards, REHEARSED, slices) for slices in SLICES)
+            if decision.data_checksum not in earlier:
                 self._steps.exactness.found = OTHER_DATA

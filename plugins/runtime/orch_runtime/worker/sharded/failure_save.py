@@ -70,7 +70,7 @@ class FailureSave:
     def _lead(self) -> None:
         failing = self._receive(Failing)
         writers = failing.writers if self._catch_up(failing) else None
-        if writers is None or not self._checkpoints.claim(self._steps.made, writers.view):
+        if writers is None or not self._checkpoints.claim(self._steps.global_step, writers.view):
             failing = replace(failing, writers=None)
         self._ranks.post(failing)
         self._write(failing)

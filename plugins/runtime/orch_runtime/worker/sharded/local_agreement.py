@@ -109,7 +109,7 @@ def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
         presence=reduce(operator.or_, (part.presence for part in parts)),
         stop=any(part.stop for part in parts),
         digests=digests,
-        taste=combined_checksum([part.taste for part in parts]),
+        data_checksum=combined_checksum([part.data_checksum for part in parts]),
         leftovers=max(part.leftovers for part in parts),
         saves=min(part.saves for part in parts),
         inexact=next((part.inexact for part in parts if part.inexact), ""),

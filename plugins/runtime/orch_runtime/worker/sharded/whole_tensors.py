@@ -92,10 +92,10 @@ def _firsts(sharded: list[Any]) -> list[int]:
 def _replaced(value: Any, replace: Callable[[Any], Any]) -> Any:
     match value:
         case dict() if sharded_in(value):
-            made = copy.copy(value)  # keeps the class, and the `_metadata` of a state dict
+            result = copy.copy(value)  # keeps the class, and the `_metadata` of a state dict
             for key, item in value.items():
-                made[key] = _replaced(item, replace)
-            return made
+                result[key] = _replaced(item, replace)
+            return result
         case list() | tuple() if sharded_in(value):
             items = [_replaced(item, replace) for item in value]
             return getattr(value, "_make", type(value))(items)

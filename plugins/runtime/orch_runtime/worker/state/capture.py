@@ -269,8 +269,8 @@ def _restore_sharding(prepared: Prepared, header: Mapping[str, Any], tensors: li
 
 def _copy_like(value: Tensor, parameter: Tensor, dtype: torch.dtype) -> Tensor:
     """Return a copy of `value` with the device, memory format and sharding of `parameter`."""
-    made = torch.empty_like(parameter, dtype=dtype, requires_grad=False)
-    return made.copy_(local_shards.sharded_like(value, parameter)).detach()
+    result = torch.empty_like(parameter, dtype=dtype, requires_grad=False)
+    return result.copy_(local_shards.sharded_like(value, parameter)).detach()
 
 
 def _check_shapes(prepared: Prepared, tensors: Sequence[Tensor]) -> None:

@@ -36,7 +36,7 @@ class CarriedValues:
         self._variables_left: Values = {}  # their values after the last iteration's backward pass
         self._first: Values = {}  # the initial values of a new shard
         self._shards: list[Values] = []  # per shard, the values that have been set since
-        self._made: dict[Shard, Values] = {}  # the results of the open step's passes
+        self._results: dict[Shard, Values] = {}  # the results of the open step's passes
         self._began_with: Values | None = None  # the values at the start of the current pass
         self._present: dict[str, Any] = {}  # the values that the current pass has read or set
 
@@ -62,7 +62,7 @@ class CarriedValues:
         """Set the shard count, and reset every shard to the initial values."""
         self._before_cut = self._shards if self.holds_results else []  # the post-backward code has yet to read them
         self._shards = [{} for _ in range(shards)]
-        self._made.clear()
+        self._results.clear()
 
     # ---------------------------------------------------------------- for the script
 
@@ -138,7 +138,7 @@ class CarriedValues:
 
         Raise ConfigurationError if they cannot be serialized.
         """
-        self._made[shard] = self.end()
+        self._results[shard] = self.end()
 
     def begin(self, values: Values) -> None:
         """Start a pass over a shard whose carried values are `values`."""
@@ -156,8 +156,8 @@ class CarriedValues:
 
     def sent(self, shard: Shard) -> Tensor:
         """Return the serialized ``run.carry`` values of this step's pass over `shard`, or an empty tensor."""
-        made = self._made.get(shard)
-        return encode(made) if made else torch.empty(0, dtype=torch.uint8, device="cpu")
+        result = self._results.get(shard)
+        return encode(result) if result else torch.empty(0, dtype=torch.uint8, device="cpu")
 
     def apply(self, sent: Sequence[Tensor] | None) -> None:
         """Commit the carried values of a step that is applied.
@@ -166,10 +166,10 @@ class CarriedValues:
         """
         self._before_cut = []
         if sent is not None:
-            self._made = {Shard(shard): self._received(one) for shard, one in enumerate(sent) if len(one)}
-        for shard, made in self._made.items():
-            self._shards[shard] = {**self._shards[shard], **made}
-        self._made.clear()
+            self._results = {Shard(shard): self._received(one) for shard, one in enumerate(sent) if len(one)}
+        for shard, result in self._results.items():
+            self._shards[shard] = {**self._shards[shard], **result}
+        self._results.clear()
 
     # ---------------------------------------------------------------- as a part of State(s)
 
@@ -183,7 +183,7 @@ class CarriedValues:
         """
         if len(state["shards"]) == len(self._shards):
             self._shards = [self._all_copied(values) for values in state["shards"]]
-        self._made.clear()
+        self._results.clear()
 
     # ---------------------------------------------------------------- copies
 

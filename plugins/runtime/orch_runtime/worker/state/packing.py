@@ -246,10 +246,10 @@ def _unpack(raw: Any, tensors: list[Tensor], there: torch.device | None) -> Any:
         case "deque":
             return deque((_unpack(item, tensors, there) for item in value), maxlen=raw["maxlen"])
         case "dict" | "ordered" | "counter":
-            made = {"dict": dict, "ordered": OrderedDict, "counter": Counter}[kind]()
+            result = {"dict": dict, "ordered": OrderedDict, "counter": Counter}[kind]()
             for key, item in value:
-                made[_unpack(key, tensors, there)] = _unpack(item, tensors, there)
-            return made
+                result[_unpack(key, tensors, there)] = _unpack(item, tensors, there)
+            return result
     raise ValueError(kind)
 
 

@@ -52,9 +52,9 @@ class Snapshot:
     live: LiveTensors = NONE  # on a joiner: the tensors of `state` that are its script's own; not packed
 
     @property
-    def made(self) -> GlobalStep:
+    def global_step(self) -> GlobalStep:
         """The number of global steps that were done before this state."""
-        return self.history.cursor.made(self.step)
+        return self.history.cursor.global_step(self.step)
 
     @property
     def cut(self) -> Resharding:

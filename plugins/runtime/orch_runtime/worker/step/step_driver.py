@@ -132,9 +132,9 @@ class StepDriver:
         return self._state.cursor
 
     @property
-    def made(self) -> GlobalStep:
+    def global_step(self) -> GlobalStep:
         """The number of training steps applied so far, which is the global step of the open or next one."""
-        return self._state.made
+        return self._state.global_step
 
     @property
     def resumed_at(self) -> GlobalStep:
@@ -305,7 +305,7 @@ class StepDriver:
             self.work = StepWork(ends_epoch=last, members_cursor=None if results is None else results.parts[0].cursor)
             state.begin(step)
             self._bridge.clear_doing()
-            return self.made
+            return self.global_step
         state.install()
         return None
 
@@ -533,7 +533,7 @@ class StepDriver:
     def overlap_callback(self, weight: Callable[[], Weight]) -> Callable[[int], None] | None:
         """Return the per-gradient callback that overlaps the reduction with this pass; None without overlap."""
         reducer, task = self._state.reducer, self.work.task
-        if not reducer.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.made):
+        if not reducer.overlap.is_wanted or task is None or task.rehearsal or is_watched(self.global_step):
             return None
         if (then := self._stepper.reduce_after(task.shard)) is None:
             return None
@@ -583,7 +583,7 @@ class StepDriver:
         if outer:
             self._bridge.tell(means={**self.history.means, **outer})
             self._checkpoints.measures.say(outer, after_loop=after_loop)
-            self._checkpoints.measured(self.made)
+            self._checkpoints.measured(self.global_step)
 
     # ---------------------------------------------------------------- the Stepper's tasks
 
@@ -617,7 +617,7 @@ class StepDriver:
     def _leave_view(self, error: ViewBroken) -> None:
         """Report why the view has ended, and close its links."""
         if isinstance(error, CursorMismatch):
-            self._links.report_mismatch(error, self.made, self.cursor)
+            self._links.report_mismatch(error, self.global_step, self.cursor)
         self.work.waits += self._links.lose(error)
 
     def _do(self, task: Task) -> None:
@@ -641,7 +641,7 @@ class StepDriver:
             case SaveAlone():
                 self._save_alone()
             case LookBack():
-                look = partial(self._checkpoints.newer_than, self.made, self._stepper.ended_in)
+                look = partial(self._checkpoints.newer_than, self.global_step, self._stepper.ended_in)
                 if name := self._ranks.decided("looking for a newer checkpoint", look):
                     self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:
@@ -729,7 +729,7 @@ class StepDriver:
             inexact = KERNELS_VARY
         digests = self._ranks.gather("the end of training", self._state.comparable().sha256())
         return Finished(
-            steps=self.made,
+            steps=self.global_step,
             digest=digests[0] if len(digests) == 1 else hashlib.sha256("".join(digests).encode()).hexdigest(),
             weights_sha256=weights_sha256(self._prepared.models),
             final=history.means | history.outer,

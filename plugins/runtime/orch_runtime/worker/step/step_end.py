@@ -73,7 +73,7 @@ class StepEnd:
         assert plan is not None
         digests, kind, irregular = None, state.cursor.kind, state.history.irregular
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
-        if is_step and state.made % self._spec.check_every == 0 and len(plan.view.members) > 1:
+        if is_step and state.global_step % self._spec.check_every == 0 and len(plan.view.members) > 1:
             captured = state.comparable()
             digests = (*captured.digests(), *state.owners.digests())
             work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
@@ -90,7 +90,7 @@ class StepEnd:
             payload="\n".join(work.found) if is_step or is_survey else work.payload,
             saves=self._checkpoints.willing(
                 stepper.save,
-                state.made + is_step,
+                state.global_step + is_step,
                 evaluates=kind is ExchangeKind.EVALUATION,
                 ends_epoch=is_step and work.ends_epoch and not irregular,
                 awaits_epoch=irregular,
@@ -151,7 +151,7 @@ class StepEnd:
         data_checksum = ranks.combined("comparing a trial pass", work.data_checksum, combined_checksum)
         if ranks.rank:
             return  # a barrier carries only rank 0's gradient checksum
-        if data_checksum and results.taste not in (0, data_checksum):
+        if data_checksum and results.data_checksum not in (0, data_checksum):
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
             with self._bridge as stepper:
                 stepper.held_back = True
@@ -171,9 +171,9 @@ class StepEnd:
         StatesDiffer if the members' cursors or state digests differ.
         """
         plan, state, reducer = self._stepper.plan, self._state, self._state.reducer
-        step, made, ended_in = results.step, state.made, ViewNumber(results.ended_in)
+        step, global_step, ended_in = results.step, state.global_step, ViewNumber(results.ended_in)
         if results.strays and plan is not None:
-            raise StatesDiffer(describe_mismatch(results, plan.view.workers, made))
+            raise StatesDiffer(describe_mismatch(results, plan.view.workers, global_step))
         if self._prepared.leftovers.has_missed:
             self._leave_if_others_have_gradients(results)
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
@@ -201,7 +201,7 @@ class StepEnd:
         else:
             self._write_results(results, keep=keep)
         state.report_restarted(reducer.apply(results, keep=keep))
-        self._checkpoints.decide(results.saves, ended_in, state.made, evaluated)
+        self._checkpoints.decide(results.saves, ended_in, state.global_step, evaluated)
         if self._stepper.shards != reducer.shards:
             state.reshard()
         with self._bridge as stepper:
@@ -211,7 +211,7 @@ class StepEnd:
         state.push_results()
         failpoints.reach("applied", step)
         if results.difference is not None and plan is not None:
-            raise StatesDiffer(what_differs(results, *work.compared, made, self._spec.check_every))
+            raise StatesDiffer(what_differs(results, *work.compared, global_step, self._spec.check_every))
 
     def _leave_if_others_have_gradients(self, results: Decision) -> None:
         """End this worker, whose script has used omitted gradients, if a member has the real ones for its successor."""
@@ -232,7 +232,7 @@ class StepEnd:
         state.history.cursor = before.after_iteration()
         self._bridge.applied(means, state.cursor)
         state.history.means, state.history.outer = means, {}
-        self._checkpoints.measures.step(state.made - 1, means)
+        self._checkpoints.measures.step(state.global_step - 1, means)
         state.epoch.totals.add(totals, before.size / results.shards)
         self._gradients.leave_pass()
         self._prepared.leftovers.apply(part.leftovers for part in results.parts)

@@ -90,9 +90,9 @@ class TrainingState:
         return self.history.cursor
 
     @property
-    def made(self) -> GlobalStep:
+    def global_step(self) -> GlobalStep:
         """The number of training steps applied so far, which is the global step of the open or next one."""
-        return self.cursor.made(self._stepper.next_step)
+        return self.cursor.global_step(self._stepper.next_step)
 
     @property
     def is_joinable(self) -> bool:
@@ -152,7 +152,7 @@ class TrainingState:
         self._prepared.check()
         self._release_memory_after_joins()
         prepared = self._prepared
-        self.reducer.open(step, prepared.buffer_tensors(), self.made, sums=sums, parameters=prepared.parameters)
+        self.reducer.open(step, prepared.buffer_tensors(), self.global_step, sums=sums, parameters=prepared.parameters)
         self._start, self._versions = Start.of(prepared, self.reducer.start_buffers), self._parameter_versions()
         self.exactness.begin_step()
         snapshot = self.snapshot if self.is_joinable else None
@@ -199,16 +199,16 @@ class TrainingState:
 
     def report_evaluated(self, values: Mapping[str, float]) -> None:
         """Report values that describe the current weights, for display and for the job's curves."""
-        self._bridge.evaluated(values, self.made)
+        self._bridge.evaluated(values, self.global_step)
         if not self.repeats:
-            self._curves.evaluation(self.made, values)
+            self._curves.evaluation(self.global_step, values)
 
     def remember(self, evaluated: Mapping[str, float]) -> None:
         """Record the means of an evaluation for display, for joiners and for choosing the best checkpoint."""
         self.report_evaluated(evaluated)
         self.epoch.remember(evaluated)
         self._checkpoints.measures.evaluate(evaluated)
-        self._checkpoints.measured(self.made)
+        self._checkpoints.measured(self.global_step)
 
     def enter_view(self, plan: Plan, lost: Sequence[Shard]) -> None:
         """Adapt the state to a new view. `lost` lists the shards whose strategy state was lost with a dead worker."""
@@ -230,7 +230,8 @@ class TrainingState:
         if names and (plan is None or plan.me == plan.view.workers[0]) and not local_ranks.current().rank:
             print(
                 f"orch: the gradient buckets now cover other parameters, because frozen ones are left out; the state "
-                f"{', '.join(map(repr, names))} of --sync {self.reducer.name} restarts from zeros at step {self.made}",
+                f"{', '.join(map(repr, names))} of --sync {self.reducer.name} restarts from zeros at step "
+                f"{self.global_step}",
                 file=sys.stderr,
                 flush=True,
             )
@@ -241,12 +242,12 @@ class TrainingState:
         self.reducer.cut(shards)
         self.carried.cut(shards)
         self.history.cursor = replace(self.cursor, shards=shards)
-        self.history.cuts = with_resharding(self.history.cuts, int(self.made), shards)
+        self.history.cuts = with_resharding(self.history.cuts, int(self.global_step), shards)
         logger.info("event=cut-anew step=%d shards=%d strategy_state_lost=%s", self._stepper.next_step, shards, lost)
 
     def fall_back(self) -> None:
         """Switch to the Stepper's shard count from the open step on, which other workers will compute."""
-        if self.made in dict(self.history.cuts) and not self.reducer.strategy.is_mean:
+        if self.global_step in dict(self.history.cuts) and not self.reducer.strategy.is_mean:
             self.exactness.why = self.exactness.why or STATE_LOST  # by a cut that the history no longer shows
         before = None if self.reducer.decision is None else self.reducer.decision.parts[0].cursor
         if before is not None and before.kind is ExchangeKind.EVALUATION:  # `--shards` would give it the new count
@@ -377,8 +378,8 @@ class TrainingState:
         for state in stored.shards.values():
             self.reducer.import_shard(state)
         self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
-        self.resumed_at, history = self.made, snapshot.history
-        self._curves.resume(self.made, stored.name)
+        self.resumed_at, history = self.global_step, snapshot.history
+        self._curves.resume(self.global_step, stored.name)
         self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
         if not history.cursor.is_epoch_start:
             assert history.training is not None
@@ -395,7 +396,7 @@ class TrainingState:
             self.reducer.cut(history.cursor.shards)
             self.carried.cut(history.cursor.shards)
         self.reducer.import_state(snapshot.strategy)
-        self._checkpoints.learn(snapshot.saves, snapshot.origins, snapshot.made)
+        self._checkpoints.learn(snapshot.saves, snapshot.origins, snapshot.global_step)
         self.reducer.decision, self.reducer.results = snapshot.decision, None
         self.exactness.why = self.exactness.why or snapshot.inexact
         self.epoch.take(snapshot.totals, snapshot.heads)

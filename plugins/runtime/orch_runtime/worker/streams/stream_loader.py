@@ -72,7 +72,7 @@ class StreamLoader:
     """
 
     ahead = 0  # readers prefetch by themselves
-    taste = 0  # readers verify their own checksums
+    data_checksum = 0  # readers verify their own checksums
     is_foreseeable = True
     slice = UNSLICED  # every process reads a whole shard from its lane, and collates only this part
     order: StreamOrder  # set by begin()

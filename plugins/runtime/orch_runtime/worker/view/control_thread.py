@@ -350,7 +350,12 @@ class ControlThread:
     def _report_to_agent(self, end: LeaderlessEnd) -> None:
         own = self._status(self._bridge.read())
         progress = Progress(
-            own.made, own.epoch, own.means, cursor=own.cursor, evaluated=own.evaluated, evaluated_at=own.evaluated_at
+            own.global_step,
+            own.epoch,
+            own.means,
+            cursor=own.cursor,
+            evaluated=own.evaluated,
+            evaluated_at=own.evaluated_at,
         )
         try:
             Path(self._setting.exit_report).write_bytes(codec.encode(replace(end, progress=progress)))
@@ -577,7 +582,7 @@ class ControlThread:
             Instructions.of(cluster_state),
             job_runs=view is not None or bool(cluster_state.checkpoints),
             living=cluster_state.living_members,
-            awaits=len(cluster_state.living_members) < len(cluster_state.seats),
+            awaits=len(cluster_state.living_members) < len(cluster_state.wanted_slots),
         )
         with self._bridge as stepper:
             is_outdated = stepper.is_outdated(cluster_state.checkpoints)
