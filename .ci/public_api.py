@@ -1,4 +1,4 @@
-"""Fail if a name that docs/api.md lists has disappeared or changed incompatibly.
+"""Fail if a name that docs/reference/api.md lists has disappeared or changed incompatibly.
 
     public_api.py [--update]
 
@@ -18,7 +18,7 @@ from itertools import zip_longest
 from pathlib import Path
 
 RECORD = Path(__file__).with_suffix(".json")
-PAGE = Path(__file__).parents[1] / "docs" / "api.md"
+PAGE = Path(__file__).parents[1] / "docs/reference/api.md"
 ABSTRACT = "abstract"
 
 #: Words by dotted name. A function has a word for each parameter: `x`, `x=` with a default, `*`, `*args`, `**kwargs`.

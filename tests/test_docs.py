@@ -21,9 +21,10 @@ import pytest
 from orch_testing.live import LiveJob, members, run_plain
 
 TREE = Path(__file__).parents[1]
-PAGE = TREE / "docs" / "writing-a-sync-plugin.md"
-FOLDERS = (".", "docs", "plugins/*", "examples/*", "benchmarks")
+PAGE = TREE / "docs/guide/writing-a-sync-plugin.md"
+FOLDERS = (".", "docs/**", "plugins/*", "examples/*", "benchmarks")
 PAGES = [page for folder in FOLDERS for page in TREE.glob(f"{folder}/*.md")]
+SOURCES = ("orch_core/**/*.py", "plugins/*/orch_*/**/*.py")
 
 
 MANUAL = [TREE / "README.md", *sorted(TREE.glob("docs/**/*.md"))]
@@ -123,6 +124,16 @@ def test_every_link_leads_somewhere(page: Path) -> None:
         assert not heading or heading in headings(file), f"{target}#{heading}"
 
 
+def test_every_page_that_a_file_cites_exists() -> None:
+    """Messages and docstrings name pages by their path from the root of the repository."""
+    files = [*PAGES, TREE / "Makefile", *(file for pattern in SOURCES for file in TREE.glob(pattern))]
+    cited = {found for file in files for found in re.findall(r"\b(docs/[\w/-]+\.md)#?([\w-]*)", file.read_text())}
+    assert len(cited) > 10
+    for page, heading in cited:
+        assert (TREE / page).exists(), page
+        assert not heading or heading in headings(TREE / page), f"{page}#{heading}"
+
+
 def headings(page: Path) -> set[str]:
     """As links name them: lower case, without punctuation, with dashes for spaces."""
     found = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
@@ -131,7 +142,7 @@ def headings(page: Path) -> set[str]:
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="it needs systemd-analyze")
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    text = blocks(TREE / "docs" / "unattended.md")["/etc/systemd/system/training.service"]
+    text = blocks(TREE / "docs/guide/unattended.md")["/etc/systemd/system/training.service"]
     unit = tmp_path / "training.service"
     for command, complains in (("/srv/training/.venv/bin/orch", True), (sys.executable, False)):
         unit.write_text(text.replace("/srv/training/.venv/bin/orch", command))
@@ -171,7 +182,7 @@ class Reader:
         self.folder = folder
         fast = {"OMP_NUM_THREADS": "1", "ORCH_SEED": "7"}  # see tests.support.warm
         self.env = os.environ | fast | {"ORCH_HOME": str(folder / "home")}
-        for page in [*MANUAL, TREE / "docs" / "quick-start.md"]:  # pages on frameworks have a train.py, too
+        for page in [*MANUAL, TREE / "docs/guide/quick-start.md"]:  # pages on frameworks have a train.py, too
             for name, text in blocks(page).items():
                 if "/" not in name:
                     (folder / name).write_text(text)
@@ -224,7 +235,9 @@ def test_every_command_runs(block: Commands, tmp_path: Path) -> None:
 
 LOOPS = [
     block
-    for block in re.findall(r"^```python\n(.*?)^```$", (TREE / "docs" / "training-api.md").read_text(), re.M | re.S)
+    for block in re.findall(
+        r"^```python\n(.*?)^```$", (TREE / "docs/reference/training-api.md").read_text(), re.M | re.S
+    )
     if "loss.backward()" in block
 ]
 BEFORE_LOOPS = """
@@ -255,7 +268,7 @@ def test_every_loop_of_the_training_api_trains(loop: str, tmp_path: Path) -> Non
     ended = run_plain(tmp_path, script)
     assert ended.code == 0, ended.output[-3000:]
     assert ended.summary is not None
-    assert "docs/training-api.md" not in ended.output  # as every warning about a loop ends
+    assert "docs/reference/training-api.md" not in ended.output  # as every warning about a loop ends
     assert ended.summary["steps"] == 2 * (256 // (20 if "rnn(" in loop else 64))
 
 

@@ -10,7 +10,7 @@ import pytest
 from orch_core import hookspecs
 from orch_core.plugins import BROADCASTS, FACTORIES
 
-PAGE = Path(__file__).parents[1] / "docs" / "hooks.md"
+PAGE = Path(__file__).parents[1] / "docs/reference/hooks.md"
 HOOKS = [function for name, function in vars(hookspecs).items() if name.startswith("orch_") and callable(function)]
 
 

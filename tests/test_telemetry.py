@@ -14,7 +14,7 @@ from orch_core import telemetry
 from orch_runtime.worker import journal
 
 TREE = Path(__file__).parents[1]
-PAGE = (TREE / "docs" / "telemetry.md").read_text()
+PAGE = (TREE / "docs/reference/telemetry.md").read_text()
 
 RECORD_ALL = """
 import json, types

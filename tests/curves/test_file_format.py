@@ -213,7 +213,7 @@ def test_a_large_merged_file_is_not_rewritten(tmp_path, monkeypatch):
 
 
 def test_the_documented_line_is_read(tmp_path):
-    line = (Path(__file__).parents[2] / "docs" / "curves.md").read_text().split("```json\n")[1].split("```")[0]
+    line = (Path(__file__).parents[2] / "docs/reference/curves.md").read_text().split("```json\n")[1].split("```")[0]
     (run := run_folder(tmp_path, 1.0)).mkdir(parents=True)
     (run / "steps-000000000000.jsonl").write_text(line)
     assert [step for step, _ in losses(tmp_path)] == json.loads(line)["step"]

@@ -1,4 +1,4 @@
-"""docs/several-hosts.md, run as it stands there: its commands, on hosts with its addresses."""
+"""docs/reference/manual-start.md, run as it stands there: its commands, on hosts with its addresses."""
 
 import json
 import os
@@ -19,7 +19,7 @@ from orch_testing.live import HANG_S, POLL_S, members, plain_weights
 from orch_testing.netns import Host, Hosts, why_not
 
 TREE = Path(__file__).parents[2]
-PAGE = TREE / "docs" / "several-hosts.md"
+PAGE = TREE / "docs/reference/manual-start.md"
 SMALL = TREE / "tests" / "scripts" / "small.py"
 ENV = {"EPOCHS": "60", "PAUSE": "0.05", "CRAWL_AT": "280", "OMP_NUM_THREADS": "1"}
 

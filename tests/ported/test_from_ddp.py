@@ -1,4 +1,4 @@
-"""docs/from-ddp.md has two scripts that are to print the same."""
+"""docs/guide/from-ddp.md has two scripts that are to print the same."""
 
 import re
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 from orch_testing.live import LiveJob
 
-DOC = Path(__file__).parents[2] / "docs" / "from-ddp.md"
+DOC = Path(__file__).parents[2] / "docs/guide/from-ddp.md"
 
 
 def losses(text):

@@ -122,7 +122,7 @@ def _job_error(job: Outcome) -> Error | None:
     if all(step.position[0] < 0 for step in job.traces.get(MAIN, Trace()).steps):
         message = (
             "None of the script's first optimizer steps is made on orch: loop over run.epochs() or use a supported "
-            "framework (docs/training-api.md). If other steps come before its training, raise --steps."
+            "framework (docs/reference/training-api.md). If other steps come before its training, raise --steps."
         )
         return Error(NOT_CHECKED, message)
     return None

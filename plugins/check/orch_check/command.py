@@ -93,7 +93,7 @@ def command(
     try:
         isolation = sandboxed_run.choose_isolation(isolation, scratch, network=allow_network)
         if isolation in WARNINGS:
-            click.echo(f"orch: {WARNINGS[isolation]}; see docs/check.md", err=True)
+            click.echo(f"orch: {WARNINGS[isolation]}; see docs/reference/check.md", err=True)
         setup = sandboxed_run.Setup(target, tuple(options), seed, isolation, allow_network, timeout_s)
         result = Check(setup, scratch, progress.show, steps, tolerance, accept_shards, lossy).perform()
     finally:

@@ -218,7 +218,8 @@ def leader_churn(figures: Figures) -> Iterator[Insight]:
         "workers are replaced within milliseconds again",
         "orch logs c0 (c1, c2) shows why they die"
         if died
-        else "run the coordinators on a less busy host with a faster disk: orch coordinator (docs/several-hosts.md)",
+        else "run the coordinators on a less busy host with a faster disk: orch coordinator "
+        "(docs/reference/manual-start.md)",
         {"elections": changes, "commit_p90_s": commit, "deaths": died},
     )
 
@@ -500,7 +501,9 @@ def oversubscribed(figures: Figures) -> Iterator[Insight]:
 
 
 _ADVICE: Final[Mapping[str, str]] = {
-    "detect": "a host or connection that fails silently is only noticed by a timeout: see docs/several-hosts.md",
+    "detect": (
+        "a host or connection that fails silently is only noticed by a timeout: see docs/reference/several-hosts.md"
+    ),
     "agree": "run the coordinators on a less busy host, with the job folder on a fast disk (ORCH_HOME)",
     "reform": "unset ORCH_COLD_START if it is set, and check the network between the hosts",
     "redo": "smaller steps: a smaller batch_size, or more workers: orch scale N",

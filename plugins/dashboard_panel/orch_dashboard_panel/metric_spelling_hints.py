@@ -13,7 +13,7 @@ from orch_dashboard_panel.store import Store
 
 NAME = "__name__"
 SHOWN = 10  # names or values in a sentence
-SENT: Final = frozenset(  # docs/telemetry.md says what they mean
+SENT: Final = frozenset(  # docs/reference/telemetry.md says what they mean
     {
         "orch.step.duration", "orch.step.number", "orch.step.phase.time", "orch.train.loss", "orch.train.logged",
         "orch.train.evaluated", "orch.train.samples", "orch.pass.duration", "orch.sync.duration", "orch.sync.bytes",

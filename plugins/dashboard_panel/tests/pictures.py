@@ -1,4 +1,6 @@
-"""A script that takes the screenshots in docs: `python plugins/dashboard_panel/tests/pictures.py docs/dashboard`.
+"""A script that takes the docs' screenshots: `python plugins/dashboard_panel/tests/pictures.py FOLDER`.
+
+The committed ones are in docs/reference/dashboard.
 
 They show `synthetic.py --accelerators`. With `--morning FOLDER`, it instead takes one of the finished job that `orch
 demo night` left in that folder.

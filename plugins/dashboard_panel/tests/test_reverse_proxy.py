@@ -20,7 +20,7 @@ from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.reverse_proxy import relative
 from proxy import NAME, Proxy, certificate, proxied
 
-DOCS = Path(__file__).parents[3] / "docs" / "dashboard" / "README.md"
+DOCS = Path(__file__).parents[3] / "docs/reference/dashboard/README.md"
 NGINX = """
 daemon off;
 user {user};

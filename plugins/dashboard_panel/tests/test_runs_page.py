@@ -169,7 +169,7 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
 
 def install_panels(site: Path) -> None:
     """Install the example of the docs, a panel that raises and one that cannot be imported, as pip would."""
-    manual = (TREE / "docs" / "curves.md").read_text()
+    manual = (TREE / "docs/reference/curves.md").read_text()
     [code] = re.findall(r"```python\n# recent_loss.py\n(.*?)```", manual, re.DOTALL)
     project = tomllib.loads(re.findall(r"```toml\n(.*?)```", manual, re.DOTALL)[0])["project"]
     entries = {**project["entry-points"]["orch.panel"], "Broken": "broken", "Missing": "no_such_module"}

@@ -1,4 +1,4 @@
-"""A job on three hosts, started as in docs/several-hosts.md: a coordinator, an agent and a worker on each."""
+"""A job on three hosts, started as in docs/reference/manual-start.md: a coordinator, an agent and a worker on each."""
 
 import json
 import os

@@ -117,7 +117,7 @@ class Job:
             say(
                 self.run,
                 "training ends after the steps that len() of the stream has promised, before its last samples, because "
-                "some batches were smaller: see docs/streams.md#the-end-of-an-epoch",
+                "some batches were smaller: see docs/reference/streams.md#the-end-of-an-epoch",
             )
 
     def end(self) -> None:

@@ -14,7 +14,7 @@ from torchrun_jobs import IN_NAMESPACES, OURS, PATIENCE_S, SCRIPTS, THEIRS, run
 pytestmark = [pytest.mark.live, pytest.mark.cold, pytest.mark.timeout(2 * PATIENCE_S)]
 
 SCRIPT = str(SCRIPTS / "environment.py")
-PAGE = (Path(__file__).parents[3] / "docs" / "torchrun.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/reference/torchrun.md").read_text()
 ROWS = PAGE.partition("## Differences from torchrun")[2].partition("\n## ")[0]
 ALLOWED = {name for row in re.findall(r"^\| (.*?) \|", ROWS, re.MULTILINE) for name in re.findall(r"`([A-Z_]+)`", row)}
 ADDED = {"ORCH_JOB_FOLDER", "ORCH_WORKER", "GRPC_ENABLE_FORK_SUPPORT", "GRPC_VERBOSITY", "TORCHINDUCTOR_CACHE_DIR"}

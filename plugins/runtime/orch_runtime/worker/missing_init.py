@@ -30,7 +30,7 @@ from orch_runtime.worker.session import Session
 PROBLEM = "the script trains without orch, so each worker would train a full copy of its own"
 USE_THE_API = (
     "call `run = orch.init()` and `run.prepare(model, optimizer)`, and loop over `run.epochs(n)` and "
-    "`run.loader(...)`: see docs/quick-start.md"
+    "`run.loader(...)`: see docs/guide/quick-start.md"
 )
 _ADAPTED = re.compile(r"\w*Trainer|Accelerator|LightningCLI")  # classes whose adapters call orch.init()
 _DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "Fabric", "deepspeed"}

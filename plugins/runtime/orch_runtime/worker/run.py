@@ -1,4 +1,4 @@
-"""The training API: ``orch.init()`` and the :class:`Run` that it returns. See docs/training-api.md."""
+"""The training API: ``orch.init()`` and the :class:`Run` that it returns. See docs/reference/training-api.md."""
 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
@@ -143,7 +143,7 @@ class Run:
         """Return this worker's processes as a device mesh, over which PyTorch can shard a model.
 
         The worker's processes (``--procs-per-worker``) become the world of ``torch.distributed``. With one process, as
-        under plain Python, the mesh has one device. See docs/sharded-models.md::
+        under plain Python, the mesh has one device. See docs/reference/sharded-models.md::
 
             mesh = run.mesh()
             for block in model.blocks:

@@ -64,8 +64,8 @@ def add_hints(error: BaseException, session: "Session | None") -> None:
     if _wants_process_group(error):
         _note(
             error,
-            "orch: `orch run` provides no process group: docs/from-ddp.md shows how to port a script that needs one. "
-            "For FSDP, call run.mesh() first: see docs/sharded-models.md",
+            "orch: `orch run` provides no process group: docs/guide/from-ddp.md shows how to port a script that "
+            "needs one. For FSDP, call run.mesh() first: see docs/reference/sharded-models.md",
         )
     if instead := _INSTEAD.get(_missing_variable(error)):
         _note(error, f"orch: there is no {_missing_variable(error)} here: {instead}")

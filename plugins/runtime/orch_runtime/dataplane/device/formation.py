@@ -152,7 +152,7 @@ class Formation:
         text = f"gradients go through the host's memory, because {who} have no collective: {why}"
         if not where.me and text not in self._history.printed:
             self._history.printed.add(text)
-            print(f"orch: {text}; see docs/gpus.md", file=sys.stderr, flush=True)
+            print(f"orch: {text}; see docs/reference/gpus.md", file=sys.stderr, flush=True)
 
 
 def _islands(hosts: Sequence[str], agents: Sequence[str], *, insecure: bool) -> Sets:

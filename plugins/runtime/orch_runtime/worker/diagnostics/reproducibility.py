@@ -40,17 +40,18 @@ OTHER_DATA = "the job has resumed within an epoch, and reads other data there th
 OTHER_SAMPLES = "a stream gave other samples when it was read again, so some may be left out or come twice"
 CARRY = (
     "Another worker does not have it, so the weights depend on which worker computes what. Let run.carry() hold it: "
-    "see Values that are carried over in docs/training-api.md"
+    "see Values that are carried over in docs/reference/training-api.md"
 )
 ADVICE = {
     MISSED: "Later checkpoints include them; --resume-from resumes from another one",
     OTHER_SAMPLES: (
         "Its data have changed, or it draws random numbers that orch does not seed: seed them with "
-        "torch.initial_seed() in its __iter__. See docs/streams.md"
+        "torch.initial_seed() in its __iter__. See docs/reference/streams.md"
     ),
     DIFFERENT: (
         "It lacks something that your script has made before, or draws random numbers that orch does not seed. Let "
-        "run.keep() hold what the outer body changes, and run.carry() what a pass changes: see docs/training-api.md"
+        "run.keep() hold what the outer body changes, and run.carry() what a pass changes: "
+        "see docs/reference/training-api.md"
     ),
     OTHER_DATA: (
         "So your script regenerates them in each epoch, from the model or from random numbers that orch does not seed. "

@@ -1,1 +1,1 @@
-"""Code that depends on CPython's internals or patches PyTorch. See docs/internals.md."""
+"""Code that depends on CPython's internals or patches PyTorch. See docs/contributors/internals.md."""

@@ -37,8 +37,8 @@ OF_LOSSES = {
         "the whole batch, or choose batch_size so that one shard has enough samples"
     ),
 }
-LOSSES = "See Losses that look at more than one sample in docs/training-api.md"
-TOTALS = "See Totals in docs/training-api.md"
+LOSSES = "See Losses that look at more than one sample in docs/reference/training-api.md"
+TOTALS = "See Totals in docs/reference/training-api.md"
 MEANS = {"run.evaluate()": "the evaluation's .means"}
 METRIC_REMEDY = (
     "Update it in a loop over run.loader() under torch.no_grad(), where each worker gets all samples, or give each "

@@ -18,7 +18,7 @@ from orch_runtime.worker.state.capture import Start, capture
 from orch_runtime.worker.state.digests import digests_of
 from orch_runtime.worker.state.prepared import Prepared
 
-DOCS = "See docs/sharded-models.md"
+DOCS = "See docs/reference/sharded-models.md"
 FEWEST_RANDOM = 4  # equal local shards with fewer distinct values than this are not taken for random numbers
 
 

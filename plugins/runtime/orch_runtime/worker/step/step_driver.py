@@ -82,7 +82,7 @@ from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 
 POLL_S = 0.02  # how often to check whether the last checkpoint is complete
 NOT_DETERMINISTIC = "the sync strategy is not deterministic"
-KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/gpus.md"
+KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/reference/gpus.md"
 
 logger = logging.getLogger(__name__)
 

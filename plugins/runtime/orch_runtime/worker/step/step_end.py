@@ -247,7 +247,7 @@ class StepEnd:
             print(
                 f"orch: your script changes buffer {names[0]}{several} in the inner loop: after each step all workers "
                 f"get the value that the first shard of the batch gave it, as under DistributedDataParallel; see "
-                f"Buffers in docs/training-api.md",
+                f"Buffers in docs/reference/training-api.md",
                 file=sys.stderr,
                 flush=True,
             )

@@ -1,1 +1,4 @@
-"""Loading of iterable data sets (streams), which are partitioned into resumable *lanes*. See docs/streams.md."""
+"""Loading of iterable data sets (streams), which are partitioned into resumable *lanes*.
+
+See docs/reference/streams.md.
+"""

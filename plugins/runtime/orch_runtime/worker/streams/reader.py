@@ -171,7 +171,7 @@ class Reader:
         elif why := self._source.why_no_state:
             self._remark(
                 f"{self._stream.name}'s {why}: after a failure or a stop its lanes are read from the beginning to find "
-                f"the position; see docs/streams.md"
+                f"the position; see docs/reference/streams.md"
             )
         self._next_mark += max(MARK_EVERY, len(state) // MARK_BYTES)
 

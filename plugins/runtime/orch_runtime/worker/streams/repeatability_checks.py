@@ -17,7 +17,7 @@ COUNT_AT_ONCE = 16  # samples between two checks of the time limit
 DEPENDS_ON_WORKER = (
     "{name} gives other samples on each worker, so some would be lost or repeated: do not split or seed it by the "
     "process's rank (pass rank 0, orch shares the data out itself), give its shuffle a fixed seed, and give every "
-    "host the same files in the same order. See docs/streams.md"
+    "host the same files in the same order. See docs/reference/streams.md"
 )
 OTHER_COUNT = (
     "the {lanes} lanes of {name} had {seen:,} samples together, but a DataLoader with num_workers={processes} reads "
@@ -26,7 +26,8 @@ OTHER_COUNT = (
 )
 NOT_COUNTED = (
     "the {lanes} lanes of {name} had {seen:,} samples together, and orch could not count whether a DataLoader reads "
-    "as many: see that its split drops no remainder, or give it a __len__ to compare with. See docs/streams.md"
+    "as many: see that its split drops no remainder, or give it a __len__ to compare with. "
+    "See docs/reference/streams.md"
 )
 
 

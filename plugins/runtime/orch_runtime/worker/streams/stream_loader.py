@@ -280,7 +280,7 @@ class StreamLoader:
         if (seen := sum(lane.seen for lane in progress.lanes)) != self.length and self.length:
             self._warn_once(
                 f"the {count} lanes of {name} had {seen:,} samples together, but its len() is {self.length:,}: see "
-                f"that each sample is in one lane, in docs/streams.md"
+                f"that each sample is in one lane, in docs/reference/streams.md"
             )
         if not self.length and count > self._stream.plain_lanes and name not in self._counted and self._steps.is_first:
             self._counted.add(name)
