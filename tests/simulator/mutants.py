@@ -28,15 +28,15 @@ interrupted-trains-on: an interrupted job starts no worker and ends after its cu
 
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished
-    worker.leaderless_timeouts.Leaderless._count: if gather.is_complete: => if True:
+    worker.leaderless.Leaderless._count: if gather.is_complete: => if True:
 drift-ends-well: members that have finished with different states fail the job, also without a leader
-    worker.leaderless_timeouts.Leaderless._vote: if self._drifted is None else => if True else
+    worker.leaderless.Leaderless._vote: if self._drifted is None else => if True else
 agrees-without-the-main-worker: members do not end training by themselves while the main worker is missing
-    worker.leaderless_timeouts.Leaderless._vote: != MAIN for => is None for
+    worker.leaderless.Leaderless._vote: != MAIN for => is None for
 ends-in-a-brief-outage: a brief outage of the coordinators changes nothing
-    worker.leaderless_timeouts.Leaderless.look: self._since + OUTAGE_S => self._since
+    worker.leaderless.Leaderless.look: self._since + OUTAGE_S => self._since
 gives-up-unsaved: a worker that gives up for lack of a leader saves its state first
-    worker.leaderless_timeouts.Leaderless._save_and_exit: if saved or => if True or
+    worker.leaderless.Leaderless._save_and_exit: if saved or => if True or
 
 # the position and the hello
 hello-amended: a hello names the member's whole position
@@ -206,8 +206,9 @@ unheard-parted-from-who-came-back: after a leaving worker returns, no member is 
 overtaken-goes-on: a worker that returned and is more than a step behind exits to be replaced
     worker.view_plan.stand: for w in late if w in rest) => for w in ())
 drained-place-filled: a drained slot stays empty
-    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.wanted_slot_set =>
-    False leader.commands.with_slots: drained=drained => drained=()
+    leader.next_cluster_state.ClusterState.sends_away: slot_and_incarnation(worker)[0] not in self.wanted_slot_set
+        => False
+    leader.commands.with_slots: drained=drained => drained=()
 last-place-kept: a leaving member does not keep a waiting worker out of the view
     leader.views.next_view: sum(not leaves(m.worker, cluster_state, observed) for m in stay) => len(stay)
 formed-on-arrival: a view is formed when each member holds the state
@@ -228,11 +229,11 @@ new-leader-evicts-at-once: a new leader waits one full period first
     leader.failure_detector._last_status_at: max(heard.at, observed.leading_since) if heard else observed.leading_since
         => heard.at if heard else float('-inf')
 stalled-leader-accuses: the leader's clock advances by at most 100 ms per wake-up
-    leader.leader_state.LeaderClock.wake: min(max(present - self._last, 0.0), JUDGE_LIMIT_S) => present - self._last
+    leader.leader_state.LeaderClock.wake: min(max(present - self._last, 0.0), CLOCK_STEP_S) => present - self._last
 busy-is-silent: while its agent reports a process as running, it may be silent for longer
     leader.failure_detector.silent_at: report.state is ProcessState.RUNNING => False
 death-said-once: an agent reports a death until the cluster state shows the worker as gone
-    agent.worker_restart_rules.processes_to_report: return process.alive or incarnation == newest[slot] or not
+    agent.worker_restarts.processes_to_report: return process.alive or incarnation == newest[slot] or not
         gone(process.worker)
         => return process.alive
 broken-view-stays: a broken view with no member at fault is followed by one with the same members
@@ -255,7 +256,7 @@ hung-device-kept: a worker whose device hangs is replaced by default
 collective-is-blamed: a member that waits in a collective is not blamed
     leader.device_hangs.stalled_s: 0.0 if status.in_collective else =>
 collective-counts-afterwards: time in a collective does not count against a device when the collective has ended
-    worker.device_stall_clock.StallClock.update: last = Sample() => pass
+    worker.stall_clock.StallClock.update: last = Sample() => pass
 hung-collective-kept: a collective that hangs without a culprit ends its view
     leader.hang_detector._check_collective: if not inside or => if True or
 slow-member-ends-the-collective: a collective that waits for a member's script is left alone
@@ -276,7 +277,7 @@ life-started-twice: a number that a lost agent may have used is skipped
     leader.slot_assignment.assign: skipped = held[slot].life if slot in held else 0 => skipped = 0
 superseded-heard: a worker that reports under a skipped incarnation number does not belong to the job
     leader.worker_lifecycle._record_incarnations: or is_superseded( => or False and is_superseded(
-    agent.worker_restart_rules._superseded: if cluster_state is None or not => if True or not
+    agent.worker_restarts._superseded: if cluster_state is None or not => if True or not
 silent-holder-replaced: a lost agent keeps a slot as long as a member may be alive in it
     leader.slot_assignment._is_free: waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
         => waits = True
@@ -320,7 +321,7 @@ left-out-until-killed: a terminating worker that is left out of a view that does
 turn-comes-too-late: without a leader, no member waits for its turn to save longer than half of the grace period
     worker.save_before_exit.saves_alone_at: min(first + turn_s, max(first, half)) => first + turn_s
 too-few-killed-early: members of a job that pauses have as much time to save the state as others
-    agent.worker_restart_rules.reconcile: if holds_state else => if False else
+    agent.worker_restarts.reconcile: if holds_state else => if False else
 saved-without-need: training continues while a successor may arrive
     worker.save_before_exit.saves_alone_at: half if has_successor else told_at + min( => told_at + 0 * min(
 unheard-not-looked-for: the last member may have saved the state without any leader learning of it
@@ -353,13 +354,13 @@ state-before-the-first-step: before the first step is applied, no optimizer stat
     worker.optimizer_ownership.OptimizerOwnership.enter: at_once = plan.step == 0
         => at_once = plan.step == 0 and not plan.without_state
 dropped-while-it-moves: members drop optimizer state one step after the new owners have got it
-    sharding.optimizer_state_holders.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
+    sharding.optimizer_holders.Holdings.moved: if not self._to_come: => if len(self._to_come) <= 1:
 disowned-while-frozen: what a hello may have promised is not dropped
     worker.stepper.Stepper.disown: if not self._is_open(): => if False:
 moves-where-a-view-begins: optimizer state moves before steps that all members begin in the same view
     worker.optimizer_ownership.OptimizerOwnership.begin_step: max(plan.step, self._begun) => self._begun
 values-from-anybody: a parameter's new value comes from a member that has its optimizer state
-    sharding.optimizer_state_holders.value_senders: min(holders[index], key= => min(range(9), key=
+    sharding.optimizer_holders.value_senders: min(holders[index], key= => min(range(9), key=
 leaves-with-a-copy: a leaving member waits until the others have the full number of copies of its optimizer state
     leader.failure_detector.can_be_spared: worker in view.leaving or mine.owned == nothing(mine.owned) => True
 leaver-drops-at-once: a leaving member keeps its optimizer state until it is gone
@@ -473,8 +474,9 @@ class Edit:
         edited = self._edited(original)
         namespaces = [namespace]
         if not isinstance(namespace, type):  # other modules may have imported the function
-            modules = [m for name, m in sys.modules.items() if name.startswith(("orch_core.", "tests.simulator."))]
-            namespaces = [m for m in modules if getattr(m, name, None) is original]
+            modules = [m for name, m in sys.modules.items() if name.startswith(("orch_", "tests.simulator."))]
+            namespaces = [m for m in modules if vars(m).get(name) is original]
+            assert namespace in namespaces, f"{owner} would keep the original {name}"
         return [mock.patch.object(each, name, edited) for each in namespaces]
 
     def _edited(self, original: FunctionType | property) -> Any:
