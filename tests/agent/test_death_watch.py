@@ -16,7 +16,7 @@ BIG = 512 << 20
 PROGRAM = f"""
 import os, time
 from orch_runtime.local import lifeline
-death_detection_lock.hold(os.environ[death_detection_lock.VARIABLE])
+lifeline.hold(os.environ[lifeline.VARIABLE])
 memory = bytearray({BIG})
 memory[::4096] = bytes(len(memory[::4096])).replace(b"\\0", b"\\1")
 os.write(1, b"ready")

@@ -7,7 +7,7 @@ from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Note
 from orch_runtime.agent import stack_collector
 from orch_runtime.agent.stack_collector import ANSWER_S, SETTLE_S, StackCollector
-from orch_runtime.local import stack_collector as stack_dump_signal
+from orch_runtime.local import stack_dumps
 from orch_runtime.local.crash_note import NoteWriter
 
 W = WorkerId("w1.1")
@@ -25,7 +25,7 @@ class FakeChild:
 
 @pytest.fixture
 def child(monkeypatch):
-    monkeypatch.setattr(stack_collector.stack_dump_signal, "answers", lambda pid: True)
+    monkeypatch.setattr(stack_collector.stack_dumps, "answers", lambda pid: True)
     return FakeChild()
 
 
@@ -34,7 +34,7 @@ def asked(tmp_path, child):
     """Provide a function that polls the collector at a given time, the list of received dumps, and the dump file."""
     heard = []
     one = StackCollector(tmp_path, lambda entry, told: heard.append((entry, told)))
-    path = stack_dump_signal.path_of(tmp_path, W)
+    path = stack_dumps.path_of(tmp_path, W)
     path.parent.mkdir()
     path.write_text("of before")
 
@@ -89,7 +89,7 @@ def test_another_place_is_another_question(asked, child):
 
 
 def test_who_would_die_of_the_signal_does_not_get_it(asked, child, monkeypatch):
-    monkeypatch.setattr(stack_collector.stack_dump_signal, "answers", lambda pid: False)
+    monkeypatch.setattr(stack_collector.stack_dumps, "answers", lambda pid: False)
     look, heard, _ = asked
     look(0.0)
     look(ANSWER_S)
@@ -124,7 +124,7 @@ def test_of_several_processes_the_one_that_the_others_wait_for_is_named(tmp_path
     assert len(child.signals) == len(dumps)
     (tmp_path / "stacks").mkdir()
     for name, dump in zip(names, dumps, strict=True):
-        stack_dump_signal.path_of(tmp_path, name).write_text(dump)
+        stack_dumps.path_of(tmp_path, name).write_text(dump)
     collector.look((ENTRY,), dict.fromkeys(names, child), ANSWER_S)
     assert heard[0].frame == frame
     assert heard[0].text.count("Local rank") == len(dumps)

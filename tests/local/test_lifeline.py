@@ -14,7 +14,7 @@ HANG_S = 30.0
 HOLDS = """
 import ctypes, os, sys, threading, time
 from orch_runtime.local import lifeline
-death_detection_lock.hold(os.environ[death_detection_lock.VARIABLE])
+lifeline.hold(os.environ[lifeline.VARIABLE])
 def ready(): print("ready", flush=True)
 """
 WAITS = "ready(); time.sleep(600)"

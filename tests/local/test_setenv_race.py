@@ -14,7 +14,7 @@ def names(address):
         found.add(entry.partition(b"=")[0])
     return found
 
-setenv_race_workaround.make_safe()
+setenv_race.make_safe()
 """
 
 

@@ -21,7 +21,7 @@ PROGRAM = """
 import itertools, sys, threading, time
 from pathlib import Path
 from orch_runtime.local import stack_dumps
-stack_dump_signal.write_on_signal(stack_dump_signal.path_of(Path(sys.argv[1]), "w0.1"))
+stack_dumps.write_on_signal(stack_dumps.path_of(Path(sys.argv[1]), "w0.1"))
 threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
 def hangs():
     print("ready", flush=True)

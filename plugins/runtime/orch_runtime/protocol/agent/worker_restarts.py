@@ -23,7 +23,7 @@ gets SIGTERM, and is killed if it does not exit.
 After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
 If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
 
-Without a leader, workers may agree on the end of training or give up (``protocol.worker.leaderless_timeouts``). After
+Without a leader, workers may agree on the end of training or give up (``protocol.worker.leaderless``). After
 such an end no member is replaced. A worker that has given up is replaced only when there is a leader again.
 
 With several agents, each starts only the incarnations that the cluster state assigns to it. An agent's id belongs to

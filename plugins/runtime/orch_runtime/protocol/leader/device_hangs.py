@@ -1,6 +1,6 @@
 """The rules of the hang detector for devices that hang.
 
-Each worker reports how long its device has had work and completed none (`worker.device_stall_clock`). That time is zero
+Each worker reports how long its device has had work and completed none (`worker.stall_clock`). That time is zero
 while the script runs on the CPU, and starts again whenever a busy device makes progress. The worker measures it, so a
 change of the leader does not reset it. A device *hangs* when the time exceeds the longest of
 

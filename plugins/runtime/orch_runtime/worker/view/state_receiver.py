@@ -2,7 +2,7 @@
 
 ::
 
-    Following(...).start()      a thread dials one member and requests the state
+    StateReceiver(...).start()  a thread dials one member and requests the state
     bridge.arrive_state()       the script may install the state
     bridge.arrive_results()     of step s, s + 1, ...: the script runs its loops on them, without passes
     stop()                      the worker is a member now, or the process ends
