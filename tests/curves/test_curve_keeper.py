@@ -27,7 +27,9 @@ class Host:
     def __init__(self, job: Path, started_at=1.0, send=None) -> None:
         self.printed: list[str] = []
         self.run = run_folder(job, started_at)
-        self.keeper = CurveKeeper(self.run, send or (lambda lines: self.printed.extend(lines) is None))
+        self.keeper = CurveKeeper(self.run)
+        offer = send or (lambda lines: self.printed.extend(lines) is None)
+        self.keeper.send = sending.CurveSender(self.run, offer).send
         self.writer = CurveWriter(self.keeper.open("w0.1"))
 
     def train(self, steps, *, view=1, leads=False) -> None:

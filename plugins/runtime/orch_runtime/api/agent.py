@@ -2,7 +2,8 @@
 
 from orch_runtime import recovery_spans
 from orch_runtime.agent.agent import Part
-from orch_runtime.agent.cluster.cluster_duties import ClusterHost
+from orch_runtime.agent.cluster.cluster_agent import Duties
+from orch_runtime.agent.cluster.joined_agent import JoinedAgent
 from orch_runtime.agent.report.journals import Journals
 from orch_runtime.agent.spawn import orphan_guardian
 from orch_runtime.agent.spawn.environment import COLD_START, FORK_SERVER

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from orch_core.contracts.job import JobFile
     from orch_core.contracts.summary import Summary
     from orch_runtime.agent.agent import Agent, Outcome, Part
-    from orch_runtime.agent.cluster.cluster_duties import ClusterHost
     from orch_runtime.agent.folder import JobFolder
     from orch_runtime.agent.report.display_interface import JobDisplay
 
@@ -40,10 +39,10 @@ def run_agent(
     folder: "JobFolder",
     job: "JobFile",
     summary_path: Path | None,
-    part: "Part | None" = None,
     words: Sequence[str] = (),
     *,
-    cluster: "ClusterHost | None" = None,
+    part: "Part | None" = None,
+    make_agent: "Callable[[JobFolder, JobFile, JobDisplay, Part], Agent] | None" = None,
     hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
     run: "Run" = asyncio.run,
 ) -> int:
@@ -53,34 +52,35 @@ def run_agent(
         folder: The job folder, which the caller has locked.
         job: The job's description.
         summary_path: Where to write a second copy of the summary, if anywhere.
-        part: This host's share of a multi-host job. None if this command started the job.
         words: Messages to print at startup.
-        cluster: What the agent needs if `orch run --on` has submitted the job.
+        part: This host's share of a multi-host job. None if it runs the whole job.
+        make_agent: Creates the agent, if that is not a plain `Agent`.
         hint: Returns advice about a failure, which is printed instead of the instructions for resuming.
         run: Runs the agent's coroutine in an event loop.
     """
-    from orch_runtime.agent.agent import Agent
+    from orch_runtime.agent.agent import WHOLE_JOB, Agent
     from orch_runtime.cli.output.display import Display
     from orch_runtime.local import peer_memory
 
-    known_until = 0.0 if part is None else max((event.at for event in part.cluster_state.events), default=0.0)
-    display = Display(folder.path, since=known_until)
+    part = part or WHOLE_JOB
+    known = () if part.cluster_state is None else part.cluster_state.events
+    display = Display(folder.path, since=max((event.at for event in known), default=0.0))
     display.start()
     final_text = ""
     try:
         workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
         workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
-        what = workers if part is None else f"{part.offer.workers} of {workers} can run here"
+        what = workers if part.offer is None else f"{part.offer.workers} of {workers} can run here"
         display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
         if folder.previous is not None:
             display.announce(f"the files of the previous run are now in {folder.previous}")
-        here = job.spec.workers if part is None else part.offer.workers
+        here = job.spec.workers if part.offer is None else part.offer.workers
         if here > 1 and not job.spec.mode and peer_memory.is_forbidden():
             display.announce(SLOWER)
         for word in words:
             display.announce(word)
-        agent = partial(Agent, folder, job, display, part=part, cluster=cluster)
-        outcome = supervise(agent, "agent" if part is None else part.agent, folder, job, summary_path, display, run)
+        agent = partial(make_agent or Agent, folder, job, display, part)
+        outcome = supervise(agent, part.agent or "agent", folder, job, summary_path, display, run)
         assert outcome is not None, "only the submitting host leaves without one"
         final_text = closing_text(folder.path, outcome.summary, display.width, advice=hint(outcome.failure))
     finally:

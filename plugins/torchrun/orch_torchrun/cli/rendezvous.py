@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -122,7 +123,7 @@ def _run(
     stack: contextlib.ExitStack,
     runner: asyncio.Runner,
 ) -> int:
-    from orch_runtime.api.agent import ClusterHost, Part, send_to_dashboard
+    from orch_runtime.api.agent import Duties, JoinedAgent, Part, send_to_dashboard
 
     claimed, agent = local.folder, AgentId(f"{local.name}-{local.folder.identity()}")
     address = meeting.local_address or (host_of(meeting.endpoint) if local.has_endpoint else _own_address(meeting))
@@ -143,9 +144,9 @@ def _run(
         os.environ[RECEIVER] = state.dashboard.receiver
         send_to_dashboard(claimed.path, meeting.secret)
     offer = Offer(settings_of(job.spec).processes)
-    part = Part(agent, local.name, offer, address, state, is_watched=state.dashboard is not None)
-    host = ClusterHost(agent, local.name, ports, _no_launcher)
-    return run_agent(claimed, job, options.summary, part, words, cluster=host, run=runner.run)
+    part = Part(agent, local.name, offer, address, state, exports=None if state.dashboard is None else False)
+    make_agent = partial(JoinedAgent, duties=Duties(ports, _no_launcher), is_launched=False)
+    return run_agent(claimed, job, options.summary, words, part=part, make_agent=make_agent, run=runner.run)
 
 
 def _claim_endpoint(meeting: Meeting, stack: contextlib.ExitStack) -> bool:

@@ -1,1 +1,1 @@
-"""The parts of an agent that only jobs of `orch run --on` need: its duties, the fleet and the launcher."""
+"""The agents of a job on several hosts, with their duties, the fleet and the launcher."""

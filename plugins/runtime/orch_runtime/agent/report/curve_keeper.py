@@ -17,7 +17,6 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
 from orch_core.curves import file_format
 from orch_core.curves.file_format import STEP, Block
-from orch_runtime.agent.report.curve_sender import CurveSender
 from orch_runtime.curves import compaction
 from orch_runtime.curves.open_files import OpenFiles
 from orch_runtime.curves.shared_buffer import CurveBuffer
@@ -33,12 +32,12 @@ logger = logging.getLogger(__name__)
 class CurveKeeper:
     """The thread that looks after the curves in the folder `run`. The agent's loop calls the public methods.
 
-    `send` prints messages for the submitting host, or returns False if it has no room for them yet.
+    If `send` is set before the start, the thread calls it to pass new rows on; see `CurveSender.send`.
     """
 
-    def __init__(self, run: Path, send: Callable[[Sequence[str]], bool] | None = None) -> None:
+    def __init__(self, run: Path) -> None:
         self._run, self._files = run, OpenFiles(run)
-        self._sender = None if send is None else CurveSender(run, send)
+        self.send: Callable[..., bool] | None = None
         self._buffers: dict[WorkerId, CurveBuffer] = {}
         self._ended: set[WorkerId] = set()
         self._unstored = b""
@@ -132,7 +131,7 @@ class CurveKeeper:
 
     def _send(self, *, is_last: bool) -> bool:
         """Return whether the open files have nothing more to be sent. The last call waits for that."""
-        while self._sender is not None and not self._sender.send(is_last=is_last):
+        while self.send is not None and not self.send(is_last=is_last):
             if not is_last:
                 return False
             time.sleep(STORE_S)

@@ -150,7 +150,8 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
     from orch_runtime.agent import folder
     from orch_runtime.agent.agent import Part
     from orch_runtime.agent.cluster import launcher_factory
-    from orch_runtime.agent.cluster.cluster_duties import ClusterHost
+    from orch_runtime.agent.cluster.cluster_agent import Duties
+    from orch_runtime.agent.cluster.joined_agent import JoinedAgent
     from orch_runtime.cli.agent_runner import log_to, run_agent
     from orch_runtime.cli.multihost import sent_folder
     from orch_runtime.cli.multihost.dashboard_telemetry import follow_dashboard
@@ -191,17 +192,16 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
                 installed = runner.run(sent_folder.install(job.spec, claimed.path, sources, job.token, job.tls_token))
                 click.echo(f"orch: {installed.message}", err=True)
                 installed.enter()
-            is_watched = bool(os.environ.get(launcher_factory.RECEIVER))
-            part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, is_watched)
+            exports = False if os.environ.get(launcher_factory.RECEIVER) else None  # the dashboard's host exports
+            part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, exports=exports)
+            is_launched = job.spec.cluster is not None and launcher_factory.SUBMITTED_FROM in os.environ
             with (
                 log_to(claimed.path / "agent.log"),
                 follow_dashboard(claimed.path, job.spec, wanted.secret, agent, wanted.host) as duty,
             ):
-                cluster = None
-                if job.spec.cluster is not None:
-                    is_launched, make = launcher_factory.SUBMITTED_FROM in os.environ, partial(make_launcher, job)
-                    cluster = ClusterHost(agent, wanted.name, ports, make, prints_records=is_launched, dashboard=duty)
-                return run_agent(claimed, job, summary, part, cluster=cluster, run=runner.run)
+                duties = Duties(ports, partial(make_launcher, job), duty)
+                make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched)
+                return run_agent(claimed, job, summary, part=part, make_agent=make_agent, run=runner.run)
 
 
 def _description(wanted: Joining, cluster_state: "ClusterState") -> "JobFile":

@@ -1,10 +1,7 @@
 """The background process that `orch run --on` and `orch attach` leave on the submitting host.
 
-It is an agent without workers. It runs the job's first coordinator, the launcher and the dashboard with its alerts, and
-collects the workers' output. Terminals attach to it through the job's folder
-(:mod:`orch_runtime.cli.multihost.attached_terminal`).
-
-SIGINT ends the job. SIGTERM and SIGHUP, which a host sends when it shuts down, end only this process.
+It is a `SubmitAgent`, which runs the job's first coordinator, the launcher and the dashboard with its alerts. Terminals
+attach to it through the job's folder (:mod:`orch_runtime.cli.multihost.attached_terminal`).
 """
 
 import contextlib
@@ -138,8 +135,8 @@ def _leave_terminal(messages: int) -> None:
 
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
-    from orch_runtime.agent.agent import Agent
-    from orch_runtime.agent.cluster.cluster_duties import ClusterHost
+    from orch_runtime.agent.cluster.cluster_agent import Duties
+    from orch_runtime.agent.cluster.submit_agent import SubmitAgent
     from orch_runtime.cli.multihost.dashboard_telemetry import duty_of_submitter
 
     display, environment = Messages(), launcher_factory.inherited_variables()
@@ -155,7 +152,6 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
         for word in (*words, *shown.words):
             display.announce(word)
         make = partial(launcher_factory.of_job, claimed.path, job, environment)
-        host = ClusterHost(SUBMITTER, socket.gethostname(), own.ports, make, not claimed.is_reattached, is_watched)
-        agent = partial(Agent, claimed, job, display, cluster=replace(host, dashboard=duty))
+        agent = partial(SubmitAgent, claimed, job, display, Duties(own.ports, make, duty), is_watched=is_watched)
         outcome = supervise(agent, "agent", claimed, job, Path(own.summary) if own.summary else None, display)
     return INTERRUPTED if outcome is None else outcome.exit_code

@@ -1,0 +1,156 @@
+"""The base class of the agents of a job on several hosts, with the duties that the leader can give to any of them.
+
+Those duties are a coordinator, the fleet and the dashboard. The submitting host's `SubmitAgent` has all of them at
+first, and every host with workers has a `JoinedAgent`. If `orch coordinator` runs the job, no agent gets a duty.
+"""
+
+import asyncio
+import logging
+import math
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import SUBMITTER, CoordinatorId
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import Launcher
+from orch_core.contracts.status import Progress
+from orch_runtime.agent import saved_states
+from orch_runtime.agent.agent import Agent, Part
+from orch_runtime.agent.cluster.dashboard_duty import DashboardDuty
+from orch_runtime.agent.cluster.fleet import Fleet, LauncherBackend
+from orch_runtime.agent.folder import JobFolder, read_description
+from orch_runtime.agent.report.display_interface import JobDisplay
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.protocol.agent.worker_restarts import Process
+
+RETRY_S = 300.0  # an agent that could not use the backend offers to try again after this time
+HANDOVER_S = 3.0  # a leaving agent waits this long for a leader that could move its coordinator
+
+logger = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Duties:
+    """The ports, launcher and dashboard with which an agent carries out the duties that it is given."""
+
+    ports: tuple[str, str] | None  # reserved for a coordinator; None if the job's coordinators do not move
+    make_launcher: Callable[[], Launcher]  # may block
+    dashboard: DashboardDuty | None = None  # if the job has a dashboard that can move
+
+
+class ClusterAgent(Agent):
+    """An agent that also runs the coordinator, the fleet and the dashboard which the cluster state assigns to it.
+
+    Disks and the launcher backend are used from other threads than the event loop's.
+    """
+
+    def __init__(self, folder: JobFolder, job: JobFile, display: JobDisplay, part: Part, duties: Duties) -> None:
+        super().__init__(folder, job, display, part)
+        self._duties, self._reporter.ports = duties, duties.ports
+        if job.spec.cluster is not None and not job.whereabouts:
+            self._whereabouts = lambda: [one.address for one in read_description(folder.path).coordinators]
+        self._fleet: Fleet | None = None
+        self._cluster_state: ClusterState | None = None  # the newest that `_follow` has handled
+        self._moved_job = job  # with the coordinators of that state
+        self._unsaved: tuple[ClusterState, JobFile] | None = None
+        self._lock = threading.Lock()  # of `_unsaved`
+        self._retry_at = math.inf
+
+    def _start(self) -> None:
+        super()._start()
+        self._loop = asyncio.get_running_loop()
+        if self._part.cluster_state is not None:
+            self._follow(self._part.cluster_state)
+
+    def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
+        super()._on_update(cluster_state, progress)
+        if cluster_state is not None:
+            self._follow(cluster_state)
+        if self._fleet is not None:
+            self._fleet.on_update(self._cluster_state, progress)
+
+    def _follow(self, cluster_state: ClusterState) -> None:
+        """Start or end this host's dashboard and coordinator, as a new cluster state requires."""
+        before, self._cluster_state = self._cluster_state, cluster_state
+        if self._duties.dashboard is not None:
+            self._duties.dashboard.placement = cluster_state.dashboard
+        has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
+        if has_moved or self._own_coordinators() or (self._part.agent == SUBMITTER and cluster_state.coordinators):
+            self._moved_job = saved_states.moved(self._moved_job, cluster_state.coordinators, cluster_state.revision)
+            with self._lock:
+                self._unsaved = cluster_state, self._moved_job
+            self.in_background(self._save)
+
+    def _look(self, now: float) -> list[float]:
+        if now >= self._retry_at:
+            self._reporter.cannot_launch, self._retry_at = "", math.inf
+        if self._cluster_state is not None:
+            self._manage_fleet(now, is_manager=self._cluster_state.manager == self._part.agent)
+        return super()._look(now)
+
+    def _report(self, now: float, elsewhere: Sequence[Process] = ()) -> None:
+        fleet, dashboard = self._fleet, self._duties.dashboard
+        self._reporter.coming = 0 if fleet is None else fleet.coming
+        self._reporter.dashboard = None if dashboard is None else dashboard.status
+        super()._report(now, elsewhere if fleet is None else (*elsewhere, *fleet.dead))
+
+    def _is_needed(self, now: float) -> bool:
+        """Return whether this agent has a duty in a job that has a leader, so that it should not exit yet."""
+        state = self._cluster_state
+        if state is None or state.status.final or now - self._closing.led_at >= HANDOVER_S:
+            return False
+        return bool(self._own_coordinators()) or (bool(state.coordinators) and state.manager == self._part.agent)
+
+    # ---------------------------------------------------------------- the coordinator
+
+    def _own_coordinators(self, cluster_state: ClusterState | None = None) -> list[CoordinatorId]:
+        """Return the coordinator that is listed for this agent's ports, if any. An earlier agent had other ports."""
+        state, ports = cluster_state or self._cluster_state, self._duties.ports
+        listed = () if state is None else state.coordinators
+        return [one.id for one in listed if one.agent == self._part.agent and (one.address, one.peer_address) == ports]
+
+    def _save(self) -> None:
+        """Save the newest cluster state and the coordinators' addresses, and only then start a new coordinator."""
+        with self._lock:
+            unsaved, self._unsaved = self._unsaved, None
+        if unsaved is None:
+            return
+        cluster_state, job = unsaved
+        own = self._own_coordinators(cluster_state)
+        try:
+            saved_states.save(self._folder.path, cluster_state)
+            self._folder.write(job)
+        except (OSError, ConfigurationError) as error:
+            logger.warning("event=state-unsaved why=%r", str(error))
+            own = [one for one in own if one in self._coordinators.ids]
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._coordinators.keep, own)
+
+    # ---------------------------------------------------------------- the fleet
+
+    def _make_fleet(
+        self, launcher: Launcher, outputs: RemoteLogs, begins_with: int = 0, search: Callable[[], None] | None = None
+    ) -> Fleet:
+        cluster = self._job.spec.cluster
+        assert cluster is not None
+        backend = LauncherBackend(str(cluster), launcher, cluster.per_host, begins_with, cluster.spares)
+
+        def fail(failure: Failure) -> None:
+            self._loop.call_soon_threadsafe(lambda: self.failed(failure, own=True))
+
+        return Fleet(backend, outputs, self.announce, fail, search)
+
+    def _manage_fleet(self, now: float, *, is_manager: bool) -> None:
+        """Let this host's fleet start and stop agents only while a leader names this agent as its manager."""
+        if self._fleet is not None:
+            self._fleet.manages = is_manager and self._leader_connection.is_led
+            if trouble := self._fleet.trouble:  # for example, the user's credentials have expired
+                self._fleet.trouble = ""
+                self._decline_fleet(trouble, now)
+
+    def _decline_fleet(self, why: str, now: float) -> None:
+        """Report to the leader for `RETRY_S` that this host cannot use the launcher backend."""
+        self._reporter.cannot_launch, self._retry_at = f"{self._part.host}: {why}", now + RETRY_S

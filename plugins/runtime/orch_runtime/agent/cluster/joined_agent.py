@@ -1,0 +1,166 @@
+"""The agent that runs one host's workers of a job on several hosts, as in `orch agent` and `orch worker`.
+
+A signal makes its workers leave, and the job continues. It creates a launcher only while it manages the fleet.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.ids import MAIN, slot_and_incarnation
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.status import Progress
+from orch_core.contracts.summary import Summary
+from orch_core.curves.file_format import run_folder
+from orch_runtime.agent import saved_states
+from orch_runtime.agent.agent import Part
+from orch_runtime.agent.cluster.cluster_agent import ClusterAgent, Duties
+from orch_runtime.agent.cluster.fleet import Fleet
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.report import status_lines
+from orch_runtime.agent.report.curve_sender import CurveSender
+from orch_runtime.agent.report.display_interface import JobDisplay
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.local.priority import carry_data
+from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
+from orch_runtime.rpc.tls_mismatch import check_tls_mode
+
+FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
+LINGER_S = 0.5  # a coordinator on a worker's host outlives the job by this long, so that all agents learn of the end
+
+logger = logging.getLogger(__name__)
+
+
+class JoinedAgent(ClusterAgent):
+    """An agent that has joined a job with a `Part` of its workers.
+
+    `is_launched` is true if a launcher collects its output, in which it then prints curves and status lines.
+    """
+
+    def __init__(
+        self, folder: JobFolder, job: JobFile, display: JobDisplay, part: Part, duties: Duties, *, is_launched: bool
+    ) -> None:
+        super().__init__(folder, job, display, replace(part, coordinators=(), shows_all_ranks=is_launched), duties)
+        self._caller, self._closing.leaves, self._is_launched = str(part.agent), True, is_launched
+        if is_launched:
+            self._curves.send = CurveSender(run_folder(folder.path, job.started_at), display.offer).send
+        self._met: set[str] = set()  # the agents that the leader has listed so far
+        self._switching: asyncio.Task[None] | None = None  # creates or releases the fleet
+        self._was_led = False  # when the loop ended
+
+    def close(self, summary: Summary) -> None:
+        """Also print the job's summary for the submitting host, unless the job may continue on other hosts."""
+        state = self._cluster_state
+        if self._is_launched and state is not None and not summary.left:
+            processes = self._workers.processes
+            ran_main = any(slot_and_incarnation(p.worker)[0] == MAIN and p.exit_code == 0 for p in processes)
+            if state.status.final:
+                self.announce(status_lines.message(state, summary))
+            elif ran_main and not self._was_led and summary.weights_sha256 is not None:  # no leader commits the end
+                self.announce(status_lines.message(state, summary))
+                ended = replace(state, status=summary.status, revision=state.revision + REVISIONS // 2)
+                with contextlib.suppress(OSError):  # a queued agent must not revive the job
+                    saved_states.save(self._folder.path, ended)
+        super().close(summary)
+
+    def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
+        self._met.update(agent.host for agent in (() if progress is None else progress.agents))
+        super()._on_update(cluster_state, progress)
+
+    def _follow(self, cluster_state: ClusterState) -> None:
+        before = self._cluster_state
+        has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
+        has_new_hosts = before is not None and before.hosts_in_use != cluster_state.hosts_in_use
+        if self._is_launched and (has_moved or (has_new_hosts and self._own_coordinators(cluster_state))):
+            self.announce(status_lines.message(cluster_state))
+        super()._follow(cluster_state)
+
+    def _begin_to_stop(self) -> str:
+        self._reporter.withdraw()
+        return "the workers of this host leave, and the job continues (orch stop ends it)"
+
+    async def _supervise(self, listener: asyncio.Task[None]) -> None:
+        await super()._supervise(listener)
+        self._was_led = self._leader_connection.is_led
+
+    async def _listen(self) -> None:
+        fits = asyncio.create_task(self._check_fit(), name="check-fit")
+        try:
+            await super()._listen()
+        finally:
+            fits.cancel()
+            await asyncio.wait([fits])
+
+    async def _check_fit(self) -> None:
+        """Check periodically, while no leader is reachable, whether the coordinators and this agent agree on TLS.
+
+        Remote coordinators can be restarted with different settings while the workers on this host keep training.
+        """
+        job = self._job
+        while True:
+            await asyncio.sleep(FIT_S)
+            if not self._leader_connection.is_led:
+                try:
+                    await check_tls_mode([c.address for c in job.coordinators], job.token, job.tls_token, self._caller)
+                except ConfigurationError as error:
+                    self.announce(str(error))
+                    return
+
+    def _judge_coordinators(self, now: float) -> None:
+        """Do nothing, because the leader replaces a coordinator that cannot run on this host."""
+
+    def _is_over(self, now: float) -> bool:
+        closing, state = self._closing, self._leader_connection.cluster_state
+        is_stopped = state is not None and bool(state.stop)
+        must_exit = closing.is_asked and (now >= closing.until or closing.is_killed or is_stopped)
+        return super()._is_over(now) and (must_exit or not self._is_needed(now))
+
+    async def _end_coordinators(self) -> None:
+        """Release the fleet first, while other agents can still ask the coordinators."""
+        state = self._leader_connection.cluster_state
+        has_ended = state is not None and state.is_ending
+        if self._switching is not None:
+            await self._switching
+        if self._fleet is not None:
+            await asyncio.to_thread(self._fleet.close, lambda _: has_ended)
+        await asyncio.sleep(LINGER_S if self._coordinators.alive else 0.0)
+        await super()._end_coordinators()
+
+    def _manage_fleet(self, now: float, *, is_manager: bool) -> None:
+        """Also take over or give up the fleet, as the leader has decided."""
+        super()._manage_fleet(now, is_manager=is_manager)
+        if self._switching is not None and not self._switching.done():
+            return
+        if is_manager and self._fleet is None and not self._reporter.cannot_launch:
+            self._switching = asyncio.create_task(self._take_over(), name="take-over-fleet")
+        elif not is_manager and self._fleet is not None:
+            fleet, self._fleet = self._fleet, None
+            self._switching = asyncio.create_task(asyncio.to_thread(fleet.detach), name="release-fleet")
+
+    async def _take_over(self) -> None:
+        def connect() -> Fleet:
+            carry_data()  # see `Fleet`
+            launcher = self._duties.make_launcher()
+            try:
+                launcher.take_over()
+            except BaseException:
+                launcher.detach()
+                raise
+            return self._make_fleet(launcher, RemoteLogs(self._folder.outputs, None, self._job.started_at))
+
+        try:
+            fleet = await asyncio.to_thread(connect)
+        except Exception as error:  # plugin code
+            logger.warning("event=cannot-launch why=%r", str(error), exc_info=not isinstance(error, OrchError))
+            self._decline_fleet(str(error), time.monotonic())
+        else:
+            self._fleet = fleet
+            fleet.manages = False  # until the next look, because the leader may have changed its mind
+            fleet.met = frozenset(self._met)
+            fleet.on_update(self._cluster_state, self._leader_connection.progress)
+            fleet.start()
+        self.changed()

@@ -1,0 +1,125 @@
+"""The agent that `orch run --on` leaves on the submitting host, which runs no workers.
+
+It keeps its launcher when another agent manages the fleet, to collect the workers' output, and to find the job through
+the backend when no leader answers. SIGINT ends the job. SIGTERM and SIGHUP, which a host sends when it shuts down, end
+only this agent.
+"""
+
+import asyncio
+import signal
+import socket
+import time
+from functools import partial
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.ids import SUBMITTER
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import Launcher
+from orch_core.contracts.status import Offer
+from orch_core.contracts.summary import Summary
+from orch_runtime.agent import saved_states
+from orch_runtime.agent.agent import Outcome, Part
+from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.agent.cluster.cluster_agent import ClusterAgent, Duties
+from orch_runtime.agent.cluster.fleet import Fleet
+from orch_runtime.agent.cluster.job_search import JobSearch
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.report.display_interface import JobDisplay
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.protocol.agent.worker_restarts import Intent
+from orch_runtime.protocol.job_summary import exit_code
+
+
+class SubmitAgent(ClusterAgent):
+    """The submitting host's agent. Its `run` returns None if it exits although the job may continue.
+
+    `is_watched` is true if a dashboard runs on this host, whose agent therefore exports the job's events.
+    """
+
+    _fleet: Fleet
+
+    def __init__(
+        self, folder: JobFolder, job: JobFile, display: JobDisplay, duties: Duties, *, is_watched: bool
+    ) -> None:
+        own = [c.id for c in job.coordinators if duties.ports in (None, (c.address, c.peer_address))]
+        host, exports = socket.gethostname(), True if is_watched else None
+        part = Part(SUBMITTER, host, Offer(0), coordinators=own, exports=exports, has_workers=False)
+        super().__init__(folder, job, display, part, duties)
+        self._retires_until: float | None = None  # it leaves the job, at the latest at this time
+        self._found_end: Summary | None = None  # the job has ended while this agent had no leader
+        self._has_ended = True
+
+    def _start(self) -> None:
+        """Also start the fleet. Raises ConfigurationError if its launcher cannot be created."""
+        super()._start()
+        folder, spec, is_new = self._folder, self._job.spec, not self._folder.is_reattached
+        launcher = self._duties.make_launcher()
+        outputs = RemoteLogs(folder.outputs, folder.log_of, self._job.started_at)
+        search = partial(self._search, JobSearch(folder, self._part.host, self._duties.ports, launcher, outputs))
+        self._fleet = self._make_fleet(launcher, outputs, spec.workers + spec.servers if is_new else 0, search)
+        self._fleet.manages = is_new
+        self._fleet.start()
+
+    def _on_signal(self, number: int) -> None:
+        if number == signal.SIGINT:
+            super()._on_signal(number)
+        else:  # give the leader time to move this host's duties, and exit without ending the job
+            self._retires_until = self._retires_until or time.monotonic() + self._job.spec.grace_s
+            self._reporter.withdraw()
+            self.changed()
+
+    def _search(self, search: JobSearch) -> None:
+        """Look for a job without a leader, and pass what is found to the event loop. Runs on the fleet's thread."""
+        match search.look(self._moved_job, self._cluster_state, self._closing.led_at):
+            case Summary() as summary:
+                self._found_end = summary
+                self._loop.call_soon_threadsafe(self.changed)
+            case ClusterState() as revived:
+                self._loop.call_soon_threadsafe(self._adopt, revived)
+
+    def _adopt(self, cluster_state: ClusterState) -> None:
+        """Use a cluster state that no leader has sent, because the job has been revived from it."""
+        self._leader_connection.cluster_state = cluster_state
+        self._on_update(cluster_state, None)
+
+    def _look(self, now: float) -> list[float]:
+        dues = super()._look(now)
+        if self._closing.intent(self._leader_connection.cluster_state, now) in (Intent.END, Intent.KILL):
+            self._fleet.stop_agents()
+        return dues
+
+    def _is_over(self, now: float) -> bool:
+        if self._found_end is not None:
+            return True
+        if self._retires_until is not None and not self._closing.is_asked:
+            return now >= self._retires_until or not self._is_needed(now)
+        busy = self._workers.busy or self._fleet.busy
+        return self._closing.is_over(self._leader_connection.cluster_state, now, busy=busy)
+
+    async def _end_coordinators(self) -> None:
+        """Release the fleet first, while other agents can still ask the coordinators."""
+        state = self._leader_connection.cluster_state
+        is_final = state is not None and state.status.final
+        self._has_ended = is_final or self._retires_until is None or self._closing.is_asked
+        await asyncio.to_thread(self._fleet.close, self._may_end)
+        await super()._end_coordinators()
+
+    def _may_end(self, launcher: Launcher) -> bool:
+        """Return whether the job has ended, so that the fleet may stop what remains of its agents. Blocks.
+
+        It has not ended if no leader knows of the end and the agents cannot be reached.
+        """
+        state = self._cluster_state
+        if self._has_ended and self._found_end is None and (state is None or not state.is_ending):
+            saved = saved_states.newest(self._folder.path, self._job) or state
+            self._has_ended = launcher_factory.reaches(launcher, () if saved is None else saved.hosts_in_use)
+            if not self._has_ended:
+                self.announce("neither a leader nor the hosts answer, so the job cannot be ended from here")
+        return self._has_ended
+
+    def _outcome(self) -> Outcome | None:
+        if not self._has_ended:
+            return None
+        if (ended := self._found_end) is None:
+            return super()._outcome()
+        return Outcome(ended, ended.failure, exit_code(ended.status, ended.failure))
