@@ -1,9 +1,6 @@
 """The parts of an agent with which a mode starts and supervises its processes."""
 
 from orch_runtime import recovery_spans
-from orch_runtime.agent.agent import Part
-from orch_runtime.agent.cluster.cluster_agent import Duties
-from orch_runtime.agent.cluster.joined_agent import JoinedAgent
 from orch_runtime.agent.report.journals import Journals
 from orch_runtime.agent.spawn import orphan_guardian
 from orch_runtime.agent.spawn.environment import COLD_START, FORK_SERVER
@@ -11,4 +8,3 @@ from orch_runtime.agent.spawn.fork_client import NAME, ForkClient
 from orch_runtime.agent.spawn.process import Child
 from orch_runtime.agent.spawn.process_group import ProcessGroup, World
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
-from orch_runtime.cli.multihost.dashboard_telemetry import send_to_dashboard

@@ -11,6 +11,6 @@ from orch_runtime.protocol.agent.worker_restarts import (
 from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.protocol.leader import dashboard_placement, fleet_placement, next_cluster_state
 from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALE_S, Observed
-from orch_runtime.protocol.leader.next_cluster_state import NextClusterState, initial_cluster_state
+from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_runtime.protocol.leader.slot_assignment import LOST_S, heard_agents

@@ -17,16 +17,15 @@ from orch_core import plugins
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_runtime.api.cli import (
-    DASHBOARD_HOST,
     DASHBOARD_PLUGIN,
-    DASHBOARD_TELEMETRY,
+    JOB_NAME,
     RunOptions,
-    dashboard_port,
     is_default,
     launcher_options,
+    refuse,
     run,
+    script_to_run,
 )
-from orch_runtime.api.cli import run_checks as checks
 from orch_torchrun.cli import flag_value_parsers, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
 
@@ -74,7 +73,7 @@ class TorchrunCommand(click.Command):
         is_static = _is_static(given)
         node_rank = (given["node_rank"] or 0) if is_static else None
         if node_rank is not None and node_rank >= settings.max_hosts:
-            checks.refuse(f"--node-rank {node_rank} is too high for --nnodes {given['nnodes']}: they count from 0")
+            refuse(f"--node-rank {node_rank} is too high for --nnodes {given['nnodes']}: they count from 0")
         settings = replace(settings, node_rank=node_rank, join_timeout_s=conf.get("join_timeout", JOIN_TIMEOUT_S))
         founds = node_rank == 0 if is_static else bool(conf["is_host"]) if "is_host" in conf else None
         secret = rendezvous.read_token(given["token_file"])
@@ -86,9 +85,9 @@ class TorchrunCommand(click.Command):
 def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
     low, high = flag_value_parsers.hosts(given["nnodes"] or "1")
     if given["standalone"] and (low > 1 or given["on"]):
-        checks.refuse("--standalone runs on this host only: leave it out for several hosts")
+        refuse("--standalone runs on this host only: leave it out for several hosts")
     if given["no_python"] and given["module"]:
-        checks.refuse("--no-python and --module exclude each other: give one of them")
+        refuse("--no-python and --module exclude each other: give one of them")
     count = flag_value_parsers.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
     return Settings(
         processes=count,
@@ -111,7 +110,7 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
 
 def _is_static(given: dict[str, Any]) -> bool:
     if given["rdzv_backend"] not in (None, "static", "c10d"):
-        checks.refuse(f"--rdzv-backend {given['rdzv_backend']} is not supported by orch torchrun: use c10d")
+        refuse(f"--rdzv-backend {given['rdzv_backend']} is not supported by orch torchrun: use c10d")
     return bool(given["rdzv_backend"] != "c10d")
 
 
@@ -134,10 +133,10 @@ def _without_rendezvous(given: dict[str, Any], settings: Settings) -> Settings:
     if given["on"]:
         for name in ("rdzv_endpoint", "master_addr", "master_port", "node_rank", "local_addr", "token_file"):
             if given[name] is not None:
-                checks.refuse(f"--{name.replace('_', '-')} is for one command on each host: leave it out with --on")
+                refuse(f"--{name.replace('_', '-')} is for one command on each host: leave it out with --on")
         return settings if given["rdzv_id"] else replace(settings, run_id=str(uuid.uuid4()))
     if given["node_rank"] and is_static and not given["standalone"]:
-        checks.refuse(f"--node-rank {given['node_rank']} needs several hosts: add --nnodes N")
+        refuse(f"--node-rank {given['node_rank']} needs several hosts: add --nnodes N")
     if given["standalone"] or (is_static and not given["rdzv_endpoint"] and given["master_port"] is None):
         return replace(settings, run_id=str(uuid.uuid4()), store_host=given["local_addr"] or "")
     if is_static and not given["rdzv_endpoint"]:
@@ -158,7 +157,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         max_workers=workers,
         step_timeout_s=given["step_timeout_s"],
         consensus=given["consensus"],
-        telemetry=given["telemetry"] or (DASHBOARD_TELEMETRY if given["dashboard"] else ""),
+        telemetry=given["telemetry"] or "",
         grace_s=GRACE_S if grace_s is None else grace_s,
         integrations=False,
         script=_script(given["script"], module=given["module"], no_python=settings.no_python),
@@ -167,31 +166,30 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         mode=MODE,
         mode_settings=settings.encode(),
     )
-    installed.load("consensus", spec.consensus)
-    for kind, name in (("telemetry", spec.telemetry), ("dashboard", given["dashboard"] and DASHBOARD_PLUGIN)):
-        if name:
-            installed.load(kind, name)
     is_alone = settings.max_hosts == 1 and not given["on"]  # more coordinators would only take processor time
-    is_name = settings.max_hosts > 1 and checks.JOB_NAME.fullmatch(given["rdzv_id"] or "")
-    return RunOptions(
+    is_name = settings.max_hosts > 1 and JOB_NAME.fullmatch(given["rdzv_id"] or "")
+    options = RunOptions(
         spec,
         coordinators=1 if is_alone and is_default(ctx, "coordinators") else given["coordinators"],
         job=given["job"] or (given["rdzv_id"] if is_name else None),
         summary=given["summary"],
-        dashboard_port=dashboard_port(given),
-        dashboard_host=given["dashboard_host"] or DASHBOARD_HOST,
-        dashboard_url=given["dashboard_url"] or "",
         on=on,
-    )
+    ).with_dashboard(given)
+    installed.load("consensus", spec.consensus)
+    if options.asked.telemetry:
+        installed.load("telemetry", options.asked.telemetry)
+    if given["dashboard"]:
+        installed.load("dashboard", DASHBOARD_PLUGIN)
+    return options
 
 
 def _script(words: Sequence[str], *, module: bool, no_python: bool) -> str:
     if not words:
-        checks.refuse("name the script to run: orch torchrun [OPTIONS] SCRIPT [ARGS]")
+        refuse("name the script to run: orch torchrun [OPTIONS] SCRIPT [ARGS]")
     if no_python and shutil.which(words[0]) is None:
-        checks.refuse(f"--no-python: there is no executable program {words[0]!r}")
+        refuse(f"--no-python: there is no executable program {words[0]!r}")
     is_elsewhere = no_python or (module and "PYTHON_EXEC" in os.environ)
-    return words[0] if is_elsewhere else checks.script_to_run(words[0], module=module)
+    return words[0] if is_elsewhere else script_to_run(words[0], module=module)
 
 
 command = TorchrunCommand()

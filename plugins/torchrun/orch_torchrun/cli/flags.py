@@ -4,9 +4,7 @@ from typing import Any
 
 import click
 
-from orch_runtime.api.cli import declared as declared_for_run
-from orch_runtime.api.cli import run_checks as checks
-from orch_runtime.api.cli import token_options
+from orch_runtime.api.cli import declared, refuse, token_options
 from orch_torchrun.settings import SIGNALS
 
 OF_RUN = (
@@ -68,7 +66,7 @@ def of_torchrun() -> list[click.Option]:
 
 def of_orch() -> list[click.Parameter]:
     """Return the flags that torchrun does not have."""
-    of_run = {param.name: param for param in declared_for_run()}
+    of_run = {param.name: param for param in declared()}
     timeout = of_run["step_timeout_s"]
     assert isinstance(timeout, click.Option)
     timeout.help = (
@@ -86,7 +84,7 @@ def refuse_unsupported(given: dict[str, Any]) -> None:
     """Raise a usage error that names the first flag which orch cannot honor, if there is one."""
     for name, (default, instead) in REFUSED.items():
         if given[name.removeprefix("--").replace("-", "_")] not in (None, "", default):
-            checks.refuse(f"{name} is not supported by orch torchrun: {instead}")
+            refuse(f"{name} is not supported by orch torchrun: {instead}")
 
 
 def _value(name: str, metavar: str, text: str, *short: str, **more: Any) -> click.Option:

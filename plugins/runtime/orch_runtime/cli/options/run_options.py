@@ -69,6 +69,24 @@ class RunOptions:
         """Return the `JobSpec` that these options give a job with this name."""
         return replace(self.asked, name=JobName(name))
 
+    def with_dashboard(self, given: Mapping[str, Any]) -> "RunOptions":
+        """Return these options with `--dashboard` and its other flags, which require it, from click's parameters."""
+        port, host, url = (given.get(f"dashboard_{what}") for what in ("port", "host", "url"))
+        if given.get("dashboard"):
+            return replace(
+                self,
+                asked=replace(self.asked, telemetry=self.asked.telemetry or DASHBOARD_TELEMETRY),
+                dashboard_port=DASHBOARD_PORT if port is None else int(port),
+                dashboard_host=host or DASHBOARD_HOST,
+                dashboard_url=url or "",
+            )
+        for what, value in (("port", port), ("host", host), ("url", url)):
+            if value is not None:
+                checks.refuse(
+                    f"--dashboard-{what} has no effect without --dashboard: add --dashboard, or leave out the {what}"
+                )
+        return self
+
 
 @dataclass(frozen=True, slots=True)
 class Split:
@@ -221,21 +239,17 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     checks.fits_recutting(asked)
     if resumes_there:
         asked = replace(asked, resume=(NEWEST,), auto_resume=given["auto_resume"])
-    if given.get("dashboard"):
-        asked = replace(asked, telemetry=asked.telemetry or DASHBOARD_TELEMETRY)
     options = RunOptions(
         asked,
         split.own,
         given.get("coordinators", COORDINATORS),
         given["job"],
         given.get("summary"),
-        dashboard_port(given),
-        given.get("dashboard_host") or DASHBOARD_HOST,
-        given.get("dashboard_url") or "",
-        resumed,
-        given.get("auto_resume", False),
-        on,
-    )
+        resumed=resumed,
+        auto_resume=given.get("auto_resume", False),
+        on=on,
+    ).with_dashboard(given)
+    asked = options.asked
     installed.load("consensus", asked.consensus)
     if on is not None:
         installed.load("launch", on.backend)
@@ -341,18 +355,6 @@ def _location(given: str | None) -> str:
         known = any((plugin.kind, plugin.name) == ("checkpoint", "local") for plugin in available)
         return CHECKPOINTS if known else ""
     return "" if given == "off" else location_of(given)
-
-
-def dashboard_port(given: Mapping[str, Any]) -> int | None:
-    """Return the port of the dashboard, or None without `--dashboard`, which its other options require."""
-    if given.get("dashboard"):
-        return DASHBOARD_PORT if given["dashboard_port"] is None else int(given["dashboard_port"])
-    for what in ("port", "host", "url"):
-        if given.get(f"dashboard_{what}") is not None:
-            checks.refuse(
-                f"--dashboard-{what} has no effect without --dashboard: add --dashboard, or leave out the {what}"
-            )
-    return None
 
 
 def _takes_value(params: Sequence[click.Parameter]) -> frozenset[str]:
