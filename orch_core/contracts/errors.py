@@ -7,7 +7,6 @@
     │   ├── PluginError         ... about which plugins are installed or selected
     │   ├── LoopError           ... about how the script uses the training loops
     │   └── NeedsTorchrun       ... or run the script with `orch torchrun`; the worker adds that command
-    ├── ScriptFailed            a worker's script raised; exit 1
     ├── MalformedMessage        invalid data from a peer or a file: discard and report it
     ├── Unreachable             no coordinator, leader or store is available: retry later
     ├── LeadershipLost          stop leading; another replica may write the cluster state now
@@ -41,10 +40,6 @@ class NeedsTorchrun(ConfigurationError):
     def __init__(self, message: str, processes: int = 0) -> None:
         super().__init__(message)
         self.processes = processes
-
-
-class ScriptFailed(OrchError):
-    """An error reporting that a worker's script raised an exception."""
 
 
 class MalformedMessage(OrchError):

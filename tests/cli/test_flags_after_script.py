@@ -4,7 +4,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Failure
 from orch_runtime.cli.options import flags_after_script
-from orch_runtime.cli.options.run_options import parse_run
+from tests.support.run_options import parse_run
 
 
 @pytest.fixture

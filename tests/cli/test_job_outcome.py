@@ -9,9 +9,9 @@ from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
-from orch_runtime.cli.options.run_options import parse_run
 from orch_runtime.cli.output import resume_command
 from orch_runtime.local.crash_note import NoteWriter
+from tests.support.run_options import parse_run
 
 TYPED = ("run", "--resume", "--job", "mine", "--workers", "3", "train.py", "--lr", "0 .1")
 

@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder as folders
-from orch_runtime.cli.options.run_options import parse_run
+from tests.support.run_options import parse_run
 
 Orch = Callable[..., tuple[object, str, str]]
 

@@ -13,7 +13,7 @@ import pytest
 
 from orch_core import __version__, plugins
 from orch_core.cli import main as cli
-from orch_core.contracts.errors import ConfigurationError, PluginError, ScriptFailed
+from orch_core.contracts.errors import ConfigurationError, PluginError, Unreachable
 from orch_runtime.cli.commands import COMMANDS
 
 HEAVY = ("torch", "numpy", "grpc", "google.protobuf", "opentelemetry", "panel", "rich", "asyncio")
@@ -124,7 +124,7 @@ def test_usage_errors_are_one_line_and_exit_2(argv: list[str]) -> None:
     [
         (ConfigurationError("say this"), 2),
         (PluginError("say this"), 2),
-        (ScriptFailed("say this"), 1),
+        (Unreachable("say this"), 1),
         (click.UsageError("say this"), 2),
         (click.ClickException("say this"), 1),
     ],

@@ -11,8 +11,8 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder as folders
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli import old_checkpoints
-from orch_runtime.cli.options.run_options import parse_run
 from orch_testing.checkpoint import write_empty
+from tests.support.run_options import parse_run
 
 FINISHED = {"over": "steps"}
 Orch = Callable[..., tuple[object, str, str]]

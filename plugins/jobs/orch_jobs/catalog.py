@@ -12,7 +12,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves.file_format import FOLDER
 from orch_jobs import job
 from orch_jobs.job import Job
-from orch_runtime.api.jobs import folder, job_outcome, submit_host_state
+from orch_runtime.api.jobs import collect, folder, job_outcome
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -37,7 +37,7 @@ def load(name: str, home: Home = None) -> Job:
         near = difflib.get_close_matches(name, known, 1)
         hint = f"did you mean {near[0]!r}?" if near else "orch jobs lists them"
         raise ConfigurationError(f"there is no job called {name!r} in {catalog.home}: {hint}")
-    submit_host_state.collect(known[name][0])
+    collect(known[name][0])
     found = job.read(known[name][0], known[name][1:])
     if found.state == job.UNREADABLE:
         raise ConfigurationError(found.error)

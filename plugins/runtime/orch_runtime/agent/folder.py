@@ -292,6 +292,11 @@ def is_unfinished(path: Path) -> bool:
         return False
 
 
+def is_unattended(path: Path) -> bool:
+    """Return whether `path` is the submitting host's folder of a job that may be running, and has no agent."""
+    return is_unfinished(path) and not is_living(path)
+
+
 def submitting_folder(path: Path) -> Path:
     """Return the submitting host's folder of the job in `path` if that is visible here, and otherwise `path`."""
     with contextlib.suppress(ConfigurationError):

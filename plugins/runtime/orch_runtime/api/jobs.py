@@ -2,6 +2,6 @@
 
 from orch_runtime.agent import folder
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli import submit_host_state
+from orch_runtime.cli.job_client import collect
 from orch_runtime.cli.output import job_history, job_outcome
 from orch_runtime.cli.output.display import lasted

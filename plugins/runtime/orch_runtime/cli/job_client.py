@@ -11,6 +11,8 @@ from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachabl
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.launch import AgentState
+from orch_runtime.agent import folder
+from orch_runtime.cli.output import resume_command
 
 Inspect = Callable[[Sequence[str], str, str], dict[str, Any]]
 
@@ -28,8 +30,6 @@ def running(job: str | None) -> Path:
 
     Raises ConfigurationError if the job is not running, or if no name is given and several jobs are running.
     """
-    from orch_runtime.agent import folder
-
     if job is None and len(names := [folder.job_of(path) for path in folder.living(folder.home())]) > 1:
         raise ConfigurationError(
             f"{len(names)} jobs are running: say which one you mean, with --job {' or '.join(names)}"
@@ -42,12 +42,9 @@ def running(job: str | None) -> Path:
 
 def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     """Send a command to the leader of the job in the folder `path`, and return the job's name once it is committed."""
-    from orch_runtime.agent import folder
-    from orch_runtime.cli import submit_host_state
-    from orch_runtime.cli.output import resume_command
     from orch_runtime.rpc import client
 
-    if submit_host_state.is_unattended(path):
+    if folder.is_unattended(path):
         with suppress(Unreachable):
             inspect(path)  # finds coordinators that have moved
         if not folder.is_unfinished(path):
@@ -57,7 +54,7 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     try:
         client.command(addresses, described.token, name, args, tls_token=described.tls_token)
     except Unreachable as error:
-        if submit_host_state.is_unattended(own := folder.submitting_folder(path)):
+        if folder.is_unattended(own := folder.submitting_folder(path)):
             again = resume_command.attaching(folder.read_description(own))
             raise Unreachable(f"job {own.name} has no leader, but its workers may train on; type: {again}") from error
         raise
@@ -70,8 +67,6 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
     If a job of `orch run --on` has no agent here and no leader at the known addresses, this asks its launcher backend,
     and may find that it has ended. `ask(addresses, token, tls_token)` defaults to `client.inspect`.
     """
-    from orch_runtime.agent import folder
-    from orch_runtime.cli import submit_host_state
     from orch_runtime.rpc import client
 
     def query() -> dict[str, Any]:
@@ -79,12 +74,12 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
         return (ask or client.inspect)([one.address for one in job.coordinators], job.token, job.tls_token)
 
     agents: Mapping[str, AgentState] = {}
-    if submit_host_state.is_unattended(path):
+    if folder.is_unattended(path):
         with suppress(Unreachable):
             if not (status := query())["stale"] and not JobStatus(status["status"]).final:
                 return status
         try:
-            agents = submit_host_state.collect(path)
+            agents = collect(path)
         except OrchError as error:
             click.echo(f"orch: the hosts of job {path.name} cannot be asked: {error}", err=True)
         if not folder.is_unfinished(path):
@@ -95,6 +90,15 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
         if agents:
             raise OnlyAgents(str(error), agents) from error
         raise
+
+
+def collect(path: Path) -> Mapping[str, AgentState]:
+    """Update the folder of an unattended job of `orch run --on` from its hosts; see `submit_host_state.collect`."""
+    if not folder.is_unattended(path):
+        return {}
+    from orch_runtime.cli import submit_host_state
+
+    return submit_host_state.collect(path)
 
 
 def current_incarnation(path: Path, worker: str) -> str:

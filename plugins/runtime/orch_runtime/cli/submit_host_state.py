@@ -18,8 +18,14 @@ from orch_core.contracts.summary import Summary
 from orch_core.curves import file_format
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent.cluster import launcher_factory
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
+from orch_runtime.agent.report import curve_keeper
+from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.agent.report.reporter import write_summary
 from orch_runtime.cli.options.shared import DASHBOARD_HOST
+from orch_runtime.coordinator.status_document import unheard
+from orch_runtime.protocol.job_summary import summarize
 
 FILE = "submission.json"
 MESSAGES = "messages"  # what the submitting host's agent has to tell the user, one line each
@@ -49,11 +55,6 @@ def write(path: Path, submission: Submission) -> None:
     write_atomically(path / FILE, codec.encode(submission), mode=0o600)
 
 
-def is_unattended(path: Path) -> bool:
-    """Return whether `path` is the submitting host's folder of a job that may be running, and has no agent."""
-    return folder.is_unfinished(path) and not folder.is_living(path)
-
-
 def collect(path: Path) -> Mapping[str, AgentState]:
     """Fetch the output of an unattended job's agents, and update the logs, addresses and summary in its folder.
 
@@ -70,17 +71,13 @@ def abandon(path: Path, *, answers: bool) -> None:
     `answers` is true if a coordinator does answer. Raises Unreachable if neither that nor the backend shows that this
     host can reach the job at all.
     """
-    from orch_runtime.agent.cluster.launcher_factory import reaches
-    from orch_runtime.coordinator.status_document import unheard
-    from orch_runtime.protocol.job_summary import summarize
-
     with _backend(path) as found:
         if found is None:
             return
         job, launcher = found
         state = saved_states.newest(path, job)
         hosts = set() if state is None else state.hosts_in_use
-        if not answers and not reaches(launcher, hosts):
+        if not answers and not launcher_factory.reaches(launcher, hosts):
             raise Unreachable(f"neither the coordinators nor the hosts of job {job.job} answer: check the network")
         launcher.close()
         progress = None if state is None else unheard(state)
@@ -90,16 +87,12 @@ def abandon(path: Path, *, answers: bool) -> None:
 @contextlib.contextmanager
 def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
     """Collect an unattended job's output, and yield the job and its launcher unless it has ended."""
-    from orch_runtime.agent.cluster import launcher_factory
-    from orch_runtime.agent.report import curve_keeper
-    from orch_runtime.agent.report.remote_logs import RemoteLogs
-
-    if not is_unattended(path):
+    if not folder.is_unattended(path):
         yield None
         return
     with folder.collecting(path):
         job = folder.read_description(path)
-        if not is_unattended(path) or job.spec.cluster is None:
+        if not folder.is_unattended(path) or job.spec.cluster is None:
             yield None
             return
         launcher = launcher_factory.of_job(path, job, launcher_factory.inherited_variables())
@@ -123,8 +116,6 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
 
 
 def _end(path: Path, summary: Summary) -> None:
-    from orch_runtime.agent.report.reporter import write_summary
-
     write_summary(summary, path / SUMMARY)
     if copy := read(path).summary:
         write_summary(summary, Path(copy))

@@ -17,6 +17,7 @@ from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_stat
 from orch_runtime.protocol.time_estimate import remaining_s
 
 EVENTS_SHOWN = 10
+FINAL = ("finished", "stopped", "failed", "interrupted")  # the values of "status" for a job that has ended
 
 
 def status_json(

@@ -1,13 +1,15 @@
 """Delivery of a job's events to ``events.jsonl``, telemetry and plugin hooks.
 
-Disk writes and hooks run on their own threads, so reporting never blocks the agent's loop.
+Disk writes, process table scans and hooks run on their own threads, so that they never block the agent's loop.
 """
 
 import functools
 import logging
+import queue
+import threading
 import time
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, ParamSpec
 
 from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event, View
@@ -15,12 +17,16 @@ from orch_core.contracts.ids import MAIN, AgentId, GlobalStep, ViewNumber
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
-from orch_runtime.agent.background_executor import BackgroundExecutor
 from orch_runtime.agent.report.reporter import EventLog
+from orch_runtime.local.priority import lower_priority
 from orch_runtime.protocol.agent.worker_restarts import Process
 
 TASKS_S, HOOKS_S = 3.0, 5.0  # how long shutdown waits for disk writes and for plugin hooks
 METRICS_LIMIT = 64  # maximum number of logged names that are exported to telemetry
+WAITING_LIMIT = 10_000  # maximum number of queued tasks; beyond it the thread must be hung, and tasks are dropped
+
+P = ParamSpec("P")
+Task = Callable[[], object]
 
 logger = logging.getLogger(__name__)
 
@@ -113,3 +119,39 @@ class EventReporter:
                 "exit_code": code or 0,
             }
             telemetry.past_span(telemetry.DEATH, begin, unix_ns, trace=trace, parent=trace.root, attributes=facts)
+
+
+class BackgroundExecutor:
+    """A thread that runs queued tasks in order. It is a daemon thread, so a hanging task does not block the exit."""
+
+    def __init__(self, name: str) -> None:
+        self._waiting: queue.Queue[Task | None] = queue.Queue(WAITING_LIMIT)
+        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def do(self, task: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
+        """Queue a task without blocking. If the queue is full, drop the task and log a warning."""
+        try:
+            self._waiting.put_nowait(lambda: task(*args, **kwargs))
+        except queue.Full:
+            logger.warning("event=chore-lost thread=%s", self._thread.name)
+
+    def close(self, timeout_s: float) -> None:
+        """Ask the thread to exit after the queued tasks, and wait up to `timeout_s`, unless the queue is full."""
+        if self._thread.ident is None:
+            return
+        try:
+            self._waiting.put_nowait(None)
+        except queue.Full:
+            return
+        self._thread.join(timeout_s)
+
+    def _run(self) -> None:
+        lower_priority()
+        while (task := self._waiting.get()) is not None:
+            try:
+                task()
+            except Exception:
+                logger.exception("event=chore-failed thread=%s", self._thread.name)

@@ -20,7 +20,6 @@ def command(detach: bool, job: str | None) -> int:
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_runtime.agent import folder
-    from orch_runtime.cli import submit_host_state
     from orch_runtime.cli.multihost import attached_terminal, submit_host_daemon
     from orch_runtime.cli.output import job_outcome, resume_command
 
@@ -30,7 +29,7 @@ def command(detach: bool, job: str | None) -> int:
         if folder.is_unfinished(path):  # submitted by an earlier release
             raise ConfigurationError(f"to attach to job {described.job}, type: {resume_command.typed(described)}")
         raise ConfigurationError(f"job {described.job} was not started with --on: use orch status --watch, or logs -f")
-    if submit_host_state.is_unattended(path):
+    if folder.is_unattended(path):
         with contextlib.suppress(folder.InUse):  # another command was faster
             with contextlib.closing(folder.reclaim(path)) as claimed:
                 if folder.is_unfinished(path):

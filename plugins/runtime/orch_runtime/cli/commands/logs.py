@@ -9,7 +9,10 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_runtime.agent import folder
+from orch_runtime.cli.job_client import collect
 from orch_runtime.cli.options.shared import shown_job_option
+from orch_runtime.cli.output.log_tail import LogTail, worker_logs
 
 FOLLOW_S = 0.2
 COLLECT_S = 3.0  # between two requests to a launcher backend
@@ -25,9 +28,6 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
     WORKER: w1, or w1.2 for the second incarnation of w1, or a coordinator such as c0. Default: all workers. With
     --procs-per-worker that is the output of local rank 0, and w1:3 or w1.2:3 is that of local rank 3.
     """
-    from orch_runtime.agent import folder
-    from orch_runtime.cli import submit_host_state
-    from orch_runtime.cli.output.log_tail import LogTail, worker_logs
 
     def show(name: str, text: str) -> None:
         click.echo(text if worker else "".join(f"{name} | {line}\n" for line in text.split("\n")[:-1]), nl=False)
@@ -40,7 +40,7 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
         raise ConfigurationError(f"there is no log of {worker!r} in {path}; there are: {known}")
     tail.read(_paths(path, worker))
     while follow and (folder.is_living(path) or folder.is_unfinished(path)):
-        time.sleep(COLLECT_S if submit_host_state.is_unattended(path) else FOLLOW_S)
+        time.sleep(COLLECT_S if folder.is_unattended(path) else FOLLOW_S)
         _collect(path)
         tail.read(_paths(path, worker))
     if follow:
@@ -51,18 +51,14 @@ def command(worker: str | None, follow: bool, job: str | None) -> None:
 
 
 def _collect(path: Path) -> None:
-    from orch_runtime.cli import submit_host_state
-
     try:
-        submit_host_state.collect(path)
+        collect(path)
     except OrchError as error:
         click.echo(f"orch: newer output cannot be fetched: {error}", err=True)
 
 
 def _about(path: Path, job: str | None) -> list[str]:
     """Return the notes to print after the logs: how the job ended, or which other jobs are running too."""
-    from orch_runtime.agent import folder
-
     if not folder.is_living(path) and not folder.is_unfinished(path):
         from orch_runtime.cli.output import job_outcome
 
@@ -75,8 +71,6 @@ def _about(path: Path, job: str | None) -> list[str]:
 
 def _paths(path: Path, which: str | None) -> Sequence[Path]:
     """Return the log of the worker or coordinator `which`, if there is one, or the logs of all workers."""
-    from orch_runtime.cli.output.log_tail import worker_logs
-
     if which is None:
         return worker_logs(path)
     if (path / f"coordinator-{which}" / "log").is_file() and os.sep not in which:

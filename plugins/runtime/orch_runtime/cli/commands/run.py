@@ -15,7 +15,7 @@ from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.cli.agent_runner import log_to, run_agent
 from orch_runtime.cli.job_dashboard import show_dashboard
 from orch_runtime.cli.options.run_checks import enough_gpus, visible_processes
-from orch_runtime.cli.options.run_options import RunOptions, run_command
+from orch_runtime.cli.options.run_options import RunCommand, RunOptions
 
 if TYPE_CHECKING:
     from orch_runtime.agent.folder import JobFolder
@@ -93,4 +93,4 @@ def _claim(options: RunOptions) -> "JobFolder":
     return folder.claim(folder.home(), name)
 
 
-command = run_command(execute)
+command = RunCommand(execute)

@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.errors import Unreachable
+from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import inspect, running, send_command
 from orch_runtime.cli.options.shared import job_option
 
@@ -23,22 +24,19 @@ def command(job: str | None) -> None:
             raise
         click.echo("the job has no leader, so its agents are stopped; hosts that cannot be reached may train on")
     else:
-        from orch_runtime.agent import folder
-
         how = ": its script receives SIGTERM" if folder.read_description(path).spec.mode else " after its current step"
         click.echo(f"job {name} ends{how}")
 
 
 def _stop_agents(path: Path) -> bool:
     """End a job of `orch run --on` through its launcher backend, and return whether this host can do that."""
-    from orch_runtime.agent import folder
     from orch_runtime.cli import submit_host_state
 
     path = folder.submitting_folder(path)
     if folder.is_unfinished(path) and folder.is_held_here(path):
         os.kill(folder.read_description(path).agent_pid, signal.SIGINT)
         return True
-    if not submit_host_state.is_unattended(path) or folder.read_description(path).spec.cluster is None:
+    if not folder.is_unattended(path) or folder.read_description(path).spec.cluster is None:
         return False
     try:
         answers = bool(inspect(path))

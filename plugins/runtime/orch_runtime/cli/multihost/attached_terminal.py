@@ -19,6 +19,8 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
+from orch_runtime.agent.report.display_interface import JobSnapshot
+from orch_runtime.agent.report.reporter import Reporter
 from orch_runtime.cli.agent_runner import closing_text
 from orch_runtime.cli.output import job_outcome
 from orch_runtime.cli.output.display import Display
@@ -103,8 +105,6 @@ class _Client:
 
     async def _watch(self, *, detaches: bool) -> None:
         from orch_runtime.agent.leader_connection import LeaderConnection
-        from orch_runtime.agent.report.display_interface import JobSnapshot
-        from orch_runtime.agent.report.reporter import Reporter
         from orch_runtime.rpc.leader_stream import LeaderStream
 
         job = self._job

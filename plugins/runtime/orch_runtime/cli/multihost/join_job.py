@@ -2,37 +2,46 @@
 
 import asyncio
 import os
-import re
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
-from orch_core.contracts.address import joined, listed, split
+from orch_core import failpoints
+from orch_core.contracts import codec
+from orch_core.contracts.address import joined
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import AgentId, SlotId
+from orch_core.contracts.ids import AgentId
+from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer
-from orch_core.network.hosts import own_address, read_list
-from orch_runtime.cli.multihost.network_options import check_addresses, option, token, token_options
-from orch_runtime.cli.options.run_checks import default_workers, enough_gpus, seconds, visible_processes
+from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent.agent import Part
+from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.agent.cluster.cluster_agent import Duties
+from orch_runtime.agent.cluster.joined_agent import JoinedAgent
+from orch_runtime.agent.report.reporter import first_sequence
+from orch_runtime.cli.agent_runner import log_to, run_agent
+from orch_runtime.cli.multihost import sent_folder
+from orch_runtime.cli.multihost.dashboard_telemetry import follow_dashboard
+from orch_runtime.cli.multihost.network_options import check_addresses
+from orch_runtime.cli.multihost.queued_agent import JobIsOver, SharedFolder
+from orch_runtime.cli.options.run_checks import default_workers, enough_gpus, visible_processes
+from orch_runtime.cli.output import resume_command
 from orch_runtime.local.resource_limits import prepare_host
-
-if TYPE_CHECKING:
-    from orch_core.contracts.cluster_state import ClusterState
-    from orch_core.contracts.job import JobFile, JobSpec
-    from orch_runtime.cli.multihost.queued_agent import SharedFolder
-    from orch_runtime.rpc.leader_stream import LeaderStream
-
-    Revive = Callable[[], ClusterState | None]
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
+from orch_runtime.rpc.leader_stream import LeaderStream
+from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
 ANSWER_S = 60.0  # how long to search for a leader
 SUCCESSOR_S = 600.0  # the same for an agent that may have to restart the coordinators
 LOOK_S = 1.0  # while no leader responds, how often to check for a configuration mismatch
-LOOPBACK = "127.0.0.1"
+
+Revive = Callable[[], ClusterState | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,102 +70,11 @@ class Joining:
         return "" if self.insecure else self.secret
 
 
-def shared_options() -> list[click.Parameter]:
-    return [
-        option(
-            "--join",
-            required=True,
-            metavar="HOST:PORT,...",
-            help="Address of one or more of the job's coordinators, or a file with them. The file is read again when "
-            "none of them answers.",
-        ),
-        option(
-            "--host",
-            metavar="ADDRESS",
-            help="Address at which other hosts reach this one. Default: the one that it has on the way to the first "
-            "coordinator.",
-        ),
-        *token_options(),
-        option(
-            "--summary",
-            metavar="FILE",
-            type=click.Path(path_type=Path),
-            help="Write a summary of the job to FILE, as JSON.",
-        ),
-        option(
-            "--grace",
-            metavar="SECONDS",
-            type=float,
-            help="Time from SIGTERM until this host is killed. Default: that of the job.",
-        ),
-        click.Argument(["script"], required=False),
-    ]
-
-
-def joining(
-    name: str,
-    offer: Offer,
-    *,
-    join: str,
-    host: str | None,
-    token_file: Path | None,
-    insecure: bool,
-    script: str | None,
-    summary: Path | None,
-    grace: float | None,
-) -> Joining:
-    """Build a `Joining` from the values of the options in `shared_options`. Raises ConfigurationError."""
-    whereabouts = os.path.abspath(join) if os.path.isfile(join) else ""
-    addresses = read_list(whereabouts) if whereabouts else _addresses(join)
-    secret = token(token_file, make=False)
-    grace_s = None if grace is None else seconds("--grace", grace)
-    host = host or _own_address(addresses)
-    return Joining(addresses, secret, insecure, name, offer, host, script, summary, grace_s, whereabouts)
-
-
-def _addresses(join: str) -> tuple[str, ...]:
-    """Parse the value of `--join` as a comma-separated list of addresses. Raises ConfigurationError."""
-    try:
-        return listed(join)
-    except ConfigurationError as error:
-        raise ConfigurationError(f"{error}, and there is no file of that name with addresses") from error
-
-
-def _own_address(coordinators: Sequence[str]) -> str:
-    """Return this host's address on the route to the first coordinator, or loopback if there is no such route.
-
-    Raises ConfigurationError if the coordinator's address is invalid.
-    """
-    try:
-        return own_address(*split(coordinators[0])) if coordinators else LOOPBACK
-    except OSError:  # there is no route at the moment, or only through a proxy
-        return LOOPBACK
-
-
-def parse_slot(option_name: str, text: str) -> SlotId:
-    """Validate a slot name such as `w2` that was given for an option. Raises ConfigurationError."""
-    if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
-        raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
-    return SlotId(text)
-
-
 def run(wanted: Joining, *, fills_host: bool = False) -> int:
     """Join a job and run this host's agent until the job ends or the host leaves.
 
     With `fills_host`, offer as many workers as fit on this host. Return the exit code of `orch run`.
     """
-    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-    from orch_core import failpoints
-    from orch_runtime.agent import folder
-    from orch_runtime.agent.agent import Part
-    from orch_runtime.agent.cluster import launcher_factory
-    from orch_runtime.agent.cluster.cluster_agent import Duties
-    from orch_runtime.agent.cluster.joined_agent import JoinedAgent
-    from orch_runtime.cli.agent_runner import log_to, run_agent
-    from orch_runtime.cli.multihost import sent_folder
-    from orch_runtime.cli.multihost.dashboard_telemetry import follow_dashboard
-    from orch_runtime.cli.multihost.queued_agent import JobIsOver, SharedFolder
-
     visible_processes()
     shared, variables = SharedFolder.find(wanted.secret), launcher_factory.inherited_variables()
     wanted = wanted if shared is None else replace(wanted, addresses=shared.addresses(wanted.addresses))
@@ -204,12 +122,8 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
                 return run_agent(claimed, job, summary, part=part, make_agent=make_agent, run=runner.run)
 
 
-def _description(wanted: Joining, cluster_state: "ClusterState") -> "JobFile":
+def _description(wanted: Joining, cluster_state: ClusterState) -> JobFile:
     """Return the content of this agent's job.json."""
-    from orch_core.contracts.job import JobFile
-    from orch_runtime.agent import folder, saved_states
-    from orch_runtime.cli.output import resume_command
-
     spec = (
         cluster_state.job if wanted.script is None else replace(cluster_state.job, script=wanted.script, module=False)
     )
@@ -229,9 +143,7 @@ def _description(wanted: Joining, cluster_state: "ClusterState") -> "JobFile":
     return saved_states.moved(job, cluster_state.coordinators, cluster_state.revision)
 
 
-async def _job(wanted: Joining) -> "JobSpec":
-    from orch_runtime.rpc.leader_stream import LeaderStream
-
+async def _job(wanted: Joining) -> JobSpec:
     async with LeaderStream(
         wanted.addresses, wanted.secret, wanted.name, wanted.tls_token, wanted.whereabouts
     ) as stream:
@@ -239,15 +151,13 @@ async def _job(wanted: Joining) -> "JobSpec":
 
 
 async def _register(
-    wanted: Joining, agent: AgentId, shared: "SharedFolder | None", revive: "Revive | None"
-) -> "ClusterState":
+    wanted: Joining, agent: AgentId, shared: SharedFolder | None, revive: Revive | None
+) -> ClusterState:
     """Claim the slots that the command line names, and return the cluster state from before this agent offered any.
 
     Any earlier agent with this ID has exited by now, so workers that the returned state attributes to the ID were that
     agent's, and this one inherits them. While no leader answers, `revive` may provide the state instead.
     """
-    from orch_runtime.rpc.leader_stream import LeaderStream
-
     look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
         states = _cluster_states(stream)
@@ -257,11 +167,7 @@ async def _register(
         return first
 
 
-async def _first(
-    states: AsyncIterator["ClusterState"], wanted: Joining, revive: "Revive | None" = None
-) -> "ClusterState":
-    from orch_runtime.rpc.tls_mismatch import check_tls_mode
-
+async def _first(states: AsyncIterator[ClusterState], wanted: Joining, revive: Revive | None = None) -> ClusterState:
     first = asyncio.ensure_future(anext(states))
     patience_s = ANSWER_S if revive is None else SUCCESSOR_S
     try:
@@ -281,16 +187,12 @@ async def _first(
         first.cancel()
 
 
-async def _claim(
-    stream: "LeaderStream", states: AsyncIterator["ClusterState"], agent: AgentId, wanted: Joining
-) -> None:
+async def _claim(stream: LeaderStream, states: AsyncIterator[ClusterState], agent: AgentId, wanted: Joining) -> None:
     """Wait until the leader has assigned this agent the slots that it named, as far as the job needs them.
 
     Raises ConfigurationError if another agent still holds one of them when the wait times out. A lost agent keeps a
     slot only while a member may be alive in it.
     """
-    from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
-
     newest: ClusterState | None = None
     sender = asyncio.create_task(_send_offers(stream, agent, wanted), name="claim-places")
     try:
@@ -312,19 +214,13 @@ async def _claim(
         await asyncio.wait([sender])
 
 
-async def _send_offers(stream: "LeaderStream", agent: AgentId, wanted: Joining) -> None:
-    from orch_runtime.agent.report.reporter import first_sequence
-    from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
-
+async def _send_offers(stream: LeaderStream, agent: AgentId, wanted: Joining) -> None:
     while True:
         stream.send(AgentStatus(agent, first_sequence(), wanted.name, offer=wanted.offer))
         await asyncio.sleep(HEARTBEAT_S)
 
 
-async def _cluster_states(stream: "LeaderStream") -> AsyncIterator["ClusterState"]:
-    from orch_core.contracts import codec
-    from orch_core.contracts.cluster_state import ClusterState
-
+async def _cluster_states(stream: LeaderStream) -> AsyncIterator[ClusterState]:
     async for update in stream.updates():
         if update.cluster_state is not None:
             yield codec.decode(ClusterState, update.cluster_state)

@@ -8,7 +8,6 @@ import socket
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,6 +18,10 @@ from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
 from orch_core.network.hosts import own_address
+from orch_runtime.agent import folder
+from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.cli.multihost import attached_terminal, sent_folder, submit_host_daemon
 from orch_runtime.cli.multihost.network_options import warn
 from orch_runtime.cli.options.launcher_options import On
 from orch_runtime.cli.options.run_checks import visible_processes
@@ -26,16 +29,10 @@ from orch_runtime.cli.options.run_options import RunOptions, earlier_submission
 from orch_runtime.cli.output import resume_command
 from orch_runtime.local.resource_limits import prepare_host
 
-if TYPE_CHECKING:
-    from orch_runtime.agent.folder import JobFolder
-
 ANY_PORT = 22  # any port will do for looking up the route to a host
 
 
 def execute(options: RunOptions, on: On) -> int:
-    from orch_runtime.agent import folder
-    from orch_runtime.cli.multihost import attached_terminal, sent_folder, submit_host_daemon
-
     visible_processes()
     root, name = folder.home(), _name(options)
     if on.dry_run:
@@ -66,8 +63,6 @@ def execute(options: RunOptions, on: On) -> int:
 
 
 def _name(options: RunOptions) -> JobName:
-    from orch_runtime.agent import folder
-
     if options.job is not None:
         return JobName(options.job)
     if options.asked.resume:
@@ -133,7 +128,7 @@ def _survival(spec: JobSpec) -> str:
     return f"{counted}once coordinators run on three hosts, the job survives the loss of any one of them"
 
 
-def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, spec: JobSpec, host: str) -> JobFile:
+def _describe_new_job(claimed: JobFolder, options: RunOptions, on: On, spec: JobSpec, host: str) -> JobFile:
     """Reserve ports and write `job.json` for a new job. `host` is the address at which other hosts reach this one."""
     if on.insecure:
         warn()
@@ -144,8 +139,6 @@ def _describe_new_job(claimed: "JobFolder", options: RunOptions, on: On, spec: J
 
 def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str, processes: int) -> Launcher:
     """Create a launcher that only answers questions, because the job has no ports yet. Raises ConfigurationError."""
-    from orch_runtime.agent.cluster import launcher_factory
-
     variables = launcher_factory.inherited_variables()
     return launcher_factory.make(
         cluster,

@@ -98,28 +98,6 @@ class Split:
     args: tuple[str, ...]
 
 
-def run_command(execute: Callable[[RunOptions], int]) -> click.Command:
-    """Build the `run` subcommand, which calls `execute` with the validated options to get its exit code."""
-    return RunCommand(execute)
-
-
-def parse_run(argv: Sequence[str]) -> RunOptions:
-    """Parse and validate the arguments that follow `orch run`, without starting a job.
-
-    Raises click.UsageError or PluginError for invalid arguments, and click's Exit for `--help`.
-    """
-    seen: list[RunOptions] = []
-
-    def keep(options: RunOptions) -> int:
-        seen.append(options)
-        return 0
-
-    run_command(keep).main(list(argv), prog_name="orch run", standalone_mode=False)
-    if not seen:
-        raise click.exceptions.Exit(0)
-    return seen[0]
-
-
 class RunCommand(click.Command):
     """The click command for `orch run [OPTIONS] SCRIPT [ARGS]...`, which leaves everything after SCRIPT unparsed."""
 

@@ -1,0 +1,235 @@
+"""The screen of `orch status`. A large job gets one screen too, with totals, outliers, and the first hosts."""
+
+import io
+import shutil
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Any
+
+from rich import box
+from rich.console import Console, Group
+from rich.table import Table
+from rich.text import Text
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.device_messages import OutOfService
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import LARGE_JOB
+from orch_core.host_summary import HostSummary, summarize_hosts
+from orch_runtime.agent.spawn.log_pump import clean
+from orch_runtime.cli.output import large_job_messages
+from orch_runtime.cli.output.display import lasted, means_text
+from orch_runtime.cli.output.job_history import HistoryEntry, clock
+from orch_runtime.cli.output.job_outcome import End, because
+from orch_runtime.coordinator.status_document import FINAL
+
+HISTORY_SHOWN = 20
+ROWS_PER_PROBLEM = 3
+HOSTS_SHOWN = 8
+OUTLIER_COLUMNS = ("problem", "host", "workers", "detail")
+HOST_COLUMNS = ("host", "slots", "members", "step", "longest pass", "problems")
+
+StatusJson = dict[str, Any]
+
+
+def render(status: StatusJson, host: str | None = None, *, everything: bool = False) -> str:
+    """Format a job's status as a short screen of plain text.
+
+    A large job is summarized, unless `everything` or one `host` is wanted. Raises ConfigurationError for a host that
+    the job does not have.
+    """
+    file = io.StringIO()
+    width = max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
+    view = status.get("view") or {}
+    is_large = max(len(status.get("workers", ())), len(view.get("members") or ())) > LARGE_JOB and not everything
+    if is_large and view:
+        status = {**status, "view": {**view, "reason": large_job_messages.reason_text(view.get("reason") or "")}}
+    placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
+    coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
+    for row in status.get("coordinators", ()):
+        _add(coordinators, *(row.get(name) for name in ("id", "role", *placed, "address", "pid")))
+    parts: list[Any] = [Text(line) for line in _headlines(status)]
+    if host is not None:
+        parts += _worker_tables(_of_host(status, host))
+    elif is_large and status.get("workers"):
+        parts += _summary_tables(status)
+    else:
+        parts += _worker_tables(status)
+    parts += [Text(""), coordinators] if status["status"] not in FINAL else []
+    parts += [Text(""), _history_table(status["story"])] if status.get("story") else []
+    events = [] if status.get("end") else [(e.get("kind", ""), _cell(e.get("text"))) for e in status.get("events", ())]
+    texts = large_job_messages.event_lines(events) if is_large else [text for _, text in events]
+    parts += [Text(""), *(Text(f"- {text}") for text in texts)] if texts else []
+    Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
+    lines = [line.rstrip() for line in file.getvalue().splitlines()]
+    return "".join(f"{line}\n" for line in [*lines, *_end(status)])
+
+
+def _of_host(status: StatusJson, host: str) -> StatusJson:
+    """Return the status with the rows of only one host. Raises ConfigurationError if only other hosts have rows."""
+    workers = [row for row in status.get("workers", ()) if row.get("host") == host]
+    hosts = [row for row in status.get("hosts", ()) if row["name"] == host]
+    if status.get("workers") and not (workers or hosts):
+        raise ConfigurationError(f"job {status['job']} has no host {host!r}: orch status --all lists its hosts")
+    return {**status, "workers": workers, "hosts": hosts}
+
+
+def _summary_tables(status: StatusJson) -> list[Any]:
+    """Return the totals, the outliers and the first hosts of a large job, for Rich to print."""
+    summary = summarize_hosts(status)
+    outliers, hosts = _table(OUTLIER_COLUMNS), _table(HOST_COLUMNS)
+    for table, rows in ((outliers, _outlier_rows), (hosts, _host_rows)):
+        for row in rows(summary):
+            _add(table, *row)
+    free = sum(row["free"] for row in status.get("hosts", ()))
+    parts: list[Any] = [Text(""), *map(Text, _totals(summary, free))]
+    parts += [Text(""), outliers] if summary.outliers else []
+    return [*parts, Text(""), hosts, Text(_footer(summary))]
+
+
+def _totals(summary: HostSummary, free: int) -> list[str]:
+    """Return lines with the number of workers in each state and the spread of their passes. `free` counts places."""
+    states = ", ".join(f"{count} {state}" for state, count in summary.states.items())
+    hosts = f"{len(summary.hosts)} host{'s' * (len(summary.hosts) != 1)}"
+    lines = [
+        f"{sum(summary.states.values())} workers on {hosts}: {states}" + (f"; free places: {free}" if free else "")
+    ]
+    if passes := summary.pass_ms:
+        lines.append("pass: " + ", ".join(f"{name} {ms:,.1f} ms" for name, ms in passes.items()))
+    return lines
+
+
+def _outlier_rows(summary: HostSummary) -> list[tuple[str, ...]]:
+    """Return rows for the worst hosts of each problem, and one that counts the others, so that no problem is hidden."""
+    rows: list[tuple[str, ...]] = []
+    for problem, group in groupby(summary.outliers, key=lambda outliers: outliers.problem):
+        found = [*group]
+        shown = len(found) if len(found) <= ROWS_PER_PROBLEM + 1 else ROWS_PER_PROBLEM
+        rows += [(problem, one.host, one.slots, one.detail) for one in found[:shown]]
+        if rest := found[shown:]:
+            rows.append((problem, f"{len(rest)} more hosts", f"{sum(len(one.workers) for one in rest)} workers", ""))
+    return rows
+
+
+def _host_rows(summary: HostSummary) -> list[tuple[object, ...]]:
+    """Return rows for the first hosts, which are those with the most urgent problems."""
+    return [
+        (
+            *(host.name, host.slots, f"{host.members} of {host.workers}", host.step),
+            f"{host.pass_ms:,.1f} ms" if host.pass_ms else "",
+            ", ".join(f"{count} {problem}" for problem, count in host.problems.items()),
+        )
+        for host in summary.hosts[:HOSTS_SHOWN]
+    ]
+
+
+def _footer(summary: HostSummary) -> str:
+    """Return the line that counts the hosts without a row, and names the options that show more."""
+    rest = summary.hosts[HOSTS_SHOWN:]
+    troubled = sum(bool(host.problems) for host in rest)
+    more = f"and {len(rest)} more, {troubled or 'none'} with a problem; " if rest else ""
+    return f"{more}--host NAME shows a host's workers, --all every worker"
+
+
+def _worker_tables(status: StatusJson) -> list[Any]:
+    """Return tables with a row for each worker and for each host, for Rich to print."""
+    rows = status.get("workers", ())
+    owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
+    where = ["host"] if status.get("hosts") else []
+    workers = _table(("worker", "state", "step", "shards", "pass", *owned, *where, "pid", "doing"))
+    for row in rows:
+        shards = " ".join(map(str, row.get("shards", ())))
+        cost = f"{row['pass_ms']:.3g} ms" if row.get("pass_ms") else ""
+        owns = [f"{row.get('owned_bytes', 0) / 1e6:,.1f} MB" for _ in owned]
+        known = (row.get("id"), row.get("state"), row.get("step"), shards, cost, *owns)
+        pids = " ".join(map(_cell, (row.get("pid"), *row.get("other_pids", ()))))
+        _add(workers, *known, *(row.get("host") for _ in where), pids, row.get("doing"))
+    hosts = _table(("host", "workers", "free places", "address"))
+    for row in status.get("hosts", ()):
+        _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
+    parts: list[Any] = [Text(""), workers] if rows else []
+    return parts + ([Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else [])
+
+
+def _end(status: StatusJson) -> list[str]:
+    """Return the lines that describe how the job ended. They are not wrapped, because one is a command to copy."""
+    if not status.get("end"):
+        return []
+    end = codec.from_json(End, status["end"])
+    return ["", *(_cell(line) for line in (*because(end), *end.words()))]
+
+
+def _history_table(entries: Sequence[dict[str, Any]]) -> Table:
+    table = Table.grid(padding=(0, 2, 0, 0))
+    table.add_column(no_wrap=True)
+    if (many := len(entries) - HISTORY_SHOWN) > 0:
+        _add(table, "...", f"{many} earlier ones: orch status --json")
+    for one in entries[-HISTORY_SHOWN:]:
+        _add(table, clock(one["at"]), codec.from_json(HistoryEntry, one).words())
+    return table
+
+
+def _table(columns: Sequence[str]) -> Table:
+    table = Table(box=box.ASCII2, show_edge=False, pad_edge=False)
+    for column in columns:
+        table.add_column(column, overflow="fold")
+    return table
+
+
+def _add(table: Table, *cells: Any) -> None:
+    table.add_row(*(Text(_cell(cell)) for cell in cells))
+
+
+def _headlines(status: StatusJson) -> list[str]:
+    training = status.get("training")
+    total = codec.from_json(Training, training).steps if training else None
+    if (end := status.get("end")) and end["checkpoint"]:
+        total = end["checkpoint"].get("planned")
+    steps = "" if total is None else f" of {total}"
+    means = ", ".join(f"{k} {v:.4g}" for k, v in (status.get("means") or {}).items() if isinstance(v, int | float))
+    view = status.get("view")
+    how = end["how"] if end else status["status"]
+    left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
+    at = "" if end and end["step"] is None and end["part"] == "launcher" else f", step {status['step']}{steps}"
+    lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
+    if found := status.get("evaluated"):
+        lines.append(f"evaluated after step {status['evaluated_at']}: {', '.join(means_text(found))}")
+    if status.get("others"):
+        lines.append(f"also running: {', '.join(status['others'])} (--job NAME shows one)")
+    if end and how != "finished":
+        return lines  # the instructions for resuming matter more than the remaining details
+    if not end and status.get("message"):
+        return [*lines, _cell(status["message"])]
+    if status["status"] == "waiting":
+        lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")
+    if (many := status.get("unhosted")) and status["status"] not in FINAL:
+        lines.append(f"{many} worker{' waits' if many == 1 else 's wait'} for a host")
+    lines += [_cell(codec.from_json(OutOfService, one).text) for one in status.get("out_of_service", ())]
+    if (processes := status.get("procs_per_worker", 1)) > 1:
+        lines.append(f"each worker has {processes} processes")
+    if view:
+        lines.append(f"view {view.get('number')}: {_cell(view.get('reason'))}")
+    if newest := status.get("checkpoint"):
+        age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
+        lines.append(f"newest checkpoint: step {newest['step']}{age}")
+    if status["status"] not in FINAL:
+        quorum = (
+            "" if status.get("quorum") else "; NO QUORUM: training continues, but workers cannot join or be replaced"
+        )
+        lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}{quorum}")
+        if (many := status.get("survives")) is not None and not status.get("stale"):
+            lines.append(_survival(many, status.get("manager")))
+    if failure := status.get("failure"):
+        lines.append(f"failed: {_cell(failure.get('message'))}")
+    return lines
+
+
+def _survival(hosts: int, manager: str | None) -> str:
+    which = "any one host" if hosts == 1 else f"any {hosts} hosts at once"
+    survives = f"survives the loss of {which}" if hosts else "cannot replace workers if a coordinator's host is lost"
+    return survives + ("" if manager else "; lost hosts are not replaced until orch attach runs")
+
+
+def _cell(value: Any) -> str:
+    return "" if value is None else clean(str(value)).replace("\n", " ")

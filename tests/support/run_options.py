@@ -1,0 +1,12 @@
+"""Parsing of a command line of `orch run`, for tests that start no job."""
+
+from collections.abc import Sequence
+
+from orch_runtime.cli.options.run_options import RunCommand, RunOptions
+
+
+def parse_run(argv: Sequence[str]) -> RunOptions:
+    """Validate the arguments that follow `orch run`. Raises click.UsageError, PluginError, or Exit for `--help`."""
+    command = RunCommand(lambda _: 0)
+    with command.make_context("orch run", list(argv)) as ctx:
+        return command.checked(ctx)
