@@ -100,6 +100,19 @@ def test_the_agent_and_its_command_never_load_torch(tmp_path):
     assert told.returncode == 0
 
 
+@pytest.mark.parametrize(
+    ("modules", "avoided"),
+    [
+        (["agent.agent", "api.agent", "api.cli", "api.jobs", "cli.commands.status"], "orch_runtime.cluster"),
+        (["cluster.submit.launch"], "grpc"),  # the submitting host's agent is forked later
+    ],
+)
+def test_a_command_loads_no_package_before_it_needs_it(modules, avoided):
+    names = ", ".join(f"orch_runtime.{name}" for name in modules)
+    program = f"import sys, {names}\nsys.exit({avoided!r} in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
 def ended_job(root, summary=None):
     folder = folders.claim(root, "old")
     folder.describe(JobSpec(name="old"), 1)

@@ -16,7 +16,7 @@ from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.otlp_ports import OtlpPorts
 from orch_dashboard_panel.receiver import SIGNALS
 from orch_dashboard_panel.store import Store
-from orch_runtime.cli.multihost.dashboard_telemetry import variables
+from orch_runtime.cluster.dashboard_telemetry import variables
 
 Run = Callable[..., Any]
 TOKEN = "0123456789abcdef0123456789abcdef"

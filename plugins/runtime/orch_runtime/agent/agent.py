@@ -5,7 +5,7 @@ Events such as a death, an update from the leader or a signal only wake the loop
 display have their own threads, so that a slow disk, terminal or plugin does not hold up the loop through them.
 
 `orch run` has one agent, which fills all slots and also runs the coordinators. The agents of a job on several hosts are
-subclasses (:mod:`orch_runtime.agent.cluster.cluster_agent`), each of which runs a :class:`Part` of the job.
+subclasses (:mod:`orch_runtime.cluster.cluster_agent`), each of which runs a :class:`Part` of the job.
 """
 
 import asyncio

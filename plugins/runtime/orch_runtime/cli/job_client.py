@@ -96,7 +96,7 @@ def collect(path: Path) -> Mapping[str, AgentState]:
     """Update the folder of an unattended job of `orch run --on` from its hosts; see `submit_host_state.collect`."""
     if not folder.is_unattended(path):
         return {}
-    from orch_runtime.cli import submit_host_state
+    from orch_runtime.cluster import submit_host_state
 
     return submit_host_state.collect(path)
 

@@ -1,5 +1,5 @@
 """The `orch agent` subcommand."""
 
-from orch_runtime.cli.multihost import join_commands
+from orch_runtime.cluster.commands import join
 
-command = join_commands.agent
+command = join.agent

@@ -20,8 +20,8 @@ def command(detach: bool, job: str | None) -> int:
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
     from orch_runtime.agent import folder
-    from orch_runtime.cli.multihost import attached_terminal, submit_host_daemon
     from orch_runtime.cli.output import job_outcome, resume_command
+    from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 
     path = folder.submitting_folder(folder.to_show(folder.home(), job))
     described = folder.read_description(path)

@@ -19,8 +19,8 @@ from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
-from orch_runtime.cli.multihost.network_options import check_addresses, option, token, token_options
 from orch_runtime.cli.options import launcher_options
+from orch_runtime.cli.options.network_options import check_addresses, option, token, token_options
 from orch_runtime.cli.options.run_options import RunCommand
 from orch_runtime.cli.output import resume_command
 

@@ -3,7 +3,7 @@
 The exit code is 0 (finished, or stopped by `orch stop`), 1 (the script failed), 2 (a usage or configuration error) or
 130 (interrupted). SIGTERM and SIGHUP act like Ctrl-C: the job finishes its step and exits cleanly with 130. A second
 signal kills the job. With `--on`, the agent runs in the background instead: see
-:mod:`orch_runtime.cli.multihost.launch`.
+:mod:`orch_runtime.cluster.submit.launch`.
 """
 
 import os
@@ -28,7 +28,7 @@ def execute(options: RunOptions) -> int:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
     failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
     if options.on is not None:
-        from orch_runtime.cli.multihost import launch
+        from orch_runtime.cluster.submit import launch
 
         return launch.execute(options, options.on)
     from orch_runtime.cli import old_checkpoints

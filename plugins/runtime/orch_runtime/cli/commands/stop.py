@@ -30,7 +30,7 @@ def command(job: str | None) -> None:
 
 def _stop_agents(path: Path) -> bool:
     """End a job of `orch run --on` through its launcher backend, and return whether this host can do that."""
-    from orch_runtime.cli import submit_host_state
+    from orch_runtime.cluster import submit_host_state
 
     path = folder.submitting_folder(path)
     if folder.is_unfinished(path) and folder.is_held_here(path):

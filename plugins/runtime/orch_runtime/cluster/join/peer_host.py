@@ -27,16 +27,16 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Offer
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
-from orch_runtime.agent.cluster.cluster_agent import Duties
-from orch_runtime.agent.cluster.joined_agent import JoinedAgent
-from orch_runtime.agent.cluster.launcher_factory import RECEIVER
 from orch_runtime.cli.agent_runner import log_to, run_agent
 from orch_runtime.cli.job_dashboard import show_dashboard
-from orch_runtime.cli.multihost.dashboard_telemetry import send_to_dashboard
-from orch_runtime.cli.multihost.network_options import check_addresses
+from orch_runtime.cli.options.network_options import check_addresses
 from orch_runtime.cli.options.run_checks import visible_processes
 from orch_runtime.cli.options.run_options import RunOptions
 from orch_runtime.cli.output import resume_command
+from orch_runtime.cluster.cluster_agent import Duties
+from orch_runtime.cluster.dashboard_telemetry import send_to_dashboard
+from orch_runtime.cluster.join.joined_agent import JoinedAgent
+from orch_runtime.cluster.launcher_factory import RECEIVER
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode

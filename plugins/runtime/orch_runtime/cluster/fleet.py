@@ -22,7 +22,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.agent.fleet_size import AgentRecord, observe, orphans, pause_s, reconcile, with_lost_room
 from orch_runtime.protocol.agent.worker_restarts import Process

@@ -23,9 +23,9 @@ from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, Wor
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
-from orch_runtime.agent.cluster import fleet as module
-from orch_runtime.agent.cluster.fleet import Fleet, LauncherBackend
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster import fleet as module
+from orch_runtime.cluster.fleet import Fleet, LauncherBackend
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 
 
 class Hosts(Launcher):

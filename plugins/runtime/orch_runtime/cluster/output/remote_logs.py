@@ -1,7 +1,7 @@
 """Processing of the output of remote agents, which arrives in one file per agent.
 
 Lines from workers are appended to the job's logs, and logged values to its curves. An agent's own last line is kept as
-the reason for its exit, and the newest :mod:`record <orch_runtime.agent.report.status_lines>` tells where
+the reason for its exit, and the newest :mod:`record <orch_runtime.cluster.output.status_lines>` tells where
 the job is. The position in each file is saved, so the next process continues where this one has stopped.
 """
 
@@ -14,9 +14,9 @@ from orch_core.contracts import codec
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import SlotId, process_name, worker_id
 from orch_core.curves.file_format import run_folder
-from orch_runtime.agent.report import curve_sender, status_lines
-from orch_runtime.agent.report.status_lines import Record
 from orch_runtime.agent.spawn.log_pump import Lines, clean
+from orch_runtime.cluster.output import curve_sender, status_lines
+from orch_runtime.cluster.output.status_lines import Record
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
 POSITIONS = "positions.json"

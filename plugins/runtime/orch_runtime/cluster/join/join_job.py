@@ -20,17 +20,16 @@ from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
-from orch_runtime.agent.cluster import launcher_factory
-from orch_runtime.agent.cluster.cluster_agent import Duties
-from orch_runtime.agent.cluster.joined_agent import JoinedAgent
 from orch_runtime.agent.report.reporter import first_sequence
 from orch_runtime.cli.agent_runner import log_to, run_agent
-from orch_runtime.cli.multihost import sent_folder
-from orch_runtime.cli.multihost.dashboard_telemetry import follow_dashboard
-from orch_runtime.cli.multihost.network_options import check_addresses
-from orch_runtime.cli.multihost.queued_agent import JobIsOver, SharedFolder
+from orch_runtime.cli.options.network_options import check_addresses
 from orch_runtime.cli.options.run_checks import default_workers, enough_gpus, visible_processes
 from orch_runtime.cli.output import resume_command
+from orch_runtime.cluster import launcher_factory, sent_folder
+from orch_runtime.cluster.cluster_agent import Duties
+from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
+from orch_runtime.cluster.join.joined_agent import JoinedAgent
+from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict

@@ -25,7 +25,7 @@ from orch_runtime.cli.agent_runner import closing_text
 from orch_runtime.cli.output import job_outcome
 from orch_runtime.cli.output.display import Display
 from orch_runtime.cli.output.log_tail import LogTail, worker_logs
-from orch_runtime.cli.submit_host_state import MESSAGES
+from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.protocol.job_summary import exit_code
 
 LOOK_S = 0.1

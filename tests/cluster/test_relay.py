@@ -4,7 +4,7 @@ import socket
 from contextlib import closing
 
 from orch_core.contracts.address import split
-from orch_runtime.cli.multihost.relay import Relay
+from orch_runtime.cluster.relay import Relay
 
 WAIT_S = 20.0
 

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.cli.multihost.dashboard_telemetry import FILES, RECEIVER, send_to_dashboard, variables
+from orch_runtime.cluster.dashboard_telemetry import FILES, RECEIVER, send_to_dashboard, variables
 
 TOKEN = "0123456789abcdef0123456789abcdef"
 HOST = "10.77.0.1"

@@ -9,13 +9,13 @@ from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import saved_states
-from orch_runtime.agent.cluster.job_search import JobSearch
-from orch_runtime.agent.report import status_lines
-from orch_runtime.agent.report.remote_logs import RemoteLogs
-from orch_runtime.cli.multihost.queued_agent import JobIsOver, SharedFolder
+from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
+from orch_runtime.cluster.output import status_lines
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.submit.job_search import JobSearch
 from orch_runtime.protocol.agent import coordinator_restarts
 from orch_runtime.protocol.job_summary import summarize
-from tests.agent.test_fleet import Hosts
+from tests.cluster.test_fleet import Hosts
 
 PORTS, LONG_AGO = ("s:1", "s:2"), -1e9
 

@@ -19,11 +19,11 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Progress
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Agent, Part
-from orch_runtime.agent.cluster.dashboard_duty import DashboardDuty
-from orch_runtime.agent.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.agent.folder import JobFolder, read_description
 from orch_runtime.agent.report.display_interface import JobDisplay
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster.dashboard_duty import DashboardDuty
+from orch_runtime.cluster.fleet import Fleet, LauncherBackend
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.protocol.agent.worker_restarts import Process
 
 RETRY_S = 300.0  # an agent that could not use the backend offers to try again after this time

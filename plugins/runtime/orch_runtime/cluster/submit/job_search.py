@@ -13,9 +13,9 @@ from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import saved_states
-from orch_runtime.agent.cluster import launcher_factory
 from orch_runtime.agent.folder import JobFolder
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster import launcher_factory
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.protocol.agent import coordinator_restarts
 
 PATIENCE_S = 3.0  # without a leader, before the backend is asked

@@ -10,7 +10,7 @@ import pytest
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.network.calls import serve
-from orch_runtime.cli.multihost import sent_folder
+from orch_runtime.cluster import sent_folder
 from orch_runtime.local.folder_archive import ARCHIVE
 from orch_runtime.rpc.folder_transfer import send_archive
 from orch_runtime.rpc.v1 import control_pb2_grpc

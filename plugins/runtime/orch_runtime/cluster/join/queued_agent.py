@@ -16,7 +16,7 @@ from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
 from orch_runtime.agent import folder, saved_states
-from orch_runtime.agent.cluster import launcher_factory
+from orch_runtime.cluster import launcher_factory
 from orch_runtime.protocol.agent import coordinator_restarts
 
 logger = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 from orch_core.contracts.dashboard_messages import SETTINGS_LIMIT, DashboardPlacement, DashboardStatus
 from orch_core.contracts.exporter import Dashboard
 from orch_core.contracts.ids import SUBMITTER
-from orch_runtime.agent.cluster.dashboard_duty import LINGER_S, RESTART_S, RETRY_S, DashboardDuty
+from orch_runtime.cluster.dashboard_duty import LINGER_S, RESTART_S, RETRY_S, DashboardDuty
 
 
 class Fixed(Dashboard):

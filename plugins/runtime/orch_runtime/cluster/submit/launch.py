@@ -19,14 +19,14 @@ from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder
-from orch_runtime.agent.cluster import launcher_factory
 from orch_runtime.agent.folder import JobFolder
-from orch_runtime.cli.multihost import attached_terminal, sent_folder, submit_host_daemon
-from orch_runtime.cli.multihost.network_options import warn
 from orch_runtime.cli.options.launcher_options import On
+from orch_runtime.cli.options.network_options import warn
 from orch_runtime.cli.options.run_checks import visible_processes
 from orch_runtime.cli.options.run_options import RunOptions, earlier_submission
 from orch_runtime.cli.output import resume_command
+from orch_runtime.cluster import launcher_factory, sent_folder
+from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 from orch_runtime.local.resource_limits import prepare_host
 
 ANY_PORT = 22  # any port will do for looking up the route to a host

@@ -22,7 +22,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SlotId
 from orch_core.contracts.status import Offer
 from orch_core.network.hosts import own_address, read_list
-from orch_runtime.cli.multihost.network_options import option, token, token_options
+from orch_runtime.cli.options.network_options import option, token, token_options
 from orch_runtime.cli.options.run_checks import at_least, default_workers, seconds
 
 LOOPBACK = "127.0.0.1"
@@ -41,7 +41,7 @@ def _run_worker(place: str | None, **given: Any) -> int:
 def _join(name: str, offer: Offer, given: dict[str, Any], *, fills_host: bool = False) -> int:
     """Validate the `given` values of `_shared_options`, join the job, and return the exit code."""
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-    from orch_runtime.cli.multihost.join_job import Joining, run
+    from orch_runtime.cluster.join.join_job import Joining, run
 
     whereabouts = os.path.abspath(given["join"]) if os.path.isfile(given["join"]) else ""
     addresses = read_list(whereabouts) if whereabouts else _addresses(given["join"])

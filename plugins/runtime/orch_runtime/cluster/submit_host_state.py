@@ -18,12 +18,12 @@ from orch_core.contracts.summary import Summary
 from orch_core.curves import file_format
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent import folder, saved_states
-from orch_runtime.agent.cluster import launcher_factory
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_runtime.agent.report import curve_keeper
-from orch_runtime.agent.report.remote_logs import RemoteLogs
 from orch_runtime.agent.report.reporter import write_summary
 from orch_runtime.cli.options.shared import DASHBOARD_HOST
+from orch_runtime.cluster import launcher_factory
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.coordinator.status_document import unheard
 from orch_runtime.protocol.job_summary import summarize
 

@@ -6,8 +6,8 @@ import pytest
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, Replica
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_runtime.agent.report import status_lines
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster.output import status_lines
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.protocol.job_summary import summarize
 
 STARTED_AT = 5.0

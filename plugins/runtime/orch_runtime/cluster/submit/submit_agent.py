@@ -19,13 +19,13 @@ from orch_core.contracts.status import Offer
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Outcome, Part
-from orch_runtime.agent.cluster import launcher_factory
-from orch_runtime.agent.cluster.cluster_agent import ClusterAgent, Duties
-from orch_runtime.agent.cluster.fleet import Fleet
-from orch_runtime.agent.cluster.job_search import JobSearch
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.report.display_interface import JobDisplay
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster import launcher_factory
+from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
+from orch_runtime.cluster.fleet import Fleet
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.submit.job_search import JobSearch
 from orch_runtime.protocol.agent.worker_restarts import Intent
 from orch_runtime.protocol.job_summary import exit_code
 

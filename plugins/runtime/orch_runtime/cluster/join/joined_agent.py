@@ -18,13 +18,13 @@ from orch_core.contracts.summary import Summary
 from orch_core.curves.file_format import run_folder
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Part
-from orch_runtime.agent.cluster.cluster_agent import ClusterAgent, Duties
-from orch_runtime.agent.cluster.fleet import Fleet
 from orch_runtime.agent.folder import JobFolder
-from orch_runtime.agent.report import status_lines
-from orch_runtime.agent.report.curve_sender import CurveSender
 from orch_runtime.agent.report.display_interface import JobDisplay
-from orch_runtime.agent.report.remote_logs import RemoteLogs
+from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
+from orch_runtime.cluster.fleet import Fleet
+from orch_runtime.cluster.output import status_lines
+from orch_runtime.cluster.output.curve_sender import CurveSender
+from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
 from orch_runtime.rpc.tls_mismatch import check_tls_mode

@@ -1,7 +1,7 @@
 """The background process that `orch run --on` and `orch attach` leave on the submitting host.
 
 It is a `SubmitAgent`, which runs the job's first coordinator, the launcher and the dashboard with its alerts. Terminals
-attach to it through the job's folder (:mod:`orch_runtime.cli.multihost.attached_terminal`).
+attach to it through the job's folder (:mod:`orch_runtime.cluster.submit.attached_terminal`).
 """
 
 import contextlib
@@ -22,13 +22,12 @@ from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import saved_states
-from orch_runtime.agent.cluster import launcher_factory
 from orch_runtime.agent.folder import JobFolder
-from orch_runtime.cli import submit_host_state
 from orch_runtime.cli.agent_runner import log_to, supervise
 from orch_runtime.cli.job_dashboard import ENDPOINT, show_dashboard
 from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.submit_host_state import MESSAGES, Submission
+from orch_runtime.cluster import launcher_factory, submit_host_state
+from orch_runtime.cluster.submit_host_state import MESSAGES, Submission
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
@@ -135,9 +134,9 @@ def _leave_terminal(messages: int) -> None:
 
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
-    from orch_runtime.agent.cluster.cluster_agent import Duties
-    from orch_runtime.agent.cluster.submit_agent import SubmitAgent
-    from orch_runtime.cli.multihost.dashboard_telemetry import duty_of_submitter
+    from orch_runtime.cluster.cluster_agent import Duties
+    from orch_runtime.cluster.dashboard_telemetry import duty_of_submitter
+    from orch_runtime.cluster.submit.submit_agent import SubmitAgent
 
     display, environment = Messages(), launcher_factory.inherited_variables()
     is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ

@@ -1,1 +1,0 @@
-"""Starting and joining jobs that span several hosts."""

@@ -1,0 +1,1 @@
+"""The subcommands `orch attach`, `agent`, `worker` and `coordinator`."""

@@ -1,0 +1,1 @@
+"""The output of launched agents, which brings logs, curves and the job's status to the submitting host."""

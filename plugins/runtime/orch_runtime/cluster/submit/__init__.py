@@ -1,0 +1,1 @@
+"""The side of the host on which `orch run --on` submits a job."""
