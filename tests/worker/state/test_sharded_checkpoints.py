@@ -17,7 +17,7 @@ import torch
 from orch_core.contracts.cluster_state import Cause, Training, View, ViewMember
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, LoopError, MalformedMessage
-from orch_runtime.checkpoints import checkpoint_copy, exports, manifests, tensors
+from orch_runtime.checkpoints import exports, manifests, tensors
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import News, alone
@@ -205,7 +205,7 @@ def test_frozen_local_shards_are_stored_once_and_load_with_any_sharding(job, sto
     assert manifests.added_bytes(first) == manifests.pooled_bytes(second) == WHOLE["rows"].nbytes
     assert manifests.added_bytes(second) == 0
     name, elsewhere = manifests.found(store)[-1], MemoryStore()
-    checkpoint_copy.copy(store, name, elsewhere, lambda _: None)
+    exports.copy(store, name, elsewhere, lambda _: None)
     assert manifests.read(elsewhere, name)["format"] == (1 if writers == 1 else 2)
     assert_same(load(elsewhere, name).model, WHOLE)
     processes = job(1, readers)

@@ -1,17 +1,23 @@
-"""Export of a checkpoint's weights to one safetensors file, or to a folder for Hugging Face's `from_pretrained`."""
+"""Export of a checkpoint from its store.
+
+Its weights can go to one safetensors file, or to a folder for Hugging Face's `from_pretrained`. The whole checkpoint
+can be copied to another store, as one folder that refers to nothing outside it.
+"""
 
 import json
 import os
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import IO, Any, Final
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
-from orch_runtime.checkpoints import tensors
+from orch_runtime.checkpoints import manifests, tensors
 from orch_runtime.checkpoints.tensors import Layout, Stored
 from orch_runtime.checkpoints.verified_reads import OnProgress
 
@@ -92,6 +98,26 @@ def write_folder(
     return {names[t.key][0]: t.missing for shard in shards for t in shard if t.missing}
 
 
+def copy(source: CheckpointStore, name: str, target: CheckpointStore, on_progress: OnProgress) -> None:
+    """Copy the checkpoint `name`, verify its checksums on the way, and write the manifest last.
+
+    The pooled tensors of each part become one more part, so the copy has a format that earlier releases read, too.
+    Raises MalformedMessage if the checkpoint is damaged, and ConfigurationError if `target` has it already.
+    """
+    if manifests.exists(target, name):
+        raise ConfigurationError(f"checkpoint {name} is there already: name another place")
+    manifest, rows = manifests.read(source, name), []
+    for row in manifest["parts"]:
+        target.put(row["key"], tensors.pieces(source, row, on_progress))
+        rows.append({entry: value for entry, value in row.items() if entry != "references"})
+        if pooled := tensors.pooled(source, row):
+            key = f"{row['key'].removesuffix('.safetensors')}.pooled.safetensors"
+            written = _put(target, key, _joined(source, pooled, on_progress))
+            rows.append(written | {"shards": [], "apart": [], "spoilt": "", "offsets": row.get("offsets", {})})
+    plain = manifests.SHARDED_FORMAT if manifests.is_sharded(manifest) else manifests.FORMAT
+    target.put(f"{name}/{manifests.MANIFEST}", json.dumps({**manifest, "format": plain, "parts": rows}).encode())
+
+
 def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
     """Split the tensors into consecutive groups of at most `limit` bytes. A larger tensor forms its own group."""
     shard: list[Stored] = []
@@ -103,3 +129,26 @@ def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:
         shard.append(tensor)
         size += tensor.size
     yield shard
+
+
+def _joined(store: CheckpointStore, pooled: Sequence[tensors.Part], on_progress: OnProgress) -> Iterator[bytes]:
+    """Return the pieces of a safetensors file with the tensors `pooled`."""
+    inside = tensors.contents(pooled)
+    layout = tensors.Layout.of(inside.values(), {key: [key] for key in inside})
+    rows = {tensor.key: row for row, (tensor,) in pooled}
+    in_order = (tensors.pieces(store, rows[key], on_progress) for key in layout.offsets)
+    return chain([layout.header], chain.from_iterable(in_order))
+
+
+def _put(store: CheckpointStore, key: str, pieces: Iterable[bytes]) -> dict[str, Any]:
+    """Write a file, and return its key, size and checksum for the manifest."""
+    size = crc = 0
+
+    def measured() -> Iterator[bytes]:
+        nonlocal size, crc
+        for piece in pieces:
+            size, crc = size + len(piece), zlib.crc32(piece, crc)
+            yield piece
+
+    store.put(key, measured())
+    return {"key": key, "bytes": size, "crc32": crc}

@@ -6,7 +6,10 @@ import os
 import click
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.agent import folder
 from orch_runtime.cli.options.shared import shown_job_option
+from orch_runtime.cli.output import job_outcome, resume_command
+from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 
 
 @click.command("attach")
@@ -19,10 +22,6 @@ def command(detach: bool, job: str | None) -> int:
     has ended, this fetches its logs and prints its summary. The exit code is then that of `orch run`.
     """
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
-    from orch_runtime.agent import folder
-    from orch_runtime.cli.output import job_outcome, resume_command
-    from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
-
     path = folder.submitting_folder(folder.to_show(folder.home(), job))
     described = folder.read_description(path)
     if described.spec.cluster is None:

@@ -3,20 +3,26 @@
 import json
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
+from math import prod
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.cursor import Cursor, shown
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.job import JobSpec
+from orch_runtime.agent import folder
+from orch_runtime.checkpoints import exports, manifests, tensor_pool, tensors
+from orch_runtime.checkpoints.tensors import Stored
+from orch_runtime.cli.job_client import running, send_command
 from orch_runtime.cli.options.shared import job_option, json_option, location_of, location_option
+from orch_runtime.cli.output.read_progress import ReadProgress, sized
+from orch_runtime.cli.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
+from orch_runtime.cli.resume.find_checkpoints import locations, store_in, store_of
 
-if TYPE_CHECKING:
-    from orch_core.contracts.checkpoint import CheckpointStore
-    from orch_runtime.checkpoints.tensors import Stored
-
-    Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]
-
+Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
 METRICS_SHOWN = 3
@@ -49,8 +55,6 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 
     Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
-    from orch_runtime.cli.resume.checkpoint_choice import NONE_YET, listed
-
     store = _store(job, location)
     rows = listed(store, lambda text: click.echo(f"orch: {text}", err=True))
     if as_json:
@@ -72,9 +76,6 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 @store_options
 def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
     """Show a checkpoint's contents. With --json, print its manifest and the tensors in its parts."""
-    from orch_runtime.checkpoints import manifests, tensors
-    from orch_runtime.cli.resume.checkpoint_choice import choose
-
     store = _store(job, location)
     chosen = choose(store, name)
     manifest = manifests.read(store, chosen)
@@ -92,10 +93,6 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
 @store_options
 def verify(name: str | None, job: str | None, location: str | None) -> int:
     """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged."""
-    from orch_runtime.checkpoints import manifests, tensors
-    from orch_runtime.cli.output.read_progress import ReadProgress
-    from orch_runtime.cli.resume.checkpoint_choice import choose
-
     store = _store(job, location)
     chosen = choose(store, name)
     try:
@@ -123,10 +120,6 @@ def verify(name: str | None, job: str | None, location: str | None) -> int:
 @store_options
 def export(path: Path, name: str | None, form: str | None, job: str | None, location: str | None) -> None:
     """Export a checkpoint to FILE for other programs: .safetensors, .pt, .pth, or a folder."""
-    from orch_runtime.checkpoints import manifests
-    from orch_runtime.cli.output.read_progress import ReadProgress
-    from orch_runtime.cli.resume.checkpoint_choice import choose
-
     write, what = _exporter(form or ENDINGS.get(path.suffix.lower(), ""), path)
     store = _store(job, location)
     chosen = choose(store, name)
@@ -141,10 +134,8 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
         click.echo(f"{tensor} has an extra dimension, because the format lacks {dtype}; export to .pt to avoid that")
 
 
-def _exporter(form: str, path: Path) -> "tuple[Exporter, str]":
+def _exporter(form: str, path: Path) -> tuple[Exporter, str]:
     """Return the function that exports to the given format, and a phrase that describes what it exports."""
-    from orch_runtime.checkpoints import exports
-
     match form:
         case "safetensors":
             return exports.write_file, "the weights"
@@ -174,19 +165,13 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
 
     `orch run --resume --checkpoint FOLDER|URL` continues from the copy.
     """
-    from orch_core.contracts.job import JobSpec
-    from orch_runtime.checkpoints import checkpoint_copy, manifests
-    from orch_runtime.cli.output.read_progress import ReadProgress
-    from orch_runtime.cli.resume.checkpoint_choice import choose
-    from orch_runtime.cli.resume.find_checkpoints import store_of
-
     store = _store(job, location)
     chosen = choose(store, name)
     manifest = manifests.read(store, chosen)
     target = store_of(Path(), JobSpec(manifest["job"], checkpoint=location_of(destination)))
     with ReadProgress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
         try:
-            checkpoint_copy.copy(store, chosen, target, progress)
+            exports.copy(store, chosen, target, progress)
         except OSError as error:
             raise ConfigurationError(f"{chosen} cannot be copied to {destination}: {_why(error)}") from error
     click.echo(f"{chosen} is copied to {destination.rstrip('/')}/{manifest['job']}/{chosen}")
@@ -197,9 +182,6 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
 @store_options
 def rm(name: str, job: str | None, location: str | None) -> None:
     """Delete one checkpoint, or all checkpoints of a run, and the pooled tensors that no other one refers to."""
-    from orch_runtime.checkpoints import manifests, tensor_pool
-    from orch_runtime.cli.resume.checkpoint_choice import choose, is_unique
-
     if not is_unique(name):
         raise ConfigurationError(f"{name} is not the name of a checkpoint or a run: orch checkpoint ls shows them")
     store = _store(job, location)
@@ -217,20 +199,14 @@ def rm(name: str, job: str | None, location: str | None) -> None:
 @job_option
 def now(job: str | None) -> None:
     """Ask a running job to write a checkpoint after its current step."""
-    from orch_runtime.cli.job_client import running, send_command
-
     click.echo(f"job {send_command(running(job), 'checkpoint', {})} writes a checkpoint")
 
 
-def _store(job: str | None, location: str | None) -> "CheckpointStore":
+def _store(job: str | None, location: str | None) -> CheckpointStore:
     """Return the checkpoint store that `--job` and `--checkpoint` select.
 
     If a job has used several locations, prefer the first one that contains a checkpoint.
     """
-    from orch_runtime.agent import folder
-    from orch_runtime.checkpoints import manifests
-    from orch_runtime.cli.resume.find_checkpoints import locations, store_in, store_of
-
     if location is not None:
         return store_in(location_of(location), job)
     path = folder.find(folder.home(), job, living=False)
@@ -241,8 +217,6 @@ def _store(job: str | None, location: str | None) -> "CheckpointStore":
 
 
 def _size(own: int, parts: int, pooled: int) -> str:
-    from orch_runtime.cli.output.read_progress import sized
-
     return f"{sized(own)} in {parts} parts" + (f" + {sized(pooled)} pooled" if pooled else "")
 
 
@@ -251,14 +225,8 @@ def _shown(metrics: Mapping[str, float | None]) -> str:
     return ", ".join(texts[:METRICS_SHOWN])
 
 
-def _described(manifest: Mapping[str, Any], inside: "Mapping[str, Stored]") -> "Iterator[tuple[str, str]]":
+def _described(manifest: Mapping[str, Any], inside: Mapping[str, Stored]) -> Iterator[tuple[str, str]]:
     """Yield the (label, text) rows that `orch checkpoint show` prints."""
-    from math import prod
-
-    from orch_core.contracts.cursor import Cursor, shown
-    from orch_runtime.checkpoints import manifests, tensors
-    from orch_runtime.cli.output.read_progress import sized
-
     header = manifest["header"]
     cursor, (epochs, samples, batch_size, *_) = Cursor.of(header["cursor"]), header["training"]
     written = datetime.fromtimestamp(manifest["written_at"]).strftime("%Y-%m-%d %H:%M:%S")

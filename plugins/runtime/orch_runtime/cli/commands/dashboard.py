@@ -5,7 +5,11 @@ import signal
 
 import click
 
+from orch_core import plugins
+from orch_runtime.agent import folder
+from orch_runtime.cli.options import run_checks
 from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, shown_job_option
+from orch_runtime.cli.output import job_outcome
 
 
 @click.command("dashboard")
@@ -34,11 +38,6 @@ def command(job: str | None, port: int, host: str, url: str | None) -> None:
 
     If the job was started with --dashboard, this command only prints the address of its page.
     """
-    from orch_core import plugins
-    from orch_runtime.agent import folder
-    from orch_runtime.cli.options import run_checks
-    from orch_runtime.cli.output import job_outcome
-
     path = folder.to_show(folder.home(), job)
     described = folder.read_description(path)
     dashboard = plugins.installed().make_dashboard(

@@ -6,6 +6,9 @@ from dataclasses import asdict
 
 import click
 
+from orch_runtime.agent.spawn.log_pump import clean
+from orch_runtime.cli.doctor import device_checks, host_checks
+from orch_runtime.cli.doctor.finding import Level
 from orch_runtime.cli.options import run_checks
 from orch_runtime.cli.options.shared import json_option
 
@@ -33,10 +36,6 @@ def command(modules: tuple[str, ...], timeout: float, as_json: bool) -> int:
 
     Exits with 1 if there is a problem, and with 0 if there are at most warnings. --json is for bug reports.
     """
-    from orch_runtime.agent.spawn.log_pump import clean
-    from orch_runtime.cli.doctor import device_checks, host_checks
-    from orch_runtime.cli.doctor.finding import Level
-
     devices = device_checks.devices(modules, run_checks.seconds("--timeout", timeout))
     findings = []
     for finding in itertools.chain(
