@@ -4,6 +4,7 @@ import json
 import resource
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -91,7 +92,7 @@ def test_low_limits_are_warnings_with_remedies(orch, monkeypatch):
 
 @pytest.mark.usefixtures("without_torch")
 def test_missing_plugins_and_an_unusable_folder_are_problems(orch, monkeypatch):
-    monkeypatch.setattr(plugins, "installed", plugins.Plugins)
+    monkeypatch.setattr(host_checks, "plugins", SimpleNamespace(installed=plugins.Plugins))  # the command is a plugin
     monkeypatch.setenv("ORCH_HOME", "/proc/jobs")
     code, out, _ = orch("doctor")
     assert code == 1
