@@ -81,6 +81,8 @@ BENCHMARKS = (
     Benchmark("real-models", "throughput.py", f"--only {REAL} --pairs 16", None),
     Benchmark("batchnorm", "throughput.py", "--only batchnorm-3 batchnorm-53 --pairs 30 --starts 2", None),
     Benchmark("real-models-1gbit", "throughput.py", f"--only {REAL} --mbit 1000 --pairs 8", None),
+    Benchmark("bfloat16", "throughput.py", "--only llama-bf16-32 --pairs 10", None),
+    Benchmark("bfloat16-1gbit", "throughput.py", "--only llama-bf16-32 --mbit 1000 --pairs 8", None),
     Benchmark("memory-cpu", "memory.py", "--only cpu", None),
     Benchmark("memory-device", "memory.py", "--only device", None),
     Benchmark("fine-tuning", "fine_tuning.py", "", None),

@@ -24,7 +24,7 @@ These run only if `--only` names them, compare orch-loader with ddp, and have a 
 
     resnet18       ResNet-18 with BatchNorm, on images of 64 x 64 pixels
     llama-lora     LoRA on a Llama under the Hugging Face Trainer
-    llama-bf16     a small Llama in bfloat16
+    llama-bf16     a small Llama in bfloat16, on sequences of 8 tokens; llama-bf16-32 has 32, like llama-lora
     batchnorm-N    N tiny layers with BatchNorm, whose steps are all overhead
 
 With `--mbit`, two workers run on two simulated hosts with a link of that speed (`slow_link.py`), without the limit. The
@@ -58,7 +58,7 @@ from orch_testing.live import LiveJob
 
 SCRIPT = Path(__file__).parent / "workloads" / "plain_ddp_orch_loops.py"
 WORKLOADS = ("mlp-4k", "mlp-100k", "mlp-1m", "mlp-25m", "digits", "bytegpt")
-OWN_BATCH = {"resnet18": 16, "llama-lora": 4, "llama-bf16": 4, "batchnorm-3": 4, "batchnorm-53": 4}
+OWN_BATCH = {"resnet18": 16, "llama-lora": 4, "llama-bf16": 4, "llama-bf16-32": 4, "batchnorm-3": 4, "batchnorm-53": 4}
 TRAINER, TRAINER_SCRIPT = "llama-lora", SCRIPT.with_name("lora_under_trainer.py")
 ORDER = (
     "ddp-passes",

@@ -357,6 +357,7 @@ WORKLOADS = {
     "bytegpt": Workload(gpt, text, predict, warm_steps=5),
     "resnet18": Workload(resnet18, lambda: images(960, 3, 64), classify, warm_steps=13),
     "llama-bf16": Workload(lambda: llama(4, 256).bfloat16(), lambda: tokens(8), next_token, warm_steps=13),
+    "llama-bf16-32": Workload(lambda: llama(4, 256).bfloat16(), lambda: tokens(32), next_token, warm_steps=13),
     "batchnorm-3": Workload(lambda: narrow(3), lambda: images(SAMPLES, 4, 2), classify, warm_steps=110),
     "batchnorm-53": Workload(lambda: narrow(53), lambda: images(SAMPLES, 4, 2), classify, warm_steps=20),
 }
