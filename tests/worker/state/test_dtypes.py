@@ -16,6 +16,7 @@ from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.dataplane.wire.peer_group import Blob, pack_blob, read_specs
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.protocol.checkpoint.part_writers import alone
+from orch_runtime.worker.checkpoint.copy_memory import CopyMemory
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
 from orch_runtime.worker.checkpoint.storage_format import Part
 from orch_runtime.worker.state.capture import Start, capture, install
@@ -56,7 +57,8 @@ def test_a_buffer_of_any_dtype_is_sent_compared_and_stored(name: str) -> None:
         bytes_of(tensor)[:] = view
     install(other, Blob(header, tensors))
     assert capture(other, Start.of(other)).digests() == first.digests()
-    part = Part("name", 0, alone("w0.1", 1), dict(zip(first.names, first.tensors, strict=True)), (), {}).copied()
+    part = Part("name", 0, alone("w0.1", 1), dict(zip(first.names, first.tensors, strict=True)), (), {})
+    part = part.copied(CopyMemory().take)
     found = parse(b"".join(pieces(part.tensors)))["odd"]
     assert (found.dtype, found.shape) == (DTYPES[name], (2, 4))
     assert raw(found) == raw(values(name))

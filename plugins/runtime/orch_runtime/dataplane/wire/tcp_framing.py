@@ -136,7 +136,7 @@ def bytes_of(tensor: Tensor) -> memoryview:
         return memoryview(b"")
     if tensor.dtype is torch.float32 and not tensor.requires_grad and tensor.is_contiguous():  # as in every round
         return tensor.numpy().data.cast("B")
-    flat = tensor.detach().reshape(-1)
+    flat = tensor if tensor.ndim == 1 and not tensor.requires_grad else tensor.detach().reshape(-1)
     return memoryview(flat.view(torch.uint8).numpy())  # type: ignore[arg-type]  # numpy's stubs want Python 3.12
 
 

@@ -7,6 +7,7 @@ from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 
 COPY_SHARE = 0.01  # the fraction of training time that copying may take
 EPOCH_SHARE = 0.02  # the fraction of the time that background writing may take for checkpoints between epochs
+LEAD_STEPS, LEAD_S = 2, 10.0  # how long before a checkpoint its memory is prepared
 
 
 class SaveSchedule:
@@ -31,6 +32,13 @@ class SaveSchedule:
         if every := self._policy.every_steps:
             return due or steps // every > self.saved_steps // every
         return due or (self._policy.every_s > 0 and now >= self._due_at) or (ends_epoch and now >= self._next_epoch_at)
+
+    def is_near(self, steps: int) -> bool:
+        """Return whether the next regular checkpoint is only a few steps or seconds away."""
+        if every := self._policy.every_steps:
+            return (steps + LEAD_STEPS) // every > self.saved_steps // every
+        lead_s = min(LEAD_S, self._policy.every_s / 4)
+        return lead_s > 0 and time.monotonic() + lead_s >= max(self._due_at, self._next_copy_at)
 
     def can_afford_copy(self) -> bool:
         """Return whether another copy stays within `COPY_SHARE`. Always true for checkpoints scheduled by steps."""

@@ -116,11 +116,11 @@ class Part:
         files = product(range(self.writers.count), ("json", "safetensors"), range(self.ranks))
         return [self.key(*file) for file in files]
 
-    def copied(self) -> "Part":
-        """Return a part with copies of all tensors that are not `live`, in host memory that is freed with the part."""
+    def copied(self, memory: Callable[[int], Tensor]) -> "Part":
+        """Return a part with copies of all tensors that are not `live`, in the bytes that `memory` allocates."""
         sources = {key: tensor for key, tensor in self.tensors.items() if key not in self.live}
         each = [*sources.values()]
-        copies = dict(zip(sources, laid_out(each, empty_once(room_for(each), torch.uint8)), strict=True))
+        copies = dict(zip(sources, laid_out(each, memory(room_for(each))), strict=True))
         for key, copy in copies.items():
             tensor_pieces.copy(sources[key], copy)
         return replace(self, tensors={**self.tensors, **copies})

@@ -33,6 +33,7 @@ from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint.copy_memory import CopyMemory
 from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
 from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics
 from orch_runtime.worker.checkpoint.part_writer import POLL_S, PartWriter
@@ -90,6 +91,7 @@ class CheckpointWriter:
         self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)
         self._queue = WriteQueue(changed)
         self._agreement = SaveAgreement()
+        self._memory = CopyMemory()
         self._schedule = SaveSchedule(policy)
         self._reporter = CheckpointReporter(tell, read_unwritten)
         self._reader = CheckpointReader(self._connection, policy, news, self._ranks)
@@ -179,6 +181,8 @@ class CheckpointWriter:
             awaits_epoch: The next state that can be saved is the start of an epoch. A stopped job resumes there, so
                 such a state is saved, too, if that is cheap.
         """
+        if self._schedule.is_near(steps) and self._queue.is_free:
+            self._memory.prepare()
         if self._ranks.rank:  # rank 0 decides, since it may be the only one that logs; the others can only refuse
             return self._agreement.willing(heard, free=self._queue.is_free, wants=True)
         measured = self.measures.waits or (ends_epoch and self.measures.after_epochs)
@@ -245,11 +249,12 @@ class CheckpointWriter:
         part, size = self._part_of(writers, snapshot)
         part = replace(part, is_tagged=not self._take_plain_names(writers.view, snapshot))
         if not part.writers.has_part:
+            self._memory.release()
             return
         if earlier := self._queue.current_name():  # its copy still occupies memory
             self._reporter.failed(part, f"its disk has hung since it began to write {earlier}")
             return
-        part = self._pool.fingerprinted(part, may_fail=self._policy.keep.best is None).copied()
+        part = self._pool.fingerprinted(part, may_fail=self._policy.keep.best is None).copied(self._memory.take)
         took = time.monotonic() - began
         self._schedule.copied(began, took)
         logger.info("event=checkpoint-copied name=%s ms=%.1f tensors=%d", part.name, 1000 * took, len(part.tensors))
@@ -343,7 +348,11 @@ class CheckpointWriter:
         if due is not None:  # a member that has learned of the end later may have begun that save
             self._take_plain_names(due.view, state)
         part, size = self._final_part_of(writers, state)
-        part = self._pool.fingerprinted(part, may_fail=False).copied() if copies else replace(part, ends_training=True)
+        if copies:
+            part = self._pool.fingerprinted(part, may_fail=False).copied(self._memory.take)
+        else:
+            part = replace(part, ends_training=True)
+            self._memory.release()
         self._queue.add(self._queued(part, size))
 
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:

@@ -1,0 +1,43 @@
+"""The host memory into which a checkpoint's part is copied, which a worker holds only around each checkpoint.
+
+A copy into fresh pages takes several times as long as one into used pages, and training waits for it. So a thread
+touches the pages shortly before the checkpoint is due.
+"""
+
+import threading
+
+import torch
+from torch import Tensor
+
+from orch_runtime.dataplane.tensors.buffer_pool import empty_once
+
+PREPARED_FROM = 16 << 20  # bytes; less takes a few milliseconds anyway
+
+
+class CopyMemory:
+    """The memory for the next copy, which is expected to be as large as the previous one. For the script's thread."""
+
+    def __init__(self) -> None:
+        self._size = 0
+        self._prepared: tuple[Tensor, threading.Thread] | None = None
+
+    def prepare(self) -> None:
+        """Begin to touch the pages for the next copy, unless that has begun."""
+        if self._prepared is None and self._size >= PREPARED_FROM:
+            memory = empty_once(self._size, torch.uint8)
+            thread = threading.Thread(target=memory.zero_, name="orch-touches-pages", daemon=True)
+            self._prepared = memory, thread
+            thread.start()
+
+    def take(self, size: int) -> Tensor:
+        """Return `size` bytes, which go back to the kernel when the result is freed."""
+        prepared, self._prepared, self._size = self._prepared, None, size
+        if prepared is None or len(prepared[0]) < size:
+            del prepared
+            return empty_once(size, torch.uint8)
+        prepared[1].join()
+        return prepared[0]
+
+    def release(self) -> None:
+        """Give up the prepared memory, because this worker writes no part."""
+        self._prepared, self._size = None, 0
