@@ -1,9 +1,13 @@
 """Tests of one worker's step state machine. The simulator covers the interaction of several workers."""
 
+import ast
+import re
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
+import orch_runtime
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber, WorkerId
 from orch_runtime.protocol.sharding.shard_assignment import Position
@@ -85,16 +89,16 @@ class TestAStep:
 
     def test_is_the_last_one_where_training_has_ended_before(self, steps):
         steps.begin()
-        steps.end_at = 4
+        steps.end_agreed(4)
         assert steps.next(0.0) == Over()
         assert steps.over == "stop"
 
     def test_is_the_last_one_for_all_if_one_has_heard_where_training_has_ended_before(self, steps):
         assert steps.ends(wanted=True)
         assert not steps.ends(wanted=False)
-        steps.end_at = 6
+        steps.end_agreed(6)
         assert not steps.ends(wanted=True)
-        steps.end_at = 5
+        steps.end_agreed(5)
         assert steps.ends(wanted=False)
 
     def test_that_was_applied_after_another_one_than_the_last_is_an_error(self, steps):
@@ -112,7 +116,7 @@ class TestAlone:
         compute(steps, *range(SHARDS))
         steps.apply(Step(4), (), (1,), stop=False)
         steps.begin(entrance=entrance)
-        steps.must_go = True
+        steps.demand_save(gives_up=False)
         assert steps.next(0.0) == SaveAlone(Step(5))
         assert steps.next(0.0) == (Wait() if entrance else Open(Step(5)))
 
@@ -203,7 +207,7 @@ class TestAView:
         assert (said.summed_in, steps.position.summed_in) == (0, 0)
 
     def test_in_which_strategy_state_is_lost_makes_the_sums_anew(self, steps):
-        steps.stateful = True
+        steps.strategy_advanced(stateful=True)
         steps._shard_state = tuple(range(SHARDS))
         compute(steps, *range(SHARDS))
         steps.next(0.0)
@@ -239,7 +243,7 @@ class TestAView:
         steps.go_on_from(Step(4), stateful=True, over="")
         steps.offer(plan({ME: steps.position}))
         assert steps.next(0.0).lost == tuple(range(SHARDS))
-        steps.stateful = False
+        steps.strategy_advanced(stateful=False)
         steps.offer(plan({ME: steps.close()}, 2))
         assert steps.next(0.0).lost == ()
 
@@ -294,6 +298,15 @@ class TestAJoiner:
         joiner.next(0.0)
         assert joiner.level
 
+    def test_that_reads_other_data_is_held_back_until_an_epoch_starts(self, joiner):
+        joiner.read_other_data()
+        self.follow(joiner, 4, first=True)
+        joiner.next(0.0)
+        assert not joiner.level
+        joiner.begin(starts_epoch=True)
+        joiner.next(0.0)
+        assert joiner.level
+
     @pytest.mark.parametrize("behind", [1, 2])
     def test_may_have_one_step_on_its_way_after_a_while_and_no_more(self, joiner, behind):
         joiner.expect(Step(4 + behind))
@@ -304,5 +317,20 @@ class TestAJoiner:
     def test_waits_for_the_end_when_it_is_through(self, joiner):
         joiner.leave_loops("steps")
         assert joiner.next(0.0) == Wait()
-        joiner.ended = True
+        joiner.end_committed()
         assert joiner.next(0.0) == End()
+
+
+def test_no_driver_assigns_a_field_of_the_stepper():
+    """The worker and the simulator share only those rules that are in the stepper's methods."""
+    field = re.compile(rf"(.*\.)?_?(stepper|steps|machine)\.({'|'.join(Stepper.__slots__)})")
+    folders = Path(orch_runtime.__file__).parent, Path(__file__).parents[1] / "simulator"
+    assigned = [
+        f"{path}:{node.lineno}"
+        for folder in folders
+        for path in folder.rglob("*.py")
+        if re.search(r"[sS]tepper|\.steps\.", source := path.read_text())
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and field.fullmatch(ast.unparse(node))
+    ]
+    assert assigned == []

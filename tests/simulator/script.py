@@ -65,7 +65,7 @@ class Script:
         sizes = SIZES if self.swarm.owners else ()
         self.weights = self.bits.weights(len(sizes))  # of parameters that have owners
         self.ownership = OptimizerOwnership(sizes)
-        self.steps.owned = self.ownership.all
+        self.steps.own(self.ownership.all)
         self.phase = Phase.STARTING
         self.paused = False  # it waits for more members
         self.stops: Step | None = None  # it wants no step after this one
@@ -319,7 +319,7 @@ class Script:
     def _restore(self, names: tuple[str, ...]) -> None:
         found = self.worker.saves.read(names)
         if found is None:
-            self.steps.restore, self.starts_anew = (), True
+            self.starts_anew |= self.steps.found_no_checkpoint()
         else:
             step, snapshot, shards = found
             self.read_older = names[-1] not in self.worker.saves.store.whole
@@ -559,7 +559,7 @@ class Script:
         self.kept, self._keeps_sums = results, keeps
         reshard = self.steps.shards != shards  # then no shard has a state
         self.shard_state = set(self.steps.position.shard_state) if reshard else set(carried)
-        self.steps.stateful = self.swarm.stateful and not reshard
+        self.steps.strategy_advanced(stateful=self.swarm.stateful and not reshard)
         self.losses |= {(results.step, shard) for shard in results.anew}
         self.worker.saves.saver.decide(results.saves, results.ended_in)
         if self.worker.simulation.swarm.save_every_s and self.worker.first_step_at is None:

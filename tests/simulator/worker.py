@@ -162,7 +162,7 @@ class Worker(Client):
                     if (connection := self.world.connect(self, peer, "vote")) is not None:
                         connection.send(self, vote)
             case leaderless.Stop(end_at):
-                script.steps.end_at = end_at
+                script.steps.end_agreed(end_at)
                 self.wake()
             case leaderless.Complete():
                 self.world.say(f"{self.name} ends training without a leader")
@@ -293,7 +293,7 @@ class Worker(Client):
         self.later(LOOK_S, self._look_at_the_end)
 
     def _demand_save(self) -> None:
-        self.script.steps.must_go, self.script.steps.gives_up = True, self._leaderless.gives_up
+        self.script.steps.demand_save(gives_up=self._leaderless.gives_up)
         if self.script.steps.is_held_up:
             self.feed(machine.GoAlone())
         self.wake()
@@ -351,7 +351,7 @@ class Worker(Client):
             case machine.SendStatus():
                 self.report()
             case machine.Rest():
-                self.script.steps.ended = True
+                self.script.steps.end_committed()
                 self.wake()
             case machine.Exit(code, reason):
                 self.world.say(f"{self.name} exits {code}: {reason}")

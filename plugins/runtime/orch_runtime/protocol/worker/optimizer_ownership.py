@@ -103,7 +103,7 @@ class OptimizerOwnership:
         machine.settle(settled=self._holdings.settled)
         text = pack(held, len(self._sizes))
         if held >= self.held:
-            machine.owned = text
+            machine.own(text)
         elif not machine.disown(text):
             return ()
         dropped, self.held = self.held - held, held

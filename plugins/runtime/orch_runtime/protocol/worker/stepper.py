@@ -113,7 +113,7 @@ class TakeBeside:
 class Restore:
     """The task of loading the last readable checkpoint in `names`, because no live worker holds the state.
 
-    Afterwards call :meth:`Stepper.restored`, or set `Stepper.restore` to () if none was readable.
+    Afterwards call :meth:`Stepper.restored`, or :meth:`Stepper.found_no_checkpoint` if none was readable.
     """
 
     names: tuple[str, ...]
@@ -123,7 +123,7 @@ class Restore:
 class SaveAlone:
     """The task of writing State(`step`) to a checkpoint and exiting, because no other worker can take it over.
 
-    If saving fails, continue, and retry the next time `must_go` is set. See
+    If saving fails, continue, and retry after the next :meth:`Stepper.demand_save`. See
     :mod:`orch_runtime.protocol.worker.save_before_exit`.
     """
 
@@ -287,7 +287,8 @@ class _Arrived:
 class Stepper:
     """One worker's step state machine, which tells the script's thread what to do next.
 
-    The public attributes may be read at any time. Methods must be called under one lock.
+    The public attributes may be read at any time, and only the methods change them. Methods must be called under one
+    lock.
     """
 
     shards: int  # the shard count of the open or next step
@@ -725,6 +726,11 @@ class Stepper:
         self.go_on_from(step, stateful=stateful, over="", cut=cut, shard_state=shard_state, owned=owned)
         return True
 
+    def found_no_checkpoint(self) -> bool:
+        """Record that a :class:`Restore` task could read nothing. Return False if a member has appeared meanwhile."""
+        is_requested, self.restore = bool(self.restore), ()
+        return is_requested
+
     def exchange(self, step: Step) -> None:
         """Record that the driver is exchanging other state, such as optimizer state, before `step`.
 
@@ -832,6 +838,14 @@ class Stepper:
         self._shard_state, self.ended_in, self.keeps = (), ended_in, False
         self._leave_inner(step, costs, stop=stop, cut=cut)
 
+    def strategy_advanced(self, *, stateful: bool) -> None:
+        """Record whether the strategy keeps per-shard state, now that it has applied a step and any resharding."""
+        self.stateful = stateful
+
+    def read_other_data(self) -> None:
+        """Record that this joiner's rehearsal has read other data than the members, so it waits for the next epoch."""
+        self.held_back = True
+
     def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, cut: Resharding | None) -> None:
         assert step == self.next_step, f"step {step} was applied after {self.applied}"
         self.stage, self.applied, self._applied_shards = Stage.OUTER, step, self.shards
@@ -858,7 +872,9 @@ class Stepper:
         if self._deals is not None:
             self._deals.cut(step, shards)
 
-    def begin(self, *, entrance: bool = True, may_end: bool = True, stops: bool = False) -> None:
+    def begin(
+        self, *, entrance: bool = True, may_end: bool = True, stops: bool = False, starts_epoch: bool = False
+    ) -> None:
         """Record that the post-backward code has finished, so that the state for the next step is complete.
 
         Args:
@@ -866,7 +882,9 @@ class Stepper:
                 points, because that is where they receive their state.
             may_end: Whether training may end here, because the script has begun nothing that needs another step.
             stops: Whether the script wants no more steps, and waits to learn whether all other members agree.
+            starts_epoch: Whether the next step is the first of an epoch, at which a joiner is no longer held back.
         """
+        self.held_back = self.held_back and not starts_epoch
         self.stage, self._may_pause, self._may_end, self._stops = Stage.BETWEEN, entrance, may_end, stops
 
     def serve(self) -> None:
@@ -890,6 +908,13 @@ class Stepper:
         This counts only while the view is open; otherwise the leader might let an owner leave too early.
         """
         self.settled = settled and self._is_open()
+
+    def own(self, owned: str) -> None:
+        """Extend this member's optimizer state to the packed set `owned`.
+
+        This is allowed even after the view has ended, because a worker may hold more than its hello reports.
+        """
+        self.owned = owned
 
     def disown(self, owned: str) -> bool:
         """Reduce this member's optimizer state to the packed set `owned`, before the driver drops the rest.
@@ -930,6 +955,23 @@ class Stepper:
         self._open, self._frozen, self._offered = False, True, None
         self.settled = not self.owned  # known when the next view has begun
         return self.position
+
+    # ---------------------------------------------------------------- the end
+
+    def demand_save(self, *, gives_up: bool) -> None:
+        """Ask for a :class:`SaveAlone` task, because the process ends soon and no other worker can take over its state.
+
+        `gives_up` means that it ends for lack of a leader. Check :attr:`is_held_up` afterwards.
+        """
+        self.must_go, self.gives_up = True, gives_up
+
+    def end_agreed(self, end_at: int) -> None:
+        """Record that the members have agreed, without a leader, to end training after `end_at` steps."""
+        self.end_at = end_at
+
+    def end_committed(self) -> None:
+        """Record that training is over for all workers, so that the only task from now on is :class:`End`."""
+        self.ended = True
 
     # ---------------------------------------------------------------- outside the view
 

@@ -295,8 +295,7 @@ class StepDriver:
         state, self.is_in_pass = self._state, False
         state.move_to(cursor)
         with self._bridge as stepper:
-            stepper.held_back = stepper.held_back and not cursor.is_epoch_start
-            stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip)
+            stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip, starts_epoch=cursor.is_epoch_start)
         while isinstance(task := self._run_between_steps(), Open):
             step, results = task.step, task.results
             state.install()

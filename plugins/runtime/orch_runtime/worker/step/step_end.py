@@ -154,7 +154,7 @@ class StepEnd:
         if data_checksum and results.data_checksum not in (0, data_checksum):
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
             with self._bridge as stepper:
-                stepper.held_back = True
+                stepper.read_other_data()
         else:
             self._state.exactness.compare(results)
 
@@ -205,7 +205,7 @@ class StepEnd:
         if self._stepper.shards != reducer.shards:
             state.reshard()
         with self._bridge as stepper:
-            stepper.stateful = reducer.has_shard_state
+            stepper.strategy_advanced(stateful=reducer.has_shard_state)
         state.exactness.apply(results, aloud=bool(self._links.is_first))
         self._report_reassignment(results)
         state.push_results()

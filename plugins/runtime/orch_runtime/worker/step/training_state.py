@@ -352,7 +352,7 @@ class TrainingState:
         stored = self._checkpoints.read(names, self._prepared.model, sharder)
         if stored is None:
             with self._bridge as stepper:
-                nobody_trains, stepper.restore = bool(stepper.restore), ()
+                nobody_trains = stepper.found_no_checkpoint()
             if nobody_trains:
                 self._bridge.tell_now(starts_anew=True, unread=self._checkpoints.unread)
             return

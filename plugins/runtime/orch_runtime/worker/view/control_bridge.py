@@ -350,7 +350,7 @@ class ControlBridge:
     def end(self) -> None:
         """Mark training as over, so that the script's thread stops waiting for tasks."""
         with self as stepper:
-            stepper.ended = True
+            stepper.end_committed()
 
     def hear(
         self,

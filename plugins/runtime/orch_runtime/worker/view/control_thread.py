@@ -309,7 +309,7 @@ class ControlThread:
     def _demand_save(self) -> None:
         """Make the script save its whole state, after it has finished alone whatever prevents that."""
         with self._bridge as stepper:
-            stepper.must_go, stepper.gives_up = True, self._leaderless.gives_up
+            stepper.demand_save(gives_up=self._leaderless.gives_up)
             is_held_up = stepper.is_held_up
         if is_held_up:
             self._handle(GoAlone())
@@ -330,7 +330,7 @@ class ControlThread:
                 self._peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
             case leaderless.Stop(end_at):
                 with self._bridge as stepper:
-                    stepper.end_at = end_at
+                    stepper.end_agreed(end_at)
             case leaderless.Complete() if view is not None:
                 logger.info("event=ended-without-leader worker=%s view=%d", me, view.number)
                 self._agreed_end = LeaderlessEnd(result, members=view.workers)
