@@ -81,13 +81,13 @@ blames-beyond-its-neighbours: a member reports as unreachable only those to whic
 no-witnesses: in a view that is slow to open, members test a few others to show which side is cut off
     worker.view_plan.ViewTree.witnesses: if host != hosts[me] and => if False and
 first-report-decides: a cut between hosts is judged when the other members' reports have had time to arrive
-    leader.host_partitions.conclusive: + REPORTS_S =>
+    leader.partitions.conclusive: + REPORTS_S =>
 judged-without-witnesses: if a link between hosts breaks in an open view, the next view shows which side is cut off
-    leader.host_partitions.conclusive: view.cause is not Cause.BROKEN and => False and
+    leader.partitions.conclusive: view.cause is not Cause.BROKEN and => False and
 both-sides-lose: of a cut between hosts, only the smaller side is removed
     leader.views._pair_losers: worker in spared, => False,
 silent-one-by-one: the members of a silent host are removed in one view
-    leader.host_partitions.silence_judged_at: if now < first or => if True or
+    leader.partitions.silence_judged_at: if now < first or => if True or
 first-wave-waits-for-joiners: the first wave of hellos passes a joiner that waits for it
     worker.hello_exchange.HelloExchange.postpone: self._first.receive(self._me, ()) => pass
 result-not-relayed: a member that is a step behind passes the barrier's result on to those below it

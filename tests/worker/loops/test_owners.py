@@ -8,8 +8,7 @@ from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.protocol.worker.stepper import Fetch
 from orch_runtime.worker.sharded.local_agreement import LocalAgreement
-from orch_runtime.worker.step.step_end import VALUES, StepEnd
-from orch_runtime.worker.step.step_work import StepWork
+from orch_runtime.worker.step.step_end import VALUES, StepEnd, StepWork
 
 
 def test_who_is_a_step_behind_passes_the_new_values_of_an_update_on_to_a_follower():

@@ -9,7 +9,7 @@ A member is removed from the view for one of three reasons:
   period.
 * *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
   counts at once, without another hello, so a network partition costs one view change instead of two. For the same
-  reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `host_partitions` may
+  reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `partitions` may
   wait for more reports.
 
 All times are seconds on the leader's clock, which advances by at most 100 ms per wake-up. So a leader that was itself

@@ -13,7 +13,7 @@ longest of
 So if an evaluation between epochs takes minutes on all members, one member may take twice as long. With
 ``--step-timeout`` the user sets the timeout, and the member is replaced: its agent collects its stacks and kills it.
 The waiting members hold the state, so its last holder is never killed. A worker killed this way counts like any other
-death in that shard (`incarnations._poison`). If the last remaining member hangs in such a shard too, the job fails,
+death in that shard (`worker_lifecycle._poison`). If the last remaining member hangs in such a shard too, the job fails,
 because no other worker could continue.
 
 The trials of the framework adapters, and the undivided steps before them, give one member much more work than the

@@ -1,9 +1,12 @@
 """Recovery of a job's only coordinator after it has lost its log, from what the workers and agents know.
 
-With several coordinators the others keep the log, and one that lost it may not vote. A single coordinator can only ask
-its clients. Each holds the newest cluster state that it received, and sends it to a leader that does not know it. A
-state that was committed but never published has had no effect. But a published one may have reached only clients that
-are silent now, and may even be in force: a partitioned coordinator may be running elsewhere with some of the workers.
+With several coordinators the others keep the log, and one that lost it may not vote until the log is restored or the
+coordinator is replaced. :func:`watch_votes` reports that.
+
+A single coordinator can only ask its clients. Each holds the newest cluster state that it received, and sends it to a
+leader that does not know it. A state that was committed but never published has had no effect. But a published one may
+have reached only clients that are silent now, and may even be in force: a partitioned coordinator may be running
+elsewhere with some of the workers.
 
 So the newest state that clients send may be outdated, and training must never continue in two groups at once. Each view
 keeps a member of its predecessor as long as one is alive (`views`). So if training continues in a view that the
@@ -42,6 +45,7 @@ VIEWS, INCARNATIONS = 1_000, 100  # how many view and incarnation numbers may ha
 LATE_S = 5.0  # after this time an event names a missing member
 LISTEN_S = 0.7  # clients that know a coordinator's address find it again within this time
 COLLECT_S = 1.0  # how long to collect cluster states after the first one arrives
+SETTLED_S = 2.0  # by then all live coordinators have responded to a new leader
 
 
 class Memory:
@@ -224,3 +228,22 @@ def _add_event_once(cluster_state: ClusterState, wall: float, text: str) -> Clus
         if any(event.text == text for event in cluster_state.events)
         else cluster_state.told(wall, "waiting", text)
     )
+
+
+def watch_votes(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Record the coordinators that have lost or regained their vote, each with an event."""
+    for replica in sorted(observed.refused.difference(cluster_state.refused)):
+        text = (
+            f"coordinator {replica} has started without its log, so it has no vote: restore its folder, or, if that is "
+            f"lost for good, run `orch evict {replica} --dead`"
+        )
+        cluster_state = replace(cluster_state, refused=(*cluster_state.refused, replica)).told(wall, "refused", text)
+    if now - observed.leading_since < SETTLED_S:
+        return cluster_state
+    for replica in cluster_state.refused:
+        if replica not in observed.refused | observed.unheard:
+            left = tuple(other for other in cluster_state.refused if other != replica)
+            cluster_state = replace(cluster_state, refused=left).told(
+                wall, "healed", f"coordinator {replica} has a vote again"
+            )
+    return cluster_state

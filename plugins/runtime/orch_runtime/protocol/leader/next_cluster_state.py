@@ -2,7 +2,7 @@
 
 :func:`decide` runs on every status and every deadline, and applies these rules in order:
 
-1. record what processes report about themselves (``incarnations.take_in``) and their devices (``device_faults``);
+1. record what processes report about themselves (``worker_lifecycle.take_in``) and their devices (``device_faults``);
 2. end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
 4. end the job if all members have finished training (``_finish``);
@@ -13,7 +13,7 @@
 9. find workers that hang in user code or on their device (``hang_detector.find``);
 10. request a checkpoint if one is due (``checkpoint_schedule.order``);
 11. with several agents, assign each slot to one of them (``slot_assignment.assign``);
-12. choose the agent that starts and replaces hosts (``fleet_manager.choose``);
+12. choose the agent that starts and replaces hosts (``fleet_placement.choose``);
 13. choose the agent that runs the dashboard (``dashboard_placement.choose``).
 
 Rules 5 to 10 are skipped if one of rules 2 to 4 applies.
@@ -48,7 +48,6 @@ from orch_runtime.protocol.leader import (
     fleet_placement,
     hang_detector,
     log_recovery,
-    lost_log_events,
     recutting,
 )
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
@@ -187,7 +186,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new, again = next_view(recutting.fall_back(new, observed, wall), observed, now, wall)
         new = recutting.end_if_stranded(form(new, observed, wall), observed, wall)
         new, recut_due = recutting.recut(new, observed, wall)
-        new = lost_log_events.watch(watch(cluster_state, new, observed, now, wall), observed, now, wall)
+        new = log_recovery.watch_votes(watch(cluster_state, new, observed, now, wall), observed, now, wall)
         new = _stop(_disagreement(new, observed, now, wall), observed)
         new, next_stuck = hang_detector.find(new, observed, now, wall)
         new, due = checkpoint_schedule.order(new, wall)

@@ -75,7 +75,7 @@ from orch_runtime.protocol.leader.failure_detector import (
     training_point_of,
     without,
 )
-from orch_runtime.protocol.leader.host_partitions import conclusive, larger_sides, silence_judged_at
+from orch_runtime.protocol.leader.partitions import conclusive, larger_sides, silence_judged_at
 from orch_runtime.protocol.leader.recutting import stays_until
 from orch_runtime.protocol.leader.slot_assignment import without_device
 from orch_runtime.protocol.sharding.optimizer_holders import lost

@@ -1,9 +1,7 @@
 """The rule for how long a worker may wait for the main worker's script before training."""
 
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState
-from orch_core.contracts.ids import SlotId
-
-MAIN = SlotId("w0")
+from orch_core.contracts.ids import MAIN
 
 
 def main_prepares(cluster_state: ClusterState) -> bool:

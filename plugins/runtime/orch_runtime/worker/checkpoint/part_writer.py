@@ -16,12 +16,11 @@ from orch_runtime.protocol.checkpoint.part_writers import News, are_gone, left_t
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter, TensorChanged
-from orch_runtime.worker.checkpoint.reporter import CheckpointReporter
+from orch_runtime.worker.checkpoint.reporter import CheckpointReporter, warnings
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
 from orch_runtime.worker.checkpoint.storage_format import Part, complete, decline, missing, write
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
-from orch_runtime.worker.checkpoint.user_warnings import warnings
 from orch_runtime.worker.checkpoint.write_queue import JOINED_PER_S, Amendment, QueuedPart, WriteQueue
 
 PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more

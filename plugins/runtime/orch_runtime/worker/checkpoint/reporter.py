@@ -1,13 +1,23 @@
-"""Reports to the leader about checkpoints that were saved or failed."""
+"""Reports to the leader about checkpoints that were saved or failed, with warnings for the user.
 
+A new checkpoint causes a warning if its weights are not finite, or if the ``--keep-best`` metric is not logged.
+"""
+
+import difflib
 import logging
-from collections.abc import Callable
-from typing import Protocol
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Protocol
 
+from orch_core.contracts.checkpoint import Checkpoint
+from orch_core.contracts.cursor import Cursor
+from orch_runtime.checkpoints import manifests
+from orch_runtime.protocol.checkpoint.retention import best, resume_candidates
+from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker.checkpoint.storage_format import Part
 
 MISSING = "the last checkpoint is missing, and the older ones are good"
 WARNINGS_KEPT = 4
+ALIKE = 0.85  # the similarity cutoff for typos: val_loss may be logged later than loss, and is no typo of it
 
 ReadUnwritten = Callable[[], tuple[str, str] | None]
 
@@ -63,3 +73,50 @@ class CheckpointReporter:
             logger.info("event=checkpoint-warning why=%r", text)
             self._warnings = (*self._warnings, text)[-WARNINGS_KEPT:]
             self._update_status(warnings=self._warnings)
+
+
+def warnings(there: Sequence[Checkpoint], manifest: Mapping[str, Any], metric: Metric | None) -> Iterator[str]:
+    """Yield the warnings about a checkpoint that was just completed, one sentence each.
+
+    `there` lists all checkpoints of the job, with the new one last. `manifest` belongs to the new one.
+    """
+    *before, newest = there
+    if not newest.is_finite and (not before or before[-1].is_finite):
+        yield f"{_describe_non_finite(manifest)}: {_rollback_advice(there)}"
+    if metric is not None and best(there, metric) is None:
+        yield from _metric_not_logged(metric.name, manifest)
+
+
+def _describe_non_finite(manifest: Mapping[str, Any]) -> str:
+    weight = manifests.spoilt(manifest)
+    if not manifest["lost"]:
+        return f"{weight} is not finite any more"
+    name, step = min(manifest["lost"].items(), key=lambda row: row[1])
+    return f"{name} has not been finite since step {step}, and {weight} is not any more"
+
+
+def _rollback_advice(there: Sequence[Checkpoint]) -> str:
+    good = next(resume_candidates(reversed(there)), None)
+    if good is None or not good.is_finite:
+        return "no checkpoint is from before that, so write them more often (--checkpoint-every)"
+    return (
+        f"checkpoint {good.name} of step {good.step} is the last good one, and stays; to go back to it, end the job "
+        f"(orch stop) and repeat its command with --resume"
+    )
+
+
+def _metric_not_logged(name: str, manifest: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a warning if the script has not logged the ``--keep-best`` metric `name`.
+
+    A likely typo is reported at once. Otherwise the warning waits for the end of the first epoch, where the first
+    evaluation may run.
+    """
+    header = manifest["header"]
+    known = sorted({*header["means"], *header["outer"], *manifest["measured"]})
+    if name in known:
+        return
+    message = f"--keep-best {name} has no effect yet, because the script has not logged {name}"
+    if near := difflib.get_close_matches(name, known, n=1, cutoff=ALIKE):
+        yield f"{message}: did you mean {near[0]}?"
+    elif Cursor.of(header["cursor"]).epoch or header["over"]:
+        yield f"{message}, but {', '.join(known) or 'nothing'}"

@@ -6,6 +6,7 @@ cannot be made is reported to rank 0, for which that ends the view like a broken
 """
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -13,15 +14,20 @@ import socket
 import threading
 import time
 from collections.abc import Set
-from typing import Any, assert_never
+from typing import assert_never
 
 from orch_core import failpoints
+from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
 from orch_core.contracts.cluster_state import Failure, ViewMember
-from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
+from orch_core.network.links import dial_and_wait
+from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Header, Kind
 from orch_runtime.local.local_ranks import KILLED_WITHIN_S, LocalRanks
-from orch_runtime.local.priority import raise_priority
+from orch_runtime.local.priority import carry_data, raise_priority
 from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
 from orch_runtime.protocol.worker.member_events import Event, LinkAccepted, LinkOpened, LinkWanted
 from orch_runtime.protocol.worker.stall_clock import StallClock
@@ -31,20 +37,23 @@ from orch_runtime.worker.sharded.local_rank_messages import (
     Closed,
     DeviceStalled,
     Failing,
+    FeedEnded,
     Follow,
     Heard,
     Opened,
     Order,
+    Received,
     Released,
     Terminated,
     Unfollow,
     read_messages,
 )
-from orch_runtime.worker.sharded.local_rank_receiver import LocalRankReceiver
 from orch_runtime.worker.sharded.lockstep_bridges import OtherRankBridge
-from orch_runtime.worker.view.control_thread import ExitProcess
+from orch_runtime.worker.view.control_thread import FAILED, ExitProcess, fail_on_callback_errors
 from orch_runtime.worker.view.device_watch import DeviceWatch
+from orch_runtime.worker.view.greetings import Greeting, framed
 from orch_runtime.worker.view.peers import Listener, Peers
+from orch_runtime.worker.view.state_receiver import CONNECT_S, read_blob, read_header, read_state
 
 POLL_S = 0.1  # how often the links' deadlines, the device and the parent process are checked
 
@@ -89,17 +98,11 @@ class LocalRankThread:
 
     def _failed(self, error: BaseException) -> None:
         logger.error("event=keeper-failed worker=%s rank=%d", self._setting.worker, self._ranks.rank, exc_info=error)
-        self._leave_process(1, "this worker's control thread has failed, which is a bug in orch: see the worker's log")
-
-    def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if "handle" in context and "exception" in context:
-            self._failed(context["exception"])
-        else:
-            loop.default_exception_handler(context)
+        self._leave_process(1, FAILED)
 
     async def _main(self, signals: socket.socket) -> None:
         setting, loop = self._setting, asyncio.get_running_loop()
-        loop.set_exception_handler(self._unhandled)
+        fail_on_callback_errors(self._failed)
         listener = Listener(self._happened, self._broken, lambda: None, self._failed)
         self._peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token)
         self._peers.start()
@@ -194,3 +197,80 @@ class LocalRankThread:
     def _report(self, plan: Plan, peer: WorkerId, *, silent: bool, quiet: Set[WorkerId]) -> None:
         indices = frozenset(map(plan.index_of, quiet))
         self._bridge.lose(plan.view.number, plan.index_of(peer), silent=silent, quiet=indices)
+
+
+class LocalRankReceiver:
+    """The receiver of one local rank's parts of the state and the results, which follows one order at a time.
+
+    A joiner's local ranks above 0 each catch up from the same rank of the member that rank 0 has chosen. Such a rank
+    only keeps what it receives, and reports it. A state or a step's results *arrive* when rank 0 has its own part and
+    the reports of all other ranks, so the position in the worker's hello is true for every rank.
+    """
+
+    def __init__(self, setting: WorkerSettings, bridge: OtherRankBridge, ranks: LocalRanks) -> None:
+        self._setting, self._bridge, self._ranks = setting, bridge, ranks
+        self._lock = threading.Lock()
+        self._order: Follow | None = None
+        self._sock: socket.socket | None = None
+        self._thread: threading.Thread | None = None
+
+    def follow(self, order: Follow | None) -> None:
+        """Disconnect, and start to carry out `order` if there is one. For the control thread."""
+        with self._lock:
+            self._order = order
+            if self._sock is not None:
+                with contextlib.suppress(OSError):  # gone already
+                    self._sock.shutdown(socket.SHUT_RDWR)
+        with self._bridge:
+            pass  # wakes a thread that waits for room
+        if order is not None:
+            self._thread = threading.Thread(
+                target=self._run, args=(order, self._thread), name="orch-follows", daemon=True
+            )
+            self._thread.start()
+
+    def _run(self, order: Follow, previous: threading.Thread | None) -> None:
+        carry_data()
+        if previous is not None:
+            previous.join()  # or its last item could replace one of this attempt
+        self._bridge.drop_received_after(order.had)
+        outpaced = False
+        try:
+            outpaced = self._connect(order)
+        except (OSError, EOFError, ConfigurationError, MalformedMessage) as error:
+            level = logging.WARNING if isinstance(error, MalformedMessage) else logging.INFO
+            logger.log(level, "event=feed-lost rank=%d why=%r", self._ranks.rank, str(error))
+        finally:
+            self._ranks.post(FeedEnded(order.attempt, outpaced))
+
+    def _connect(self, order: Follow) -> bool:
+        """Receive until the connection ends, and return whether the member has found this worker too slow."""
+        setting, address = self._setting, joined(order.host, order.ports[self._ranks.rank - 1])
+        greeting = Greeting(setting.token, follower=setting.worker, had=order.had, attempt=order.attempt)
+        with dial_and_wait(address, CONNECT_S, setting.tls_token, spares_host=True) as sock:
+            with self._lock:
+                if self._order is not order:
+                    return False
+                self._sock = sock
+            try:
+                sock.sendall(framed(codec.encode(greeting)))
+                while (header := read_header(sock)).kind is not Kind.OUTPACED:
+                    self._bridge.await_room_unless(lambda: self._order is not order)
+                    self._receive(sock, header, order)
+            finally:
+                with self._lock:
+                    self._sock = None
+        return True
+
+    def _receive(self, sock: socket.socket, header: Header, order: Follow) -> None:
+        if header.kind is Kind.FOLLOWED_RESULTS:
+            had, blob = Step(header.step), read_blob(sock, header, seldom=False)
+            if order.had is not None and had <= order.had:
+                return  # already received from the previous member
+            self._bridge.keep_received(Results.decode(blob), sum(tensor.nbytes for tensor in blob.tensors))
+        else:
+            state, size = read_state(sock, header, self._bridge.own_tensors)
+            had = Step(state.step - 1)
+            self._bridge.keep_received(state, size)
+            logger.info("event=part-received rank=%d step=%d bytes=%d", self._ranks.rank, state.step, size)
+        self._ranks.post(Received(order.attempt, self._ranks.rank, had))

@@ -1,9 +1,12 @@
-"""Weighted means of the values that passes log, over an epoch or an evaluation."""
+"""Weighted means of the values that passes log, over an epoch or an evaluation, and the log of the current epoch."""
 
 import math
 from collections.abc import Mapping
 
+from orch_core.contracts.cursor import Cursor
+
 Rows = Mapping[str, tuple[float, float]]  # name -> (the weighted sum of its values, the sum of the weights)
+Means = Mapping[str, float | str]  # a string holds the values of a gather
 
 
 class LoggedMeans:
@@ -25,3 +28,61 @@ class LoggedMeans:
     @property
     def means(self) -> dict[str, float]:
         return {name: total / weight if weight else math.nan for name, (total, weight) in sorted(self.rows.items())}
+
+
+class EpochLog:
+    """The current epoch's logged totals and evaluation results, equal on all members.
+
+    A joiner's script starts at the beginning of an epoch, however far the members are in it. So it receives the results
+    of the evaluations and gathers that they have run outside the epoch's loops over batches, and does not repeat them.
+    """
+
+    def __init__(self) -> None:
+        self.number = 0
+        self.totals = LoggedMeans()  # of the values that the epoch's passes have logged
+        self._results: tuple[Means, ...] = ()  # results from before the first step, and between loops over batches
+        self._is_in_loop = False
+        self._received: list[Means] | None = None  # received results not yet asked for; None once a step has begun
+
+    @property
+    def is_fast_forwarding(self) -> bool:
+        """Whether this worker has received a state, and its script has not yet begun a step or ended a loop with it."""
+        return self._received is not None
+
+    def begin(self, number: int) -> None:
+        """Start epoch `number`.
+
+        The log of the previous epoch is cleared, but one that has just been received is kept.
+        """
+        if number != self.number and self._received is None:
+            self.totals, self._results = LoggedMeans(), ()
+        self.number, self._is_in_loop = number, False
+
+    def restart(self) -> None:
+        """Clear the totals, because the epoch restarts from its first sample."""
+        self.totals = LoggedMeans()
+
+    def begin_step(self) -> None:
+        self._received, self._is_in_loop = None, True
+
+    def leave_batches(self) -> None:
+        self._received, self._is_in_loop = None, False
+
+    def recall(self) -> Means | None:
+        """Return and consume the members' result of the next evaluation that this joiner repeats; None if there is
+        none.
+        """
+        return self._received.pop(0) if self._received else None
+
+    def remember(self, means: Means) -> None:
+        """Keep the result of an evaluation for joiners, if it ran outside the loops over batches."""
+        if self._received is None and not self._is_in_loop:
+            self._results = (*self._results, means)
+
+    def logged(self, at: Cursor) -> tuple[Rows, tuple[Means, ...]]:
+        """Return the totals and evaluation results for a snapshot at `at`; nothing if that is in another epoch."""
+        return (self.totals.rows, self._results) if at.epoch == self.number else ({}, ())
+
+    def take(self, rows: Rows, heads: tuple[Means, ...]) -> None:
+        """Replace this log with the values that :meth:`logged` has returned on another worker."""
+        self.totals, self._results, self._received = LoggedMeans(rows), heads, list(heads)

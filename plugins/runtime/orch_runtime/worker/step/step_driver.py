@@ -75,8 +75,7 @@ from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
-from orch_runtime.worker.step.step_end import StepEnd
-from orch_runtime.worker.step.step_work import StepWork
+from orch_runtime.worker.step.step_end import StepEnd, StepWork
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 

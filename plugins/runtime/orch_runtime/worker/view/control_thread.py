@@ -90,6 +90,7 @@ POLL_S = 0.05  # how often the script's progress is polled
 PROGRESS_S = 0.2  # how often progress is reported: each status costs this worker and the leader some CPU
 FORSAKEN_S = 60.0  # how long a joiner without a source waits, because its state may be the last copy
 OWN_HANDLER_S = 1.0  # the time given to the script's own SIGTERM handler
+FAILED = "this worker's control thread has failed, which is a bug in orch: see the worker's log"
 
 logger = logging.getLogger(__name__)
 
@@ -102,6 +103,8 @@ class ControlThread:
     Call ``start()`` from the main thread. `leave(code, reason)` must end the process at once, wherever the script is.
     In a worker with several processes it runs on local rank 0, and `ports` are those on which the others listen.
     """
+
+    _peers: Peers  # exists after start()
 
     def __init__(
         self, setting: WorkerSettings, bridge: ControlBridge, leave: ExitProcess, ports: tuple[int, ...] = ()
@@ -118,7 +121,6 @@ class ControlThread:
         self._parent = os.getppid()
         self._signals: socket.socket | None = None
         self._failure: Failure | None = None
-        self._peers: Peers | None = None
         self._stream: LeaderStream | None = None
         self._sequence = 0
         self._announced = False
@@ -198,22 +200,11 @@ class ControlThread:
     def _failed(self, error: BaseException) -> None:
         """Log an internal error and end the process: a worker without a control thread would block the others."""
         logger.error("event=keeper-failed worker=%s", self._setting.worker, exc_info=error)
-        self._leave_process(1, "this worker's control thread has failed, which is a bug in orch: see the worker's log")
-
-    def _unhandled(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        """Handle an exception that the event loop caught: fail if it came from a callback, otherwise only log it.
-
-        Callbacks are orch's own, whereas tasks may belong to libraries.
-        """
-        error = context.get("exception")
-        if "handle" in context and error is not None:
-            self._failed(error)
-        else:
-            loop.default_exception_handler(context)
+        self._leave_process(1, FAILED)
 
     async def _main(self) -> None:
         setting, loop = self._setting, asyncio.get_running_loop()
-        loop.set_exception_handler(self._unhandled)
+        fail_on_callback_errors(self._failed)
         self._loop, self._hint = loop, asyncio.Event()
         listener = Listener(self._happened, self._broken, self._reached, self._failed, self._voted)
         peers = Peers(setting.host, setting.token, listener, self._bridge.feeds, setting.tls_token, self._member.ports)
@@ -326,7 +317,7 @@ class ControlThread:
             paused=told.paused,
             saved=bool(told.goes_with),
         ):
-            case leaderless.SendVote(vote, peers) if view is not None and self._peers is not None:
+            case leaderless.SendVote(vote, peers) if view is not None:
                 self._peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
             case leaderless.Stop(end_at):
                 with self._bridge as stepper:
@@ -397,7 +388,6 @@ class ControlThread:
 
         It cannot catch up from a newer state, because its script has already run steps.
         """
-        assert self._peers is not None
         forsaken = joiner.is_forsaken(self._view, self._formed, self._peers.probe.reached)
         return forsaken or time.monotonic() - lost_at > FORSAKEN_S
 
@@ -409,7 +399,6 @@ class ControlThread:
 
     def _handle(self, event: Event) -> None:
         """Feed `event` to the state machine, and carry out its effects before anything else happens."""
-        assert self._peers is not None
         todo: list[Event] = [event]
         while todo:
             effects = self._member.handle(todo.pop(0), time.monotonic())
@@ -456,7 +445,6 @@ class ControlThread:
 
         The links are unwatched first, because from now on they break only because this worker closes them.
         """
-        assert self._peers is not None
         self._peers.drop(self._member.drops_below)
         self._group = None
         journal.STEPS.enter_view(0, 0)
@@ -465,7 +453,6 @@ class ControlThread:
         return self._bridge.close()
 
     def _open_group(self, plan: Plan) -> None:
-        assert self._peers is not None
         group = self._peers.open_group(plan) if len(plan.view.members) > 1 else None
         self._group = (plan, group)
         telemetry_sampling.note_size(len(plan.view.members))
@@ -479,7 +466,6 @@ class ControlThread:
 
     def _aim_probe(self, cluster_state: ClusterState) -> None:
         """Point the probe at this worker's neighbours in the next view while it waits to join, or pause it."""
-        assert self._peers is not None
         waits = cluster_state.view is not None and self._member.view is None
         me = ViewMember(self._setting.worker, self._peers.address)
         self._peers.probe.aim(ProbeTargets(cluster_state).of(me) if waits else {})
@@ -494,7 +480,6 @@ class ControlThread:
             self._handle(event)
 
     def _broken(self, view: ViewNumber, peer: WorkerId, silent: bool) -> None:
-        assert self._peers is not None
         self._end_links(view, peer, silent, self._peers.silent(view))
 
     def _end_links(self, view: ViewNumber, peer: WorkerId, silent: bool, quiet: Set[WorkerId]) -> None:
@@ -546,10 +531,9 @@ class ControlThread:
                 assert_never(report)
 
     def _last_heard(self, peer: WorkerId) -> float | None:
-        if self._group is None or self._group[1] is None:
+        plan, group = self._group or (None, None)
+        if plan is None or group is None:
             return None
-        plan, group = self._group
-        assert group is not None
         return group.last_heard.get(plan.view.workers.index(peer)) if peer in plan.view.workers else None
 
     def _see(self, view: View, event: Event) -> None:
@@ -646,7 +630,6 @@ class ControlThread:
 
     def _status(self, reading: Reading) -> WorkerStatus:
         member, told = self._member, reading.told
-        assert self._peers is not None
         joiner = None if self._receiver is None else self._receiver.follower
         ready, done = told.announcement is not None, told.done is not None
         speed, now = steps_per_s(told.applied_at), time.monotonic()
@@ -694,6 +677,21 @@ class ControlThread:
             device_wait_s=max([stall.seconds, *self._other_stalls.values()]),
             in_collective=stall.in_collective,
         )
+
+
+def fail_on_callback_errors(failed: Callable[[BaseException], None]) -> None:
+    """Make the running event loop call `failed` with an exception from a callback, and only log any other.
+
+    Callbacks are orch's own, whereas tasks may belong to libraries.
+    """
+
+    def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+        if "handle" in context and (error := context.get("exception")) is not None:
+            failed(error)
+        else:
+            loop.default_exception_handler(context)
+
+    asyncio.get_running_loop().set_exception_handler(handle)
 
 
 def ignore_signal(*_: object) -> None:

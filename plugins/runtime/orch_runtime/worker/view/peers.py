@@ -6,14 +6,20 @@ So members need not agree on who dials whom, and frames of an old view cannot ar
 Links between neighbours in the member tree are dialled when a view starts, and begin with the introduction and the
 waves of hellos. Any other link is dialled when the group first sends on it, and begins with a greeting that gets one
 byte as an answer. Everything after that belongs to the data plane, and the control thread only watches for its end.
+
+**A joiner probes** its neighbours in the next view, because that view would break if it could not reach them. Its
+status lists the workers that have answered. A probe sends a greeting and gets one byte back, which tests both
+directions and the peer's control thread. It is repeated until the worker is a member.
 """
 
 import asyncio
+import contextlib
 import hmac
 import logging
+import select
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -27,7 +33,7 @@ from orch_core.network import links
 from orch_core.network.hosts import leaves_host, to_listen_on
 from orch_runtime.dataplane.wire.link_ends import Link
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
-from orch_runtime.dataplane.wire.tcp_framing import SILENCE_MS, is_silent
+from orch_runtime.dataplane.wire.tcp_framing import SILENCE_MS, SILENT, is_quiet, is_silent
 from orch_runtime.local.peer_memory import Neighbour, Window, reach
 from orch_runtime.protocol.worker.hello_exchange import Introduction, Wave
 from orch_runtime.protocol.worker.leaderless import VOTE_VALID_S, Vote
@@ -52,11 +58,14 @@ from orch_runtime.worker.view.greetings import (
     pack_ports,
     read_frame,
 )
-from orch_runtime.worker.view.link_watch import LinkWatch
-from orch_runtime.worker.view.reachability_probe import ANSWER, ReachabilityProbe
 from orch_runtime.worker.view.state_sender import StateSender
 
 CONNECT_S, REDIAL_S = 0.2, 0.02
+PROBE_S = 0.25  # between two probes of one worker
+PATIENCE_S = 0.5  # for the kernel's answer to a probe
+SLOW_ANSWER_S = 5.0  # for the worker's own, which an overloaded host delays
+ANSWER = b"\x06"
+_ENDED = select.EPOLLRDHUP | select.EPOLLHUP | select.EPOLLERR
 
 logger = logging.getLogger(__name__)
 
@@ -377,6 +386,125 @@ class Peers:
     def _report_failure(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._listener.failed(error)
+
+
+class ReachabilityProbe:
+    """A task in the control thread's loop that repeatedly tests which workers can be reached.
+
+    :meth:`aim` sets the targets. `reached` holds those that answered their last probe, and `changed` is called when
+    that set changes.
+    """
+
+    def __init__(self, greeting: bytes, changed: Callable[[], None], tls_token: str = "") -> None:
+        self.reached: frozenset[WorkerId] = frozenset()
+        self._greeting = greeting
+        self._changed = changed
+        self._tls_token = tls_token
+        self._targets: dict[WorkerId, str] = {}
+        self._aimed = asyncio.Event()
+
+    def aim(self, targets: Mapping[WorkerId, str]) -> None:
+        """Set the workers to probe, each with its host:port. An empty mapping pauses the probing."""
+        if targets != self._targets:
+            self._targets = dict(targets)
+            self._aimed.set()
+
+    async def run(self) -> None:
+        """Probe each target repeatedly, and independently of the others, until the task is cancelled."""
+        running: dict[tuple[WorkerId, str], asyncio.Task[None]] = {}
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._aimed.clear()
+                for target in running.keys() - self._targets.items():
+                    running.pop(target).cancel()
+                for target in self._targets.items() - running.keys():
+                    running[target] = tasks.create_task(self._repeat(*target), name=f"probe {target[0]}")
+                self._report(self.reached.intersection(self._targets))
+                await self._aimed.wait()
+
+    async def _repeat(self, worker: WorkerId, address: str) -> None:
+        while True:
+            has_answered = await self._ask(worker, address)
+            self._report(self.reached | {worker} if has_answered else self.reached - {worker})
+            await asyncio.sleep(PROBE_S)
+
+    def _report(self, found: frozenset[WorkerId]) -> None:
+        if found != self.reached:
+            self.reached = found
+            logger.info("event=reached workers=%s", ",".join(sorted(found)) or "nobody")
+            self._changed()
+
+    async def _ask(self, worker: WorkerId, address: str) -> bool:
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(SLOW_ANSWER_S):
+                with await links.dial(address, PATIENCE_S, self._tls_token, spares_host=True) as sock:
+                    await loop.sock_sendall(sock, self._greeting)
+                    return await loop.sock_recv(sock, len(ANSWER)) == ANSWER
+        except (OSError, ConfigurationError) as error:
+            logger.debug("event=unreached worker=%s cause=%r", worker, str(error) or type(error).__name__)
+            return False
+
+
+class LinkWatch:
+    """An epoll that detects the end of a view's links without reading from them.
+
+    It reports only hang-ups and errors, as `broken(view, peer, whether the peer went silent)`.
+    """
+
+    def __init__(self, broken: Callable[[ViewNumber, WorkerId, bool], None]) -> None:
+        self._broken = broken
+        self._epoll = select.epoll()
+        self._watched: dict[int, tuple[ViewNumber, WorkerId, socket.socket]] = {}
+
+    def start(self) -> None:
+        asyncio.get_running_loop().add_reader(self._epoll.fileno(), self._ended)
+
+    def close(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._epoll.fileno())
+        self._watched.clear()
+        self._epoll.close()
+
+    def add(self, view: ViewNumber, peer: WorkerId, sock: socket.socket) -> None:
+        self._watched[sock.fileno()] = view, peer, sock
+        self._epoll.register(sock.fileno(), _ENDED | select.EPOLLET)
+
+    def forget(self, below: ViewNumber) -> None:
+        """Stop watching the links of the views before `below`."""
+        for fd in [fd for fd, (view, _, _) in self._watched.items() if view < below]:
+            del self._watched[fd]
+            with contextlib.suppress(OSError):  # closed already, and so forgotten
+                self._epoll.unregister(fd)
+
+    def silent(self, view: ViewNumber) -> set[WorkerId]:
+        """Return the members of `view` whose links have gone quiet, even if the kernel has not timed them out yet."""
+        return {peer for number, peer, sock in self._watched.values() if number == view and is_quiet(sock)}
+
+    def _ended(self) -> None:
+        for fd, _ in self._epoll.poll(0):
+            if fd in self._watched and _has_ended(fd):
+                view, peer, sock = self._watched.pop(fd)
+                # The script may have consumed the error already. Then only the kernel's timers reveal a silent peer.
+                self._broken(view, peer, _error(sock) in SILENT or is_quiet(sock))
+
+
+def _has_ended(fd: int) -> bool:
+    """Return whether the socket that has the descriptor now has ended or is closed.
+
+    Another thread that is closing an old view's socket frees the number first. Until it continues, the epoll still
+    reports that socket's end, under a number that may belong to a link of the next view.
+    """
+    poll = select.poll()
+    poll.register(fd, select.POLLRDHUP)
+    return bool(poll.poll(0))
+
+
+def _error(sock: socket.socket) -> int:
+    """Return the socket's pending error number, or 0 if there is none or the script has just closed the socket."""
+    try:
+        return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+    except OSError:
+        return 0
 
 
 def _answer(sock: socket.socket, answer: bytes) -> None:

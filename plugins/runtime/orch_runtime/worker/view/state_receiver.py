@@ -8,8 +8,7 @@
     stop()                      the worker is a member now, or the process ends
 
 :class:`orch_runtime.protocol.worker.catch_up.Joiner` decides which member to ask, and what to do if that member is
-gone. In a worker with several processes this runs on local rank 0, which directs :mod:`.local_rank_receiver` on the
-others.
+gone. In a worker with several processes this runs on local rank 0, which directs `LocalRankReceiver` on the others.
 """
 
 import json
@@ -17,6 +16,7 @@ import logging
 import socket
 import threading
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
@@ -174,10 +174,8 @@ class StateReceiver:
         self._is_connected = False
         self._changed.notify_all()
         if self._sock is not None:
-            try:
+            with suppress(OSError):  # gone already
                 self._sock.shutdown(socket.SHUT_RDWR)
-            except OSError:
-                pass  # gone already
 
     def _take(self, sock: socket.socket) -> bool:
         """Receive and handle one message. Return False if no more messages are needed."""
