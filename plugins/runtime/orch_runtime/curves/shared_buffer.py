@@ -5,7 +5,8 @@ move when one dies.
 
 The memory has four counters, each changed by one side only, and then a stream of records. A row is its step, its time
 and its values, in 8 bytes each. A layout, which describes the rows after it, is its negated length and a JSON list.
-The worker advances `WRITTEN` only after whole records, and never overwrites what the agent has not taken.
+The worker advances `WRITTEN` only after whole records, and never overwrites what the agent has not taken. The step
+journal does the opposite, because it must keep a dead worker's last step; so the two share only `read_ring`.
 """
 
 import json
@@ -19,7 +20,7 @@ from functools import lru_cache
 from struct import Struct
 
 from orch_core.curves.file_format import EVALUATION, RESUME, STEP, VERSION, Block
-from orch_runtime.local.shared_memory import SharedMemory, attach
+from orch_runtime.local.shared_memory import SharedMemory, attach, read_ring
 
 VARIABLE = "ORCH_CURVES"  # has the `address` of a worker's buffer
 CAPACITY = 4 * 1024 * 1024  # bytes; 100,000 steps with three values each
@@ -124,10 +125,8 @@ class CurveBuffer:
 
     def take(self) -> list[Block]:
         """Remove and return the rows that were written since the last call. A block's steps need not be ascending."""
-        memory, written, taken = self._shared.memory, self._counters[WRITTEN], self._counters[TAKEN]
-        begin = _HEAD + taken % CAPACITY
-        end = begin + written - taken
-        data = memory[begin:end] + memory[_HEAD : max(0, end - CAPACITY)]
+        written = self._counters[WRITTEN]
+        data = read_ring(self._shared.memory, CAPACITY, self._counters[TAKEN], written, offset=_HEAD)
         self._counters[TAKEN] = written
         rows: defaultdict[bytes, list[tuple[float, ...]]] = defaultdict(list)
         at, row = 0, None

@@ -21,6 +21,8 @@ from struct import Struct
 from time import perf_counter_ns
 from typing import NamedTuple
 
+from orch_runtime.local.shared_memory import read_ring
+
 VARIABLE = "ORCH_JOURNAL"  # names the file that holds a worker's journal
 SLOTS = 16384  # a step of four passes takes about twenty
 OPTIMIZER, DATA, FORWARD, BACKWARD, SYNC = range(5)  # record kinds: a phase begins
@@ -148,20 +150,10 @@ class Reader:
     def _records(self, last: int) -> Iterator[_Record]:
         """Yield the intact unread records up to sequence number `last`."""
         first = max(self._read, last - SLOTS + 1)  # includes the predecessor of the first record
-        found: list[_Record] = []
-        for begin, end in _unwrapped(first, last + 1):
-            found += _RECORD.iter_unpack(self._memory[begin % SLOTS * _SLOT : (begin % SLOTS + end - begin) * _SLOT])
+        found = _RECORD.iter_unpack(read_ring(self._memory, _BEHIND, first * _SLOT, (last + 1) * _SLOT))
         for number, (before, record) in enumerate(pairwise(found), first + 1):
             if record[-1] == number and before[-1] == number - 1:
                 yield record
-
-
-def _unwrapped(begin: int, end: int) -> Iterator[Interval]:
-    """Split a range of sequence numbers into parts that are contiguous in the ring."""
-    while begin < end:
-        until = min(end, begin - begin % SLOTS + SLOTS)
-        yield begin, until
-        begin = until
 
 
 def _steps(records: Iterable[_Record], died: int | None = None) -> Iterator[StepRecord]:

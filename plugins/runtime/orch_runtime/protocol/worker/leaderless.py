@@ -61,7 +61,7 @@ class SendVote:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """An instruction to set `Stepper.end_at`, as a leader would."""
+    """An instruction to end training after `end_at` steps, as a leader would order."""
 
     end_at: int
 
