@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import time
+from importlib.util import find_spec
 
 import pytest
 
@@ -87,3 +88,11 @@ def test_the_script_comes_first_and_much_is_cut(tmp_path):
     assert stack_dumps.read(tmp_path / "none", 0) == ("", "")
     path.write_text("no stack at all")
     assert stack_dumps.read(path, 0) == ("", "no stack at all")
+
+
+@pytest.mark.parametrize("module", ["local.local_ranks", "dataplane.wire.peer_group"])
+def test_a_script_that_is_in_a_meeting_or_an_exchange_waits_for_others(module):
+    wait = f'  File "{find_spec(f"orch_runtime.{module}").origin}", line 1 in wait\n'
+    script = '  File "/home/me/t.py", line 3 in f\n'
+    assert stack_dumps.waits_for_others(wait + script)
+    assert not stack_dumps.waits_for_others(script + wait)

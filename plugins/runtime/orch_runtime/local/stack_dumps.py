@@ -20,7 +20,7 @@ from orch_runtime.local.own_code import is_orch_file
 
 SIGNAL = signal.SIGRTMAX - 3  # SIGUSR1 and SIGUSR2 are left to the script and to batch schedulers
 _READ_LIMIT = 1 << 20
-_WAITING = ("/torch/distributed/", "/orch_core/local/local_ranks.py", "/orch_core/dataplane/")
+_WAITING = ("/torch/distributed/", "/orch_runtime/local/local_ranks.py", "/orch_runtime/dataplane/")
 
 _kept: list[IO[bytes]] = []
 
