@@ -19,16 +19,8 @@ import numpy as np
 from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_names import Labels
 from orch_dashboard_panel.promql import Expression, QueryError, Row, evaluate
-from orch_dashboard_panel.rules import (
-    AlertRule,
-    Group,
-    LabelMatcher,
-    RecordingRule,
-    Rule,
-    RuleError,
-    RuleFile,
-    matcher,
-)
+from orch_dashboard_panel.promql.syntax import Matcher
+from orch_dashboard_panel.rules import SEVERITIES, AlertRule, Group, RecordingRule, Rule, RuleError, RuleFile, matcher
 from orch_dashboard_panel.store import Store
 
 ALERTS_LIMIT = 1000  # per rule
@@ -83,7 +75,7 @@ class Silence:
     """A period in which no notifications are sent for alerts whose labels satisfy all of `matchers`."""
 
     id: str
-    matchers: tuple[LabelMatcher, ...]
+    matchers: tuple[Matcher, ...]
     starts_s: float
     ends_s: float
     creator: str = ""
@@ -240,8 +232,8 @@ class Alerts:
     @property
     def active(self) -> list[Alert]:
         """The active alerts: firing before pending, then the most severe first."""
-        order = {"critical": 0, "warning": 1, "info": 2}
-        return sorted(self._active.values(), key=lambda a: (a.state != State.FIRING, order.get(a.severity, 3), a.name))
+        alerts = self._active.values()
+        return sorted(alerts, key=lambda a: (a.state != State.FIRING, SEVERITIES.get(a.severity, 3), a.name))
 
     def state_of(self, group: str, rule: str) -> State:
         """Return FIRING if any alert of the rule fires, else PENDING if any is pending, else INACTIVE."""

@@ -23,17 +23,14 @@ from orch_core.host_summary import summarize_hosts
 from orch_dashboard_panel import metric_summaries, rule_file_copy
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
 from orch_dashboard_panel.connectivity import reach
-from orch_dashboard_panel.earlier_runs import EarlierRuns
 from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.live_feed import METRIC, Feed
 from orch_dashboard_panel.notify import Grouping, Sender
 from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.rule_reloader import FILE as RULES_FILE
-from orch_dashboard_panel.rule_reloader import RuleBook
-from orch_dashboard_panel.rules import RuleError
-from orch_dashboard_panel.sqlite_storage import FILE, History
+from orch_dashboard_panel.rules import RULES_FILE, RuleBook, RuleError
+from orch_dashboard_panel.sqlite_storage import FILE, EarlierRuns, History
 from orch_dashboard_panel.store import Event, Logged, Phase, Span, Store, Value
 
 TICK_S = 0.25
@@ -83,10 +80,7 @@ class Board:
         self._grouping = Grouping()
         self.summaries = metric_summaries.Summaries(self.store)
         self._is_large = False
-        self._reach: tuple[float, dict[str, Any]] = (
-            -REACH_S,
-            {},
-        )  # of a large job: when it was computed, and the result
+        self._reach: tuple[float, dict[str, Any]] = (-REACH_S, {})  # of a large job: its time, and the result
         self._due_s = {self._summarize: 0.0, self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         if job.coordinators_move:
             self._due_s[self._measure_hosts] = 0.0
@@ -169,9 +163,7 @@ class Board:
         now_s = self.clock()
         if self.rulebook.poll():
             self._take_rules(now_s)
-        for transition in self.alerts.evaluate(
-            self.now_s
-        ):  # after the job ends `now_s` is constant, so each group is evaluated only once
+        for transition in self.alerts.evaluate(self.now_s):  # `now_s` stops when the job ends, and so do the rules
             self._record_transition(transition)
         if not self.job.is_over:
             self._notify(now_s)

@@ -15,7 +15,9 @@ from typing import Final
 
 import numpy as np
 
+from orch_dashboard_panel.connectivity import slot_of
 from orch_dashboard_panel.insight_queries import DIED, HOST, WORKER, Figures
+from orch_dashboard_panel.rules import SEVERITIES
 from orch_dashboard_panel.store import Store
 
 WINDOW_S = 600.0
@@ -86,7 +88,7 @@ def straggler(figures: Figures) -> Iterator[Insight]:
             f"{worker} is slower than the others",
             f"its passes take {_time(taken)}, {taken / usual:.2f} times the median of the others ({_time(usual)})",
             f"up to {gain:.0%} more samples/s if a worker as fast as the others replaces it",
-            f"orch drain {_slot_of(worker)} --replace; check first what else runs on its host",
+            f"orch drain {slot_of(worker)} --replace; check first what else runs on its host",
             {"pass_s": taken, "others_pass_s": usual, "gain": gain},
         )
 
@@ -166,7 +168,7 @@ def view_churn(figures: Figures) -> Iterator[Insight]:
     lost = {str(e.attributes.get("orch.worker", "")) for e in figures.events(WINDOW_S) if e.name == DIED}
     if not lost:
         return
-    deaths = Counter(map(_slot_of, lost))
+    deaths = Counter(map(slot_of, lost))
     [(slot, times)] = deaths.most_common(1)
     workers = max(2.0, figures.value("max(orch_view_wanted)") or float(len(deaths)))
     spent_s = sum(map(statistics.fmean, _recoveries(figures, WINDOW_S)))
@@ -311,7 +313,7 @@ def memory_growth(figures: Figures) -> Iterator[Insight]:
             f" {limits[host] / 2**30:.1f} GiB are full in {_time(left_s)}",
             "the worker is not killed for lack of memory",
             "look for tensors that the script keeps (loss instead of loss.item() in a list); until then orch drain"
-            f" {_slot_of(worker)} --replace",
+            f" {slot_of(worker)} --replace",
             {"bytes_per_s": together, "left_s": left_s, "limit_bytes": limits[host]},
         )
 
@@ -569,13 +571,12 @@ INSIGHTS: Final[tuple[Callable[[Figures], Iterable[Insight]], ...]] = (
     clock_skew,
     telemetry_drops,
 )
-_ORDER: Final = {"critical": 0, "warning": 1, "info": 2}
 
 
 def compute(figures: Figures) -> list[Insight]:
     """Return all insights that currently apply, the most severe first."""
     found = [insight for function in INSIGHTS for insight in function(figures)]
-    return sorted(found, key=lambda insight: _ORDER[insight.severity])
+    return sorted(found, key=lambda insight: SEVERITIES[insight.severity])
 
 
 def _medians_of_others(values: Mapping[str, float]) -> dict[str, float]:
@@ -586,10 +587,6 @@ def _medians_of_others(values: Mapping[str, float]) -> dict[str, float]:
     middle = ((len(keys) - 2) // 2, (len(keys) - 1) // 2)  # among the others
     found = {key: sum(values[keys[at + (at >= rank)]] for at in middle) / 2 for rank, key in enumerate(keys)}
     return {key: found[key] for key in values}
-
-
-def _slot_of(worker: str) -> str:
-    return worker.partition(".")[0]
 
 
 def _time(seconds: float) -> str:

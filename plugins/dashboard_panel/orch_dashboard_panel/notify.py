@@ -175,9 +175,7 @@ class Sender:
 async def _post(address: str, body: bytes) -> None:
     def post() -> None:
         request = urllib.request.Request(address, body, {"Content-Type": "application/json"})
-        proxies: dict[str, str] | None = (
-            {} if is_loopback(urlsplit(address).hostname or "") else None
-        )  # bypass proxies for loopback addresses
+        proxies: dict[str, str] | None = {} if is_loopback(urlsplit(address).hostname or "") else None  # {}: use none
         opener = urllib.request.build_opener(urllib.request.ProxyHandler(proxies))
         try:
             with opener.open(request, timeout=SEND_S) as answer:  # the rule parser accepts only http(s) URLs

@@ -5,6 +5,7 @@ unauthorized request only causes an error response, which over HTTP is a `google
 not supported.
 """
 
+import hmac
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -150,8 +151,6 @@ class GrpcReceiver:
 
 
 def _shows(metadata: Mapping[str, Any], token: str) -> bool:
-    import hmac
-
     return hmac.compare_digest(str(metadata.get("authorization", "")).encode(), f"Bearer {token}".encode())
 
 

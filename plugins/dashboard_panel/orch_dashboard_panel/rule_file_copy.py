@@ -3,8 +3,9 @@
 Only its owner can read the copy, because a webhook's URL is a secret.
 """
 
-import os
 from pathlib import Path
+
+from orch_core.filesystem import write_atomically
 
 FILE = "alerts-in-use.yaml"
 
@@ -19,7 +20,4 @@ def read(folder: Path) -> str:
 
 def write(folder: Path, text: str) -> None:
     """Replace the copy in a job's folder atomically. Raises OSError."""
-    scratch = folder / f"{FILE}.new"
-    with open(os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8") as file:
-        file.write(text)
-    scratch.replace(folder / FILE)
+    write_atomically(folder / FILE, text.encode(), mode=0o600, temporary=folder / f"{FILE}.new")

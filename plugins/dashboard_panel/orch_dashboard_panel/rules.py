@@ -17,10 +17,11 @@ from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_names import Labels, plain
 from orch_dashboard_panel.promql import Expression, QueryError, parse
 from orch_dashboard_panel.promql.lexer import seconds
-from orch_dashboard_panel.promql.syntax import Kind, kind_of
-from orch_dashboard_panel.safe_regex import Pattern, PatternError
+from orch_dashboard_panel.promql.syntax import Kind, Matcher, kind_of
+from orch_dashboard_panel.safe_regex import PatternError, fully_matches
 
-SEVERITIES: Final = ("info", "warning", "critical")  # those that the page recognizes; a rule may use others
+RULES_FILE = "alerts.yaml"
+SEVERITIES: Final = {"critical": 0, "warning": 1, "info": 2}  # their order on the page; a rule may use others
 DEFAULT_INTERVAL_S = 1.0
 LEAST_INTERVAL_S = 0.25
 SIZE_LIMIT = 1024 * 1024  # bytes
@@ -68,31 +69,14 @@ class Group:
 
 
 @dataclass(frozen=True, slots=True)
-class LabelMatcher:
-    """One condition on an alert's labels; `alertname` is one of them."""
-
-    label: str
-    operator: str  # = != =~ !~
-    value: str
-
-    def matches(self, labels: Mapping[str, str]) -> bool:
-        found = labels.get(self.label, "")
-        hit = found == self.value if "~" not in self.operator else Pattern(self.value).matches(found)
-        return hit != self.operator.startswith("!")
-
-    def __str__(self) -> str:
-        return f'{self.label}{self.operator}"{self.value}"'
-
-
-@dataclass(frozen=True, slots=True)
 class Inhibition:
     """A rule that suppresses notifications for some alerts while another alert fires, as in Alertmanager.
 
     An alert that matches `targets` is muted by a firing one that matches `sources` and has the same `equal` labels.
     """
 
-    sources: tuple[LabelMatcher, ...]
-    targets: tuple[LabelMatcher, ...]
+    sources: tuple[Matcher, ...]
+    targets: tuple[Matcher, ...]
     equal: tuple[str, ...] = ()
 
 
@@ -103,7 +87,7 @@ class Receiver:
     name: str
     webhook: str = ""
     command: tuple[str, ...] = ()
-    matchers: tuple[LabelMatcher, ...] = ()
+    matchers: tuple[Matcher, ...] = ()
     send_resolved: bool = True
     group_wait_s: float = 1.0
     group_interval_s: float = 10.0
@@ -125,6 +109,34 @@ class RuleFile:
         names = {group.name for group in other.groups}
         kept = tuple(group for group in self.groups if group.name not in names)
         return RuleFile(kept + other.groups, self.inhibitions + other.inhibitions, self.receivers + other.receivers)
+
+
+class RuleBook:
+    """The active rules: the defaults and the file at `path`, which may be created, edited or deleted at any time."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.error = ""  # why the current file is invalid, or ""
+        self.rules: RuleFile = default_rules()
+        self.text = ""  # of the file from which `rules` were read
+        self._seen: tuple[int, int] | None = None
+
+    def poll(self) -> bool:
+        """Reload the rule file if it has changed, and return whether it had.
+
+        If the file is invalid, `error` is set and the previous rules stay active.
+        """
+        found = _fingerprint(self.path)
+        if found == self._seen:
+            return False
+        self._seen = found
+        try:
+            text = "" if found is None else file_text(self.path)
+            self.rules = default_rules() + read(text, str(self.path))
+            self.text, self.error = text, ""
+        except RuleError as error:
+            self.error = str(error)
+        return True
 
 
 def default_rules() -> RuleFile:
@@ -156,7 +168,7 @@ def read(text: str, source: str) -> RuleFile:
     try:
         document = yaml.safe_load(text)
     except (yaml.YAMLError, RecursionError, ValueError) as error:
-        raise RuleError(f"{source}: this is not valid YAML: {_one_line(error)}") from error
+        raise RuleError(f"{source}: this is not valid YAML: {' '.join(str(error).split())}") from error
     top = _Table(document if document is not None else {}, source)
     groups = tuple(_group(table) for table in top.tables("groups"))
     names = [group.name for group in groups]
@@ -173,7 +185,7 @@ def read(text: str, source: str) -> RuleFile:
     return RuleFile(groups, inhibitions, receivers)
 
 
-def matcher(text: str, where: str = "matcher") -> LabelMatcher:
+def matcher(text: str, where: str = "matcher") -> Matcher:
     """Parse a label matcher such as `severity="warning"`. Raises RuleError if it is invalid."""
     found = re.fullmatch(r"\s*([\w.]+)\s*(=~|!~|!=|=)\s*(.*?)\s*", text)
     if found is None:
@@ -181,10 +193,10 @@ def matcher(text: str, where: str = "matcher") -> LabelMatcher:
     value = found[3][1:-1] if len(found[3]) > 1 and found[3][0] == found[3][-1] and found[3][0] in "\"'" else found[3]
     if "~" in found[2]:
         try:
-            Pattern(value)
+            fully_matches(value, "")
         except PatternError as error:
             raise RuleError(f"{where}: {value!r} is not a valid regular expression: {error}") from error
-    return LabelMatcher(plain(found[1]), found[2], value)
+    return Matcher(plain(found[1]), found[2], value)
 
 
 class _Table:
@@ -260,7 +272,7 @@ class _Table:
             raise self.error(f"{key} should be a list, not {_shown(value)}")
         return [_Table(item, f"{self.where}, {key} {k}") for k, item in enumerate(value or (), 1)]
 
-    def matchers(self, key: str) -> tuple[LabelMatcher, ...]:
+    def matchers(self, key: str) -> tuple[Matcher, ...]:
         return tuple(matcher(text, f"{self.where}, {key}") for text in self.texts(key))
 
     def finish(self) -> None:
@@ -352,5 +364,9 @@ def _shown(value: Any) -> str:
     return f"{value!r}"[:80]
 
 
-def _one_line(error: Exception) -> str:
-    return " ".join(str(error).split())
+def _fingerprint(path: Path) -> tuple[int, int] | None:
+    try:
+        found = path.stat()
+    except OSError:
+        return None
+    return found.st_mtime_ns, found.st_size

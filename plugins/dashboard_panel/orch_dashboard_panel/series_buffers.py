@@ -114,7 +114,7 @@ class Ring:
         Data older than the raw points comes from downsampled windows, of which `row` selects the statistic.
         """
         self._flush()
-        times, values = self._parts(self._raw.between(start_s, end_s), LAST)
+        times, values = self._raw.between(start_s, end_s).copy()
         begin = float(self._raw.all[TIME, 0]) if len(self._raw) else np.inf
         for windows in self._windows:
             if begin <= start_s:
@@ -166,10 +166,6 @@ class Ring:
             self._raw.append(np.array((self._staged_times, self._staged_values)))
             self._staged_times.clear()
             self._staged_values.clear()
-
-    @staticmethod
-    def _parts(columns: Floats, row: int) -> tuple[Floats, Floats]:
-        return columns[TIME].copy(), columns[row].copy()
 
 
 def windows_of(raw: Floats, width_s: float) -> Floats:

@@ -23,6 +23,7 @@ import uvicorn
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.filesystem import write_atomically
 from orch_core.network import links
 from orch_dashboard_panel import recorded_curves
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
@@ -151,7 +152,7 @@ async def serve_board(
         if owner_token:
             addresses = replace(addresses, all_jobs=urljoin(addresses.visit, f"runs?token={owner_token}"))
         board.sender.page = settings.url or addresses.page
-        _write_private(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)))
+        write_atomically(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)).encode(), mode=0o600)
         announce(addresses)
         sharing = priority.run(lambda: _waiting(board) + runs.viewers)
         tasks.append(asyncio.create_task(sharing, name="share"))  # training starts now
@@ -285,11 +286,3 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, note:
         otlp_hosts=otlp.hosts,
         visit=visit,
     )
-
-
-def _write_private(path: Path, text: str) -> None:
-    scratch = path.with_suffix(".new")
-    descriptor = os.open(scratch, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "w") as file:
-        file.write(text)
-    scratch.replace(path)

@@ -6,10 +6,12 @@ oldest data of the finest resolution is deleted first. A SIGKILL loses only the 
 """
 
 import json
+import logging
 import sqlite3
 import threading
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import asdict
 from pathlib import Path
 from typing import Final
@@ -64,6 +66,8 @@ _SHED_ORDER: Final = (  # (table, row filter), finest resolution first
     ("events", "true"),
     ("steps", "true"),
 )
+
+logger = logging.getLogger(__name__)
 
 
 class HistoryError(Exception):
@@ -126,8 +130,7 @@ class History:
     ) -> None:
         """Write telemetry in one transaction, then delete old data if the size limit is exceeded."""
         with self._lock:
-            self._db.execute("begin")
-            try:
+            with self._transaction():
                 chunks = [(self._id(p.series), p.tier.name, p.start_s, p.rows[0, -1], _packed(p.rows)) for p in pieces]
                 self._db.executemany("insert or replace into chunks values (?, ?, ?, ?, ?)", chunks)
                 if phases:
@@ -140,11 +143,6 @@ class History:
                     "insert into events values (?, ?, ?)", [(e.at_s, e.at_s, json.dumps(asdict(e))) for e in events]
                 )
                 self._trim()
-            except BaseException:
-                self._db.execute("rollback")
-                self._ids.clear()
-                raise
-            self._db.execute("commit")
             self._shed()
 
     def write_logged(self, take: Callable[[], Sequence[Logged]]) -> None:
@@ -154,28 +152,28 @@ class History:
         """
         with self._lock:
             taken = take()
-            self._db.execute("begin")
-            try:
+            with self._transaction():
                 rows = [(one.step, one.at_s, orjson.dumps(one.values).decode()) for one in taken]
                 self._db.executemany("insert or replace into steps values (?, ?, ?)", rows)
                 names = dict.fromkeys(name for one in taken for name in one.values)
                 self._db.executemany("insert or ignore into logged values (?)", [(name,) for name in names])
-            except BaseException:
-                self._db.execute("rollback")
-                raise
-            self._db.execute("commit")
 
     def keep(self, kind: str, bodies: Sequence[tuple[str, str]]) -> None:
         """Replace all stored records of `kind` (silences or alerts) with `bodies`, a list of (id, JSON) pairs."""
-        with self._lock:
-            self._db.execute("begin")
-            try:
-                self._db.execute("delete from kept where kind = ?", (kind,))
-                self._db.executemany("insert into kept values (?, ?, ?)", [(kind, *body) for body in bodies])
-            except BaseException:
-                self._db.execute("rollback")
-                raise
-            self._db.execute("commit")
+        with self._lock, self._transaction():
+            self._db.execute("delete from kept where kind = ?", (kind,))
+            self._db.executemany("insert into kept values (?, ?, ?)", [(kind, *body) for body in bodies])
+
+    @contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._db.execute("begin")
+        try:
+            yield
+        except BaseException:
+            self._db.execute("rollback")
+            self._ids.clear()  # some may be of series that were rolled back
+            raise
+        self._db.execute("commit")
 
     def _id(self, series: Series) -> int:
         known = self._ids.get(series.key)
@@ -286,6 +284,52 @@ class History:
     def _newest(self, table: str, limit: int) -> list[str]:
         found = self._db.execute(f"select body from {table} order by start desc limit {limit}").fetchall()
         return [body for (body,) in reversed(found)]
+
+
+class EarlierRuns:
+    """The histories of the earlier runs that a job resumed, with which charts cover the whole training.
+
+    `runs` are their folders, newest first. Unreadable files are skipped.
+    """
+
+    def __init__(self, runs: Sequence[Path]) -> None:
+        self._runs = runs
+
+    def load(self, store: Store, now_s: float) -> None:
+        """Load the telemetry of all earlier runs into an empty store, oldest run first."""
+        for kept in _opened(reversed(self._runs)):
+            kept.load(store, now_s)
+
+    def logged_names(self) -> list[str]:
+        return [name for kept in _opened(reversed(self._runs)) for name in kept.logged_names()]
+
+    def logged(self, start_s: float, end_s: float, until: int | None) -> Iterator[Logged]:
+        """Yield the logged values of the earlier runs' steps that ended between `start_s` and `end_s`, oldest run
+        first.
+
+        Each run is cut off before the first step that a later run logged. `until` is the first step that the current
+        run logged, if any.
+        """
+        limits = []
+        for kept in _opened(self._runs):
+            limits.append(until)
+            until = min((step for step in (kept.first_logged(), until) if step is not None), default=None)
+        for kept in _opened(reversed(self._runs)):
+            limit = limits.pop()
+            yield from (row for row in kept.logged(start_s, end_s) if limit is None or row.step < limit)
+
+
+def _opened(runs: Iterable[Path]) -> Iterator[History]:
+    """Open, yield and close the history of each run in turn, skipping missing and unreadable ones."""
+    for run in runs:
+        if (run / FILE).exists():
+            try:
+                history = History(run / FILE)
+            except HistoryError as error:
+                logger.warning("event=earlier-run-left-out error=%r", str(error))
+                continue
+            with closing(history):
+                yield history
 
 
 def _packed(rows: Floats) -> bytes:

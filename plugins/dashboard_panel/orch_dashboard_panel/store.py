@@ -191,7 +191,7 @@ class Store:
 
     def add_phases(self, phases: Sequence[Phase]) -> None:
         with self.lock:
-            self._keep_phases(phases)
+            self.restore_phases(phases)
             self._unsaved_phases.extend(phases)
         for listener in self.phase_listeners:
             listener(phases)
@@ -310,9 +310,6 @@ class Store:
                     series.accumulated = float(series.ring.newest)
 
     def restore_phases(self, phases: Sequence[Phase]) -> None:
-        self._keep_phases(phases)
-
-    def _keep_phases(self, phases: Sequence[Phase]) -> None:
         number = self._phase_names.number
         with self.lock:
             rows = [(p.start_s, p.end_s, p.step, number(p.worker), number(p.name)) for p in phases]

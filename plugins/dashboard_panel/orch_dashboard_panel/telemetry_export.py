@@ -116,7 +116,7 @@ def _family(name: str, members: list[Series]) -> str:
     lines.append(f"# TYPE {name} {'gauge' if metric.kind is Kind.GAUGE else metric.kind.value}")
     for series in sorted(members, key=_order):
         labels = ",".join(f'{key}="{_escaped(value)}"' for key, value in series.labels)
-        lines.append(f"{series.prometheus}{{{labels}}} {_number(series.ring.newest)}")
+        lines.append(f"{series.prometheus}{{{labels}}} {number_text(series.ring.newest)}")
     return "\n".join(lines) + "\n"
 
 
@@ -127,10 +127,11 @@ def _order(series: Series) -> tuple[Any, ...]:
     return (sorted(labels.items()), {"bucket": 0, "sum": 1, "count": 2}.get(series.part, 0), bound)
 
 
-def _number(value: float) -> str:
+def number_text(value: float) -> str:
+    """Format a value as Prometheus does."""
     if math.isnan(value):
         return "NaN"
-    return repr(value) if math.isfinite(value) else ("+Inf" if value > 0 else "-Inf")
+    return repr(float(value)) if math.isfinite(value) else ("+Inf" if value > 0 else "-Inf")
 
 
 def _escaped(text: str, *, quote: bool = True) -> str:

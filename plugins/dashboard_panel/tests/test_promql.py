@@ -8,7 +8,7 @@ import pytest
 
 from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.promql import QueryError, evaluate, parse
-from orch_dashboard_panel.safe_regex import Pattern, PatternError
+from orch_dashboard_panel.safe_regex import PatternError, fully_matches
 from orch_dashboard_panel.store import Store
 
 T0 = 1_800_000_000.0
@@ -290,13 +290,13 @@ def test_too_much_is_refused(store: Store) -> None:
 
 def test_a_pattern_that_would_take_python_for_ever_takes_no_time() -> None:
     began = monotonic()
-    assert not Pattern("(a*)*(a*)*(a*)*b").matches("a" * 4000)  # backtracking would take exponential time
+    assert not fully_matches("(a*)*(a*)*(a*)*b", "a" * 4000)  # backtracking would take exponential time
     assert monotonic() - began < 1
-    assert Pattern("first.second").matches("first\nsecond")  # as in Prometheus, a dot is any character
+    assert fully_matches("first.second", "first\nsecond")  # as in Prometheus, a dot is any character
 
 
 @pytest.mark.parametrize("text", ["a(", r"(a)\1", "(?=a)", "a{1,2000}", "(" * 5000, "[z-a]"], ids=range(6))
 def test_what_is_no_pattern_is_said_in_short(text: str) -> None:
     with pytest.raises(PatternError) as caught:
-        Pattern(text)
+        fully_matches(text, "")
     assert 0 < len(str(caught.value)) < 80

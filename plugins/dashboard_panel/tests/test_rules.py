@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from orch_dashboard_panel import alert_message_renderer
-from orch_dashboard_panel.rule_reloader import RuleBook
 from orch_dashboard_panel.rules import (
     SEVERITIES,
     AlertRule,
     RecordingRule,
+    RuleBook,
     RuleError,
     check_file,
     default_rules,

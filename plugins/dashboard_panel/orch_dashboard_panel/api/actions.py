@@ -6,12 +6,7 @@ from typing import Annotated
 from fastapi import APIRouter, HTTPException, Path
 from pydantic import Field
 
-from orch_dashboard_panel.api.shared_types import (
-    MISSING,
-    Json,
-    Refusal,
-    Strict,
-)
+from orch_dashboard_panel.api.shared_types import MISSING, Json, Refusal, Strict
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import JobError
 from orch_dashboard_panel.rules import SIZE_LIMIT, RuleError, read

@@ -6,10 +6,7 @@ from fastapi import APIRouter
 
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.alerts import describe_rule
-from orch_dashboard_panel.api.shared_types import (
-    Json,
-    Limit,
-)
+from orch_dashboard_panel.api.shared_types import Json, Limit
 from orch_dashboard_panel.dashboard_state import Board
 
 

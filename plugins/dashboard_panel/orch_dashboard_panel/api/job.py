@@ -6,9 +6,7 @@ from typing import Any, Final
 from fastapi import APIRouter
 
 from orch_dashboard_panel import telemetry_export
-from orch_dashboard_panel.api.shared_types import (
-    Json,
-)
+from orch_dashboard_panel.api.shared_types import Json
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.store import Event, Span
 

@@ -12,16 +12,7 @@ from pydantic import BaseModel
 
 from orch_dashboard_panel import metric_spelling_hints, telemetry_export
 from orch_dashboard_panel.api.logged_values_export import Mark, marked
-from orch_dashboard_panel.api.shared_types import (
-    LATEST_S,
-    REFUSED,
-    Json,
-    Limit,
-    Moment,
-    PromQL,
-    Step,
-    seconds_or,
-)
+from orch_dashboard_panel.api.shared_types import LATEST_S, REFUSED, Json, Limit, Moment, PromQL, Step, seconds_or
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.promql import Matrix, QueryError, Row, evaluate, parse
 from orch_dashboard_panel.promql.evaluate import select
@@ -149,28 +140,18 @@ async def _evaluated(board: Board, query: str, times: np.ndarray[Any, Any]) -> M
 
 def _prometheus(matrix: Matrix, *, instant: bool) -> Json:
     if matrix.kind is Kind.SCALAR and instant:
-        value = [float(matrix.times[0]), _text(matrix.rows[0].values[0])]
-        data: dict[str, Any] = {"resultType": "scalar", "result": value}
+        kind, result = "scalar", _points(matrix, matrix.rows[0])[0]
     elif instant:
-        rows = [
-            {"metric": _labels(row), "value": [float(matrix.times[0]), _text(row.values[0])]} for row in matrix.rows
-        ]
-        data = {"resultType": "vector", "result": rows}
+        kind, result = "vector", [{"metric": _labels(row), "value": _points(matrix, row)[0]} for row in matrix.rows]
     else:
-        data = {"resultType": "matrix", "result": [_line(matrix, row) for row in matrix.rows]}
-    return Json({"status": "success", "data": data})
+        kind, result = "matrix", [{"metric": _labels(row), "values": _points(matrix, row)} for row in matrix.rows]
+    return Json({"status": "success", "data": {"resultType": kind, "result": result}})
 
 
-def _line(matrix: Matrix, row: Row) -> dict[str, Any]:
+def _points(matrix: Matrix, row: Row) -> list[list[Any]]:
     times, values = matrix.times[row.present].tolist(), row.values[row.present].tolist()
-    return {"metric": _labels(row), "values": [[at, _text(value)] for at, value in zip(times, values, strict=True)]}
+    return [[at, telemetry_export.number_text(value)] for at, value in zip(times, values, strict=True)]
 
 
 def _labels(row: Row) -> dict[str, str]:
     return {**({"__name__": row.name} if row.name else {}), **dict(row.labels)}
-
-
-def _text(value: float) -> str:
-    if math.isnan(value):
-        return "NaN"
-    return repr(float(value)) if math.isfinite(value) else ("+Inf" if value > 0 else "-Inf")

@@ -8,18 +8,9 @@ import numpy as np
 from fastapi import APIRouter, HTTPException, Path, Query
 
 from orch_dashboard_panel import telemetry_export
-from orch_dashboard_panel.api.shared_types import (
-    LATEST_S,
-    MISSING,
-    PAGE_LIMIT,
-    Json,
-    Limit,
-    Moment,
-    seconds_or,
-)
-from orch_dashboard_panel.checkpoint_table import checkpoints
+from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, PAGE_LIMIT, Json, Limit, Moment, seconds_or
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.incidents import incidents
+from orch_dashboard_panel.trace_summaries import checkpoints, incidents
 
 
 def router(board: Board) -> APIRouter:

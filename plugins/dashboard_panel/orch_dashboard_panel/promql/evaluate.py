@@ -6,7 +6,6 @@ value is present, because NaN is a valid value (``x != x`` finds a NaN loss). An
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Any, Final, TypeAlias, assert_never
 
 import numpy as np
@@ -31,12 +30,10 @@ from orch_dashboard_panel.promql.syntax import (
     Text,
     kind_of,
 )
-from orch_dashboard_panel.safe_regex import Pattern
 from orch_dashboard_panel.series_buffers import LAST, Floats
 from orch_dashboard_panel.store import Series, Store
 
 CELLS_LIMIT = 5_000_000  # series x times of one selector
-PATTERNS_REMEMBERED = 4096
 LE: Final = "le"
 
 
@@ -84,12 +81,12 @@ def evaluate(expression: Expression, store: Store, times: Floats) -> Matrix:
 class _Evaluation:
     def __init__(self, store: Store, times: Floats) -> None:
         self._store = store
-        self._times = times
+        self.times = times
 
     def of(self, expression: Expression) -> Result:
         match expression:
             case Number():
-                return np.full(len(self._times), expression.value)
+                return np.full(len(self.times), expression.value)
             case Selector():
                 return self._instant(expression)
             case Negation():
@@ -120,16 +117,16 @@ class _Evaluation:
 
     def _selected(self, selector: Selector) -> list[Series]:
         found = select(self._store, selector.matchers)
-        if len(found) * len(self._times) > CELLS_LIMIT:
+        if len(found) * len(self.times) > CELLS_LIMIT:
             raise QueryError(
-                f"{len(found)} series at {len(self._times)} times are too many: select fewer, or use a larger step",
+                f"{len(found)} series at {len(self.times)} times are too many: select fewer, or use a larger step",
                 selector.position,
             )
         return found
 
     def _instant(self, selector: Selector, *, times_only: bool = False) -> list[Row]:
         """Return the latest non-stale value of each selected series at each time; with `times_only`, its timestamp."""
-        grid = self._times - selector.offset_s
+        grid = self.times - selector.offset_s
         rows = []
         for series in self._selected(selector):
             with self._store.lock:
@@ -144,7 +141,7 @@ class _Evaluation:
         return rows
 
     def windows(self, selector: Selector, row: int = LAST) -> Iterable[tuple[Series, Windows]]:
-        grid = self._times - selector.offset_s
+        grid = self.times - selector.offset_s
         for series in self._selected(selector):
             times, values = self._store.points(series, float(grid[0]) - selector.range_s, float(grid[-1]), row)
             if len(times):
@@ -166,20 +163,20 @@ class _Evaluation:
     def _range_call(self, name: str, arguments: Sequence[Expression]) -> list[Row]:
         selector = next(argument for argument in arguments if isinstance(argument, Selector))
         others = [self.scalar(argument) for argument in arguments if argument is not selector]
-        parameter = others[0] if others else self._times
+        parameter = others[0] if others else self.times
         compute, least = functions.RANGES[name], functions.LEAST_POINTS.get(name, 1)
         rows = []
-        for series, windows in self.windows(selector, functions.row_for(name)):
+        for series, windows in self.windows(selector, functions.WINDOW_ROWS.get(name, LAST)):
             present = windows.counts >= least
             kept = series.prometheus if name in functions.KEEP_NAME else ""
             rows.append(Row(series.labels, compute(windows, parameter), present, kept))
         return rows
 
     def absent(self, expression: Expression, rows: Sequence[Row]) -> list[Row]:
-        anything = np.logical_or.reduce([row.present for row in rows]) if rows else np.zeros(len(self._times), bool)
+        anything = np.logical_or.reduce([row.present for row in rows]) if rows else np.zeros(len(self.times), bool)
         matchers = expression.matchers if isinstance(expression, Selector) else ()
         labels = tuple(sorted((m.label, m.value) for m in matchers if m.operator == "=" and m.label != "__name__"))
-        return [Row(labels, np.ones(len(self._times)), ~anything)]
+        return [Row(labels, np.ones(len(self.times)), ~anything)]
 
     def absent_over_time(self, expression: Expression) -> list[Row]:
         assert isinstance(expression, Selector), "the parser has checked kinds"
@@ -190,22 +187,18 @@ class _Evaluation:
         """Evaluate PromQL's `timestamp()`: the sample times for a selector, else the evaluation times."""
         if isinstance(expression, Selector):
             return [row.renamed(row.values) for row in self._instant(expression, times_only=True)]
-        return [row.renamed(np.where(row.present, self._times, np.nan)) for row in self.vector(expression)]
+        return [row.renamed(np.where(row.present, self.times, np.nan)) for row in self.vector(expression)]
 
     def to_scalar(self, rows: Sequence[Row]) -> Floats:
         """Evaluate PromQL's `scalar()`: at each time, the value of the only present row, or else NaN."""
         if not rows:
-            return np.full(len(self._times), np.nan)
+            return np.full(len(self.times), np.nan)
         present = np.array([row.present for row in rows])
         values = np.where(present, [row.values for row in rows], 0.0).sum(0)
         return np.where(present.sum(0) == 1, values, np.nan)
 
     def to_vector(self, values: Floats) -> list[Row]:
-        return [Row((), values, np.ones(len(self._times), bool))]
-
-    @property
-    def times(self) -> Floats:
-        return self._times
+        return [Row((), values, np.ones(len(self.times), bool))]
 
     def histogram_quantile(self, q: Floats, rows: Sequence[Row]) -> list[Row]:
         found: dict[Labels, list[tuple[float, Row]]] = {}
@@ -220,8 +213,8 @@ class _Evaluation:
         bounds = np.array([bound for bound, _ in buckets])
         counts = np.array([row.values for _, row in buckets])
         present = np.array([row.present for _, row in buckets])
-        values = np.full(len(self._times), np.nan)
-        for k in range(len(self._times)):
+        values = np.full(len(self.times), np.nan)
+        for k in range(len(self.times)):
             here = present[:, k]
             values[k] = functions.histogram_quantile(q[k], bounds[here], counts[here, k])
         return Row(labels, values, np.logical_or.reduce(present))
@@ -245,10 +238,10 @@ class _Evaluation:
 
     def _aggregate(self, node: Aggregation) -> list[Row]:
         rows = self.vector(node.operand)
-        parameter = self.scalar(node.parameter) if node.parameter is not None else self._times
+        parameter = self.scalar(node.parameter) if node.parameter is not None else self.times
         groups: dict[Labels, list[Row]] = {}
         for row in rows:
-            groups.setdefault(_group(row.labels, node), []).append(row)
+            groups.setdefault((without if node.without else _kept)(row.labels, node.labels), []).append(row)
         if node.operator in ("topk", "bottomk"):
             largest = node.operator == "topk"
             return [row for members in groups.values() for row in _extremes(members, parameter, largest=largest)]
@@ -272,33 +265,13 @@ def select(store: Store, matchers: Sequence[Matcher]) -> list[Series]:
     with store.lock:
         candidates = list(store.named(names[0])) if names else list(store.series.values())
     others = [m for m in matchers if not (m.label == "__name__" and m.operator == "=")]
-    tests = [(m.label, _test(m)) for m in others]
-    return [series for series in candidates if all(_passes(series, label, test) for label, test in tests)]
+    return [series for series in candidates if all(_passes(series, matcher) for matcher in others)]
 
 
-def _passes(series: Series, label: str, test: Callable[[str], bool]) -> bool:
-    if label == "__name__":
-        return test(series.prometheus) or test(series.name)
-    return test(next((value for key, value in series.labels if key == label), ""))
-
-
-def _test(matcher: Matcher) -> Callable[[str], bool]:
-    wanted = matcher.value
-    match matcher.operator:
-        case "=":
-            return lambda value: value == wanted
-        case "!=":
-            return lambda value: value != wanted
-    return lambda value: _matches(wanted, value) == (matcher.operator == "=~")
-
-
-@lru_cache(PATTERNS_REMEMBERED)
-def _matches(pattern: str, value: str) -> bool:
-    """Return True if the regular expression matches all of `value`.
-
-    Cached, as rules repeat their tests every second.
-    """
-    return Pattern(pattern).matches(value)
+def _passes(series: Series, matcher: Matcher) -> bool:
+    if matcher.label == "__name__":
+        return matcher.accepts(series.prometheus) or matcher.accepts(series.name)
+    return matcher.accepts(next((value for key, value in series.labels if key == matcher.label), ""))
 
 
 def _bound_of(row: Row) -> float | None:
@@ -306,10 +279,6 @@ def _bound_of(row: Row) -> float | None:
         return float(dict(row.labels)[LE])
     except (KeyError, ValueError):
         return None
-
-
-def _group(labels: Labels, node: Aggregation) -> Labels:
-    return _kept(labels, node.labels) if not node.without else without(labels, node.labels)
 
 
 def _kept(labels: Labels, keys: Iterable[str]) -> Labels:

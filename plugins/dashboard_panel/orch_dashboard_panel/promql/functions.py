@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from orch_dashboard_panel.series_buffers import LAST, MAXIMUM, MEAN, MINIMUM, Floats
+from orch_dashboard_panel.series_buffers import MAXIMUM, MEAN, MINIMUM, Floats
 
 Ints: TypeAlias = NDArray[np.int64]
 Flags: TypeAlias = NDArray[np.bool_]
@@ -34,11 +34,11 @@ class Windows:
     def counts(self) -> Ints:
         return self.end - self.begin
 
-    def each(self, compute: Callable[[Floats], float], least: int = 1) -> Floats:
-        """Apply `compute` to the values of each window. A window with fewer than `least` points gives NaN."""
+    def each(self, compute: Callable[[Floats], float]) -> Floats:
+        """Apply `compute` to the values of each window. An empty window gives NaN."""
         result = np.full(len(self.grid), np.nan)
         for k, (begin, end) in enumerate(zip(self.begin.tolist(), self.end.tolist(), strict=True)):
-            if end - begin >= least:
+            if end > begin:
                 result[k] = compute(self.values[begin:end])
         return result
 
@@ -110,10 +110,6 @@ def _predict(windows: Windows, ahead_s: Floats) -> Floats:
     return values + slopes * (ahead_s + windows.offset_s)
 
 
-def _mean(values: Floats) -> float:
-    return float(values.mean())
-
-
 RANGES: Final[Mapping[str, RangeFunction]] = {
     "rate": lambda w, _: _rate(w, counter=True, per_second=True),
     "increase": lambda w, _: _rate(w, counter=True, per_second=False),
@@ -124,7 +120,7 @@ RANGES: Final[Mapping[str, RangeFunction]] = {
     "predict_linear": _predict,
     "changes": lambda w, _: w.each(_changes),
     "resets": lambda w, _: w.each(lambda v: float((v[1:] < v[:-1]).sum())),
-    "avg_over_time": lambda w, _: w.each(_mean),
+    "avg_over_time": lambda w, _: w.each(lambda v: float(v.mean())),
     "min_over_time": lambda w, _: w.each(lambda v: float(np.fmin.reduce(v))),
     "max_over_time": lambda w, _: w.each(lambda v: float(np.fmax.reduce(v))),
     "sum_over_time": lambda w, _: w.each(lambda v: float(v.sum())),
@@ -141,13 +137,9 @@ RANGES: Final[Mapping[str, RangeFunction]] = {
 LEAST_POINTS: Final[Mapping[str, int]] = dict.fromkeys(
     ("rate", "increase", "delta", "irate", "idelta", "deriv", "predict_linear"), 2
 )
+#: The statistic of downsampled data that a function reads, if it is not the last value.
 WINDOW_ROWS: Final[Mapping[str, int]] = {"min_over_time": MINIMUM, "max_over_time": MAXIMUM, "avg_over_time": MEAN}
 KEEP_NAME: Final = frozenset({"last_over_time", "first_over_time"})
-
-
-def row_for(function: str) -> int:
-    """Return which statistic of downsampled data (MINIMUM, MAXIMUM, MEAN or LAST) the PromQL function should read."""
-    return WINDOW_ROWS.get(function, LAST)
 
 
 def _to_nearest(values: Floats, nearest: Floats) -> Floats:

@@ -1,6 +1,8 @@
 """A recursive-descent PromQL parser that also checks the types of operands and arguments."""
 
 import difflib
+from collections.abc import Callable
+from typing import TypeVar
 
 from orch_dashboard_panel.metric_names import plain
 from orch_dashboard_panel.promql.lexer import Token, seconds, tokens
@@ -25,7 +27,9 @@ from orch_dashboard_panel.promql.syntax import (
     Text,
     kind_of,
 )
-from orch_dashboard_panel.safe_regex import Pattern, PatternError
+from orch_dashboard_panel.safe_regex import PatternError, fully_matches
+
+T = TypeVar("T")
 
 DEPTH_LIMIT = 60
 _LEVELS: tuple[frozenset[str], ...] = (
@@ -41,10 +45,7 @@ _RESERVED = SET_OPERATORS | {"by", "without", "on", "ignoring", "group_left", "g
 
 def parse(query: str) -> Expression:
     """Parse a PromQL query into a type-checked syntax tree. Raises QueryError if it is invalid or unsupported."""
-    parser = _Parser(tokens(query))
-    expression = parser.expression()
-    parser.expect_end()
-    return expression
+    return _Parser(tokens(query)).query()
 
 
 class _Parser:
@@ -55,15 +56,20 @@ class _Parser:
 
     # ---- levels
 
-    def expression(self, level: int = 0) -> Expression:
+    def query(self) -> Expression:
+        expression = self._expression()
+        self._take_a("an operator or the end", "end")
+        return expression
+
+    def _expression(self, level: int = 0) -> Expression:
         if level == len(_LEVELS):
             return self._unary()
         self._enter()
-        left = self.expression(level + 1)
+        left = self._expression(level + 1)
         while self._peek().kind in ("operator", "name") and self._peek().text in _LEVELS[level]:
             operator = self._take()
             as_bool, matching = self._modifiers(operator)
-            left = _binary(operator, left, self.expression(level + 1), as_bool, matching)
+            left = _binary(operator, left, self._expression(level + 1), as_bool, matching)
         self._depth -= 1
         return left
 
@@ -107,7 +113,7 @@ class _Parser:
             return Text(self._take().position, token.text)
         if self._is("("):
             self._take()
-            inner = self.expression()
+            inner = self._expression()
             self._expect(")")
             return inner
         if self._is("{"):
@@ -129,41 +135,32 @@ class _Parser:
     def _selector(self, position: int, name: str | None) -> Selector:
         matchers = [] if name is None else [Matcher("__name__", "=", name)]
         if self._is("{"):
-            self._take()
-            while not self._is("}"):
-                matchers.append(self._matcher())
-                if not self._is(","):
-                    break
-                self._take()
-            self._expect("}")
+            matchers += self._list("{", self._matcher, "}")
         if sum(m.label == "__name__" and m.operator == "=" for m in matchers) > 1:
             raise QueryError("the metric is named twice", position)
-        if all(_matches_empty(matcher) for matcher in matchers):
+        if all(matcher.accepts("") for matcher in matchers):
             raise QueryError("this would select everything: name a metric or a label", position)
         return Selector(position, tuple(matchers))
 
     def _matcher(self) -> Matcher:
-        label = self._take()
-        if label.kind not in ("name", "text"):
-            raise QueryError(f"expected a label, not {label.text!r}", label.position)
-        operator = self._peek()
+        label, operator = self._take_a("a label", "name", "text"), self._peek()
         if label.kind == "text" and operator.text in (",", "}"):
             return Matcher("__name__", "=", label.text)  # {"orch.step.duration"}
         if operator.kind != "operator" or operator.text not in _MATCHERS:
             raise QueryError(f"expected =, !=, =~ or !~ after {label.text!r}, not {operator.text!r}", operator.position)
         self._take()
-        value = self._take()
-        if value.kind != "text":
-            raise QueryError(f"expected a text in quotes, not {value.text!r}", value.position)
+        value = self._take_a("a text in quotes", "text")
         if operator.text in ("=~", "!~"):
-            _check_pattern(value)
+            try:
+                fully_matches(value.text, "")
+            except PatternError as error:
+                message = f"{value.text!r} is not a valid regular expression: {error}"
+                raise QueryError(message, value.position) from error
         return Matcher(label.text if label.text == "__name__" else plain(label.text), operator.text, value.text)
 
     def _range(self, expression: Expression) -> Selector:
         bracket = self._take()
-        length = self._take()
-        if length.kind != "duration":
-            raise QueryError(f"expected a length of time such as 5m, not {length.text!r}", length.position)
+        length = self._take_a("a length of time such as 5m", "duration")
         if self._peek().text.startswith(":"):
             raise QueryError("subqueries are not supported: record the inner query as a rule", self._peek().position)
         self._expect("]")
@@ -178,9 +175,7 @@ class _Parser:
         sign = -1.0 if self._is("-") else 1.0
         if sign < 0:
             self._take()
-        length = self._take()
-        if length.kind != "duration":
-            raise QueryError(f"expected a length of time such as 5m, not {length.text!r}", length.position)
+        length = self._take_a("a length of time such as 5m", "duration")
         if not isinstance(expression, Selector):
             raise QueryError("offset must follow a selector directly", word.position)
         return Selector(expression.position, expression.matchers, expression.range_s, sign * seconds(length.text))
@@ -192,7 +187,7 @@ class _Parser:
             near = difflib.get_close_matches(name.text, [*FUNCTIONS, *AGGREGATIONS], n=1)
             guess = f"; did you mean {near[0]}?" if near else ""
             raise QueryError(f"there is no function {name.text!r} here{guess}", name.position)
-        arguments = self._arguments()
+        arguments = self._list("(", self._expression, ")")
         kinds, _ = FUNCTIONS[name.text]
         if len(arguments) == len(kinds) - 1 and name.text in OPTIONAL:
             arguments.append(OPTIONAL[name.text])
@@ -204,7 +199,7 @@ class _Parser:
 
     def _aggregation(self, name: Token) -> Aggregation:
         labels, without = self._grouping()
-        arguments = self._arguments()
+        arguments = self._list("(", self._expression, ")")
         if labels is None:
             labels, without = self._grouping()
         wanted = 2 if name.text in WITH_PARAMETER else 1
@@ -221,17 +216,6 @@ class _Parser:
             return None, False
         word = self._take().text
         return self._labels_behind(word), word == "without"
-
-    def _arguments(self) -> list[Expression]:
-        self._expect("(")
-        found: list[Expression] = []
-        while not self._is(")"):
-            found.append(self.expression())
-            if not self._is(","):
-                break
-            self._take()
-        self._expect(")")
-        return found
 
     def _modifiers(self, operator: Token) -> tuple[bool, Matching]:
         as_bool = self._is_word("bool")
@@ -252,25 +236,28 @@ class _Parser:
         return as_bool, Matching(on, labels, group.text.removeprefix("group_"), include)
 
     def _labels_behind(self, word: str) -> tuple[str, ...]:
-        self._expect("(")
-        labels = []
-        while not self._is(")"):
-            label = self._take()
-            if label.kind not in ("name", "text"):
-                raise QueryError(f"expected a label after {word}, not {label.text!r}", label.position)
-            labels.append(plain(label.text))
-            if not self._is(","):
-                break
-            self._take()
-        self._expect(")")
-        return tuple(labels)
+        labels = self._list("(", lambda: self._take_a(f"a label after {word}", "name", "text"), ")")
+        return tuple(plain(label.text) for label in labels)
 
     # ---- tokens
 
-    def expect_end(self) -> None:
-        token = self._peek()
-        if token.kind != "end":
-            raise QueryError(f"expected an operator or the end, not {token.text!r}", token.position)
+    def _list(self, opening: str, parse_item: Callable[[], T], closing: str) -> list[T]:
+        """Parse items between two brackets. Commas separate them, and one may follow the last."""
+        self._expect(opening)
+        items = []
+        while not self._is(closing):
+            items.append(parse_item())
+            if not self._is(","):
+                break
+            self._take()
+        self._expect(closing)
+        return items
+
+    def _take_a(self, description: str, *kinds: str) -> Token:
+        token = self._take()
+        if token.kind not in kinds:
+            raise QueryError(f"expected {description}, not {token.text!r}", token.position)
+        return token
 
     def _peek(self) -> Token:
         return self._tokens[self._next]
@@ -318,26 +305,6 @@ def _check_kind(function: str, argument: Expression, wanted: Kind) -> None:
         return
     hint = ": write x[5m]" if wanted is Kind.RANGE and kind is Kind.VECTOR else ""
     raise QueryError(f"{function} needs {wanted.one} here, not {kind.one}{hint}", argument.position)
-
-
-def _check_pattern(value: Token) -> None:
-    try:
-        Pattern(value.text)
-    except PatternError as error:
-        raise QueryError(f"{value.text!r} is not a valid regular expression: {error}", value.position) from error
-
-
-def _matches_empty(matcher: Matcher) -> bool:
-    """Return True if the matcher accepts the empty string, and thus a series that lacks the label."""
-    match matcher.operator:
-        case "=":
-            return matcher.value == ""
-        case "!=":
-            return matcher.value != ""
-        case "=~":
-            return Pattern(matcher.value).matches("")
-        case _:
-            return not Pattern(matcher.value).matches("")
 
 
 def _number(text: str) -> float:

@@ -1,8 +1,11 @@
 """The nodes of a PromQL syntax tree. Each has its position in the query, for error messages."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TypeAlias
+
+from orch_dashboard_panel.safe_regex import fully_matches
 
 
 class QueryError(ValueError):
@@ -28,9 +31,21 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Matcher:
-    label: str  # "__name__", or a label in its Prometheus form
+    """A condition on one label of a series or of an alert. A missing label counts as the empty string."""
+
+    label: str  # "__name__", "alertname", or a label in its Prometheus form
     operator: str  # = != =~ !~
     value: str
+
+    def accepts(self, value: str) -> bool:
+        is_hit = fully_matches(self.value, value) if "~" in self.operator else value == self.value
+        return is_hit != self.operator.startswith("!")
+
+    def matches(self, labels: Mapping[str, str]) -> bool:
+        return self.accepts(labels.get(self.label, ""))
+
+    def __str__(self) -> str:
+        return f'{self.label}{self.operator}"{self.value}"'
 
 
 @dataclass(frozen=True, slots=True)

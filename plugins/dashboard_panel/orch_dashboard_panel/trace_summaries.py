@@ -1,0 +1,87 @@
+"""Summaries that are each built from the spans of one trace.
+
+A recovery has its cause and the duration of each part. A checkpoint has its step, copy time, write time and outcome.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+from orch_dashboard_panel.store import Span
+
+CHECKPOINT, COPY, WRITE = "checkpoint", "copy", "write"
+RECOVERY, DEATH, VIEW = "recovery", "death", "view"
+PARTS: Final = ("detect", "agree", "reform", "redo")
+
+
+def incidents(spans: Iterable[Span]) -> list[dict[str, Any]]:
+    """Return one summary per trace that contains a recovery, newest first.
+
+    Every surviving worker reports its own recovery span, and the longest is used.
+    """
+    return _summaries(spans, RECOVERY, _incident)
+
+
+def checkpoints(spans: Iterable[Span]) -> list[dict[str, Any]]:
+    """Return one row per checkpoint found in `spans`, newest first. Durations are the maximum over all members."""
+    return _summaries((span for span in spans if span.name in (CHECKPOINT, COPY, WRITE)), CHECKPOINT, _checkpoint)
+
+
+def _summaries(
+    spans: Iterable[Span], name: str, summarize: Callable[[str, list[Span]], dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Summarize each trace that has a span called `name`, newest first."""
+    traces: defaultdict[str, list[Span]] = defaultdict(list)
+    for span in spans:
+        traces[span.trace].append(span)
+    found = [summarize(trace, own) for trace, own in traces.items() if any(span.name == name for span in own)]
+    return sorted(found, key=lambda summary: -summary["start_s"])
+
+
+def _incident(trace: str, spans: list[Span]) -> dict[str, Any]:
+    whole = max((span for span in spans if span.name == RECOVERY), key=lambda span: span.end_s - span.start_s)
+    own = [s for s in spans if s.name in PARTS and (s.parent == whole.id or s.resource == whole.resource)]
+    parts = {name: _lasted(own or spans, name) for name in PARTS}
+    return {
+        "trace": trace,
+        "start_s": whole.start_s,
+        "end_s": whole.end_s,
+        "duration_s": whole.end_s - whole.start_s,
+        "lost": sorted(
+            {str(s.attributes["orch.worker"]) for s in spans if s.name == DEATH and "orch.worker" in s.attributes}
+        ),
+        "reason": next((str(s.attributes.get("orch.reason", "")) for s in spans if s.name == VIEW), ""),
+        "told_by": whole.resource.get("orch.worker", ""),
+        "attributes": dict(whole.attributes),
+        "parts": parts,
+        "spans": len(spans),
+    }
+
+
+def _lasted(spans: Iterable[Span], name: str) -> dict[str, float] | None:
+    named = [span for span in spans if span.name == name]
+    if not named:
+        return None
+    longest = max(named, key=lambda span: span.end_s - span.start_s)
+    return {"start_s": longest.start_s, "end_s": longest.end_s, "duration_s": longest.end_s - longest.start_s}
+
+
+def _checkpoint(trace: str, spans: list[Span]) -> dict[str, Any]:
+    members = [span for span in spans if span.name == CHECKPOINT]
+    size = next((span.attributes["orch.bytes"] for span in members if "orch.bytes" in span.attributes), None)
+    return {
+        "trace": trace,
+        "name": members[0].attributes.get("orch.checkpoint", ""),
+        "step": members[0].attributes.get("orch.step"),
+        "start_s": min(span.start_s for span in members),
+        "end_s": max(span.end_s for span in members),
+        "bytes": size,  # None unless the checkpoint is complete
+        "reasons": sorted({str(s.attributes["orch.reason"]) for s in members if "orch.reason" in s.attributes}),
+        "copy_s": _longest(spans, COPY),
+        "write_s": _longest(spans, WRITE),
+        "members": len(members),
+    }
+
+
+def _longest(spans: Iterable[Span], name: str) -> float | None:
+    return max((span.end_s - span.start_s for span in spans if span.name == name), default=None)
