@@ -108,7 +108,7 @@ upgrades: $(STAMP) ## Write checkpoints with older versions of torch (5 GB each)
 		done && \
 		$(PY) .ci/upgrades.py $(ARGS) $$scratch/*.whl
 
-platforms: $(STAMP) ## Train under other Pythons, in containers and on old kernels: docs/reference/platforms.md
+platforms: $(STAMP) ## Train under other Pythons, in containers and on old kernels: docs/contributors/test-reports.md
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		for dist in $(DEFAULT); do \
 			$(PY) -m build --wheel --no-isolation --outdir $$scratch $$dist >/dev/null || exit 1; \

@@ -24,7 +24,7 @@ TREE = Path(__file__).parents[1]
 PAGE = TREE / "docs/guide/writing-a-sync-plugin.md"
 FOLDERS = (".", "docs/**", "plugins/*", "examples/*", "benchmarks")
 PAGES = [page for folder in FOLDERS for page in TREE.glob(f"{folder}/*.md")]
-SOURCES = ("orch_core/**/*.py", "plugins/*/orch_*/**/*.py")
+SOURCES = ("orch_core/**/*.py", "plugins/*/orch_*/**/*.py", "plugins/*/tests/*.py", "tests/**/*.py")
 
 
 MANUAL = [TREE / "README.md", *sorted(TREE.glob("docs/**/*.md"))]
@@ -37,7 +37,6 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "orch agent": "it needs a second host; tests/integration has some",
     "orch attach": "it needs a job on other hosts; plugins/launch_ssh tests it",
     "orch run --on": "it needs other hosts; the tests of plugins/launch_* have some",
-    "orch has no part in it": "it needs a framework and its data; plugins/integration_* test such scripts",
     "any worker may die": "it needs a framework and its data; plugins/integration_* test such scripts",
     "--per-worker-batches": "it needs a framework; plugins/integration_* compare such jobs with torchrun",
     "srun": "it needs SLURM",
@@ -134,9 +133,21 @@ def test_every_page_that_a_file_cites_exists() -> None:
         assert not heading or heading in headings(TREE / page), f"{page}#{heading}"
 
 
+def test_the_index_lists_every_page() -> None:
+    index = TREE / "docs/README.md"
+    listed = {index.parent / target for target in re.findall(r"\]\(([^)#]+)", index.read_text())}
+    assert set(TREE.glob("docs/*/**/*.md")) - listed == set()
+
+
+def test_the_guide_can_be_read_in_half_an_hour() -> None:
+    words_per_minute = 200
+    assert sum(len(page.read_text().split()) for page in TREE.glob("docs/guide/*.md")) <= 30 * words_per_minute
+
+
 def headings(page: Path) -> set[str]:
     """As links name them: lower case, without punctuation, with dashes for spaces."""
-    found = re.findall(r"^#+ (.*)$", page.read_text(), re.MULTILINE)
+    prose = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)  # comments are no headings
+    found = re.findall(r"^#+ (.*)$", prose, re.MULTILINE)
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in found}
 
 
@@ -235,9 +246,8 @@ def test_every_command_runs(block: Commands, tmp_path: Path) -> None:
 
 LOOPS = [
     block
-    for block in re.findall(
-        r"^```python\n(.*?)^```$", (TREE / "docs/reference/training-api.md").read_text(), re.M | re.S
-    )
+    for page in ("docs/guide/training-scripts.md", "docs/reference/training-api.md")
+    for block in re.findall(r"^```python\n(.*?)^```$", (TREE / page).read_text(), re.M | re.S)
     if "loss.backward()" in block
 ]
 BEFORE_LOOPS = """

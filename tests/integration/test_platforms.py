@@ -1,4 +1,4 @@
-"""Jobs in containers and on kernels that differ from a developer's machine: docs/reference/platforms.md lists them.
+"""Jobs in containers and on kernels unlike a developer's machine: see docs/contributors/test-reports.md#platforms.
 
 `make platforms` runs all of them, and `make test` those two that have most of the differences at once. In each job a
 worker dies, so that one is also started while the others train.
