@@ -1,0 +1,36 @@
+"""Names that have moved to other distributions stay importable from `orch_core`."""
+
+import importlib
+import sys
+
+import pytest
+
+import orch_core
+from orch_core.forwarding import FORWARDED
+
+MODULES = [name for name in FORWARDED if name.count(".") > 1]
+
+
+@pytest.mark.parametrize("name", MODULES)
+def test_a_forwarded_module_is_the_module_itself(name):
+    assert importlib.import_module(name) is importlib.import_module(FORWARDED[name])
+
+
+@pytest.mark.parametrize("name", [name for name in FORWARDED if name not in MODULES])
+def test_a_forwarded_name_is_the_object_itself(name):
+    attribute = name.removeprefix("orch_core.")
+    assert getattr(orch_core, attribute) is getattr(importlib.import_module(FORWARDED[name]), attribute)
+
+
+def test_other_names_are_missing_as_usual():
+    assert not hasattr(orch_core, "unknown")
+    with pytest.raises(ModuleNotFoundError, match=r"No module named 'orch_core\.testing\.unknown'"):
+        importlib.import_module("orch_core.testing.unknown")
+
+
+def test_a_missing_distribution_is_reported_with_the_command_that_installs_it(monkeypatch):
+    for name in [name for name in sys.modules if name.startswith(("orch_testing", "orch_core.testing."))]:
+        monkeypatch.delitem(sys.modules, name)
+    monkeypatch.setattr(sys, "path", [folder for folder in sys.path if not folder.endswith("plugins/testing")])
+    with pytest.raises(ModuleNotFoundError, match=r"orch_testing is not installed: run pip install .*\[testing\]"):
+        importlib.import_module("orch_core.testing.sync")
