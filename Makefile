@@ -12,7 +12,7 @@ K8S     := $(VENV)/kubernetes
 STAMP   := $(VENV)/.installed
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
-DEFAULT := . plugins/runtime plugins/adapters plugins/testing plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/jobs plugins/sync_allreduce plugins/torchrun
+DEFAULT := . plugins/runtime plugins/adapters plugins/streams plugins/testing plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/jobs plugins/sync_allreduce plugins/torchrun
 WATCH   := plugins/dashboard_panel plugins/telemetry_otlp
 CHAOS   := $(addprefix tests/,chaos protocol integration ordinary examples sharded) plugins/check plugins/checkpoint_obstore plugins/demo
 PIP     := $(PY) -m pip --disable-pip-version-check --no-input
@@ -64,7 +64,7 @@ check: $(STAMP) ## Lint, format, types, import rules, dependencies, generated co
 	@for dist in $(DISTS); do \
 		name=$$(sed -n '/^\[project\]/,/^$$/s/^name = "\(.*\)"/\1/p' $$dist/pyproject.toml | tr - _); \
 		echo "deptry $$dist ($$name)"; (cd $$dist && "$(CURDIR)/$(BIN)/deptry" $$name --no-ansi \
-			--known-first-party $$name --per-rule-ignores 'DEP001=train,DEP002=pluggy|torch|websockets|lightning|orch-adapters|orch-runtime|orch-testing,DEP004=pytest') || exit 1; \
+			--known-first-party $$name --per-rule-ignores 'DEP001=train,DEP002=pluggy|torch|websockets|lightning|orch-adapters|orch-runtime|orch-streams|orch-testing,DEP004=pytest') || exit 1; \
 	done
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && $(call generate,$$scratch) && \
 		for made in $$(cd $$scratch && find . -type f); do \

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import unquote, urlsplit
 
 CORE = "orch-core"
-PARTS = ("runtime", "testing")  # the extras whose plugins orch-core requires anyway
+PARTS = ("runtime", "streams", "testing")  # the extras whose plugins orch-core requires anyway
 _COMMANDS = "run attach status scale drain evict stop logs checkpoint dashboard alerts coordinator agent worker doctor"
 #: The extra that installs a plugin, by the plugin's kind and name.
 EXTRAS: Mapping[tuple[str, str], str] = {
@@ -27,6 +27,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("checkpoint", "s3"): "checkpoint-obstore",
     ("checkpoint", "gs"): "checkpoint-obstore",
     ("checkpoint", "az"): "checkpoint-obstore",
+    ("loader", "streams"): "streams",
     ("telemetry", "otlp"): "otlp",
     ("dashboard", "panel"): "dashboard",
     ("launch", "k8s"): "kubernetes",

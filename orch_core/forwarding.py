@@ -14,8 +14,8 @@ from typing import Any
 FORWARDED = {
     "orch_core.init": "orch_runtime.worker.run",
     "orch_core.Run": "orch_runtime.worker.run",
-    "orch_core.mixed": "orch_runtime.worker.run",
-    "orch_core.shuffled": "orch_runtime.worker.run",
+    "orch_core.mixed": "orch_streams.mixing",
+    "orch_core.shuffled": "orch_streams.shuffling",
     "orch_core.testing.checkpoint": "orch_testing.checkpoint",
     "orch_core.testing.consensus": "orch_testing.consensus",
     "orch_core.testing.fake_device": "orch_testing.fake_device",

@@ -157,6 +157,24 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 
 
 @hookspec(firstresult=True)
+def orch_make_loader(dataset: Any, options: Mapping[str, Any], steps: Any, prepared: Any) -> object | None:
+    """Create the loader for a kind of data set (group ``orch.loader``).
+
+    Called in each worker for every data set that the script gives to its run, in all installed plugins until one
+    accepts it; orch's own come last. The types involved are internal, and may change in any release.
+
+    Args:
+        dataset: The script's data set.
+        options: `batch_size`, `seed`, `device`, and the script's other DataLoader arguments.
+        steps: The runtime's `StepDriver`, which has the job's position.
+        prepared: The runtime's `Prepared`, which has the script's models.
+
+    Returns:
+        The runtime's `Loader`, or None if the plugin does not read this kind of data set.
+    """
+
+
+@hookspec(firstresult=True)
 def orch_make_command(name: str) -> "click.Command | None":
     """Create the click command for `orch NAME` (group ``orch.command``).
 

@@ -46,6 +46,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "integration": "orch_integrate",
     "command": "orch_make_command",
     "panel": "orch_make_panel",
+    "loader": "orch_make_loader",
 }
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
@@ -161,6 +162,14 @@ class Plugins:
 
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
+
+    def make_loader(self, dataset: Any, options: Mapping[str, Any], steps: Any, prepared: Any) -> Any:
+        """Return the loader of the first plugin that reads `dataset`, or None. orch's own plugins are asked last."""
+        arguments = {"dataset": dataset, "options": options, "steps": steps, "prepared": prepared}
+        for _, name in sorted((("loader", entry.name) in EXTRAS, entry.name) for entry in self._found["loader"]):
+            if (created := self._call("loader", name, "orch_make_loader", **arguments)) is not None:
+                return created
+        return None
 
     def make_command(self, name: str) -> "click.Command":
         """Return the command that a plugin adds as `orch NAME`. Raises PluginError."""

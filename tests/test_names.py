@@ -19,7 +19,7 @@ SCHEMES = {
     "integration_transformers": ("accelerate", "transformers"),
     "launch_kubernetes": ("kubernetes", "k8s"),
 }
-PARTS = ("adapters", "runtime", "testing")  # orch-core requires them, and they have no kind
+PARTS = ("adapters", "runtime", "streams", "testing")  # orch-core requires them, and their names have no kind
 PLUGINS = sorted(path.parent for path in (Path(__file__).parents[1] / "plugins").glob("*/pyproject.toml"))
 
 

@@ -86,6 +86,20 @@ def scan(site: Path, core_version: str = "0.1.0") -> Plugins:
     return Plugins(found, core_version)
 
 
+def test_loader_plugins_are_asked_in_turn_and_orchs_own_last(install: Install, site: Path) -> None:
+    source = """
+        from orch_core.hookspecs import hookimpl
+
+        @hookimpl
+        def orch_make_loader(dataset):
+            return __name__ if dataset in {} else None
+    """
+    install("orch-streams", "t_own_loader", source.format("(1, 2)"), name="streams", kind="loader")
+    install("orch-loader-video", "t_other_loader", source.format("(1,)"), name="video", kind="loader")
+    found = scan(site)
+    assert [found.make_loader(one, {}, None, None) for one in (1, 2, 3)] == ["t_other_loader", "t_own_loader", None]
+
+
 def test_what_is_installed_is_listed_without_importing_it(install: Install, site: Path) -> None:
     install("orch-sync-broken", "t_listed", "raise RuntimeError('imported')", name="broken")
     [row] = scan(site).available()

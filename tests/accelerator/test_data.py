@@ -10,7 +10,7 @@ from torch.nn.utils.rnn import pack_sequence
 from torch.utils.data import TensorDataset
 
 from orch_core.contracts.ids import Shard
-from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 
 
 class Encoding(collections.UserDict):
@@ -38,7 +38,7 @@ COLLATES = {
 
 @pytest.mark.parametrize("kind", COLLATES)
 def test_what_holds_tensors_keeps_its_kind(device, kind):
-    loader = Loader(
+    loader = IndexedLoader(
         TensorDataset(torch.arange(6).view(3, 2)), 3, seed=7, device=device, collate_fn=COLLATES[kind], shuffle=False
     )
     loader.begin(0)

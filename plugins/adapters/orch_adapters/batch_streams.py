@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_runtime.api.training import plain_loader_of
+from orch_streams.api import plain_loader_of
 
 
 def as_data_loader(loader: Any, ranks: int) -> Any:

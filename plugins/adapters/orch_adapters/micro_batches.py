@@ -15,11 +15,10 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
     Generators,
-    Loader,
+    IndexedLoader,
     ReadingOrder,
     Session,
     ShardSamples,
-    StreamLoader,
     checksum,
     cut,
     data_checksum,
@@ -27,6 +26,7 @@ from orch_runtime.api.training import (
     seed_of,
     seed_sample,
 )
+from orch_streams.api import StreamLoader
 
 _SEEDS_BY_RANK = ("seed_worker", "pl_worker_init_function")  # of transformers and Lightning; orch seeds by sample
 
@@ -79,7 +79,7 @@ class MicroBatches:
         return moved(self._collate(own), self._session.device, pin=False)
 
 
-class IndexedMicroBatches(MicroBatches, Loader):
+class IndexedMicroBatches(MicroBatches, IndexedLoader):
     """Micro-batches of a map-style data set, or of an iterable with a length."""
 
     def __init__(self, session: Session, dataset: Any, order: EpochOrder, limit: int | None, **options: Any) -> None:
@@ -173,13 +173,14 @@ class StreamMicroBatches(MicroBatches, StreamLoader):
             dataset,
             size * accumulation * (ranks or 1),
             steps=session.steps,
-            has_batch_norm=session.loops._has_batch_norm,
+            prepared=session.prepared,
             seed=session.seed,
             device=session.device,
             **options | ({"collate_fn": list} if self._collates_later else {}),
         )
-        if self._collates_later:
-            self._moved = lambda samples: samples  # type: ignore[assignment]
+
+    def _moved(self, loaded: Any) -> Any:
+        return loaded if self._collates_later else super()._moved(loaded)
 
     @property
     def micro_batches(self) -> int:

@@ -11,7 +11,7 @@ from torch.utils.data import Dataset, Subset, TensorDataset, get_worker_info
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.protocol.sharding.sample_order import epoch_order
-from orch_runtime.worker.data.loader import Loader, draws_nothing
+from orch_runtime.worker.data.indexed_loader import IndexedLoader, draws_nothing
 from orch_runtime.worker.data.loader_process import LoaderDied
 from orch_runtime.worker.seeds import Generators, seed_all
 
@@ -52,7 +52,7 @@ def loader():
     made = []
 
     def make(dataset, batch_size=6, **options):
-        made.append(Loader(dataset, batch_size, seed=7, device=torch.device("cpu"), **options))
+        made.append(IndexedLoader(dataset, batch_size, seed=7, device=torch.device("cpu"), **options))
         return made[-1]
 
     yield make
@@ -63,7 +63,7 @@ def loader():
 def task(loader, step, shard):
     """Return a shard's task in a step, for a loop that began at step 0."""
     epoch, batch = divmod(step, loader.sampling.count())
-    if loader._order is None or loader.epoch != epoch:
+    if not hasattr(loader, "order") or loader.epoch != epoch:
         loader.begin(epoch)
     return loader.task(batch * loader.order.usual, 3, Shard(shard))
 
@@ -205,6 +205,6 @@ def test_sys_streams_are_not_printed_twice(loader, capfd):
 
 def test_a_sampler_may_give_tensors_of_one_number():
     x = torch.arange(18.0).view(6, 3)
-    loader = Loader(TensorDataset(x), 2, seed=7, device=torch.device("cpu"), sampler=torch.tensor([[4], [1]]))
+    loader = IndexedLoader(TensorDataset(x), 2, seed=7, device=torch.device("cpu"), sampler=torch.tensor([[4], [1]]))
     loader.begin(0)
     assert torch.equal(loader.load(loader.task(0, 1, Shard(0)))[0], x[[4, 1]])

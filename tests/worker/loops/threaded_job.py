@@ -361,8 +361,9 @@ def alone(strategy=None, script=script, happened=lambda what, run: None, **spec)
 
 @pytest.fixture(scope="module", autouse=True)
 def strategy():
-    """A process loads it in its one script thread; here several would at once."""
+    """A process loads its plugins in its one script thread; here several would at once."""
     plugins.installed().load("sync", JobSpec(JobName("test")).sync)
+    plugins.installed().load("loader", "streams")
 
 
 @pytest.fixture(scope="module")

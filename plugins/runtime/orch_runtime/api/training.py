@@ -1,22 +1,29 @@
 """The loops, loaders and state of a worker, for framework adapters and other kinds of loaders."""
 
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
-from orch_runtime.protocol.sharding.sample_order import cut
+from orch_runtime.local import local_ranks
+from orch_runtime.local.own_code import is_orch_module
+from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
 from orch_runtime.worker import accelerator
+from orch_runtime.worker.data import loader_process
+from orch_runtime.worker.data.checksums import sample_checksum
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader, data_checksum, moved
-from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder, checksum
+from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.internals import frame_variables, loop_body, split_by_rank
 from orch_runtime.worker.internals.frame_variables import readers
 from orch_runtime.worker.internals.torch_private import has_used_compile
+from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 from orch_runtime.worker.loops.iterables import Batch
 from orch_runtime.worker.loops.loader_loop import IterationStage, LoaderLoop, _Iteration
 from orch_runtime.worker.run import Run, current
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of, seed_sample
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.state.carried_values import Carried, decode, encode
+from orch_runtime.worker.state.history import PLENTY, Lane, Mark, Progress, Spread
 from orch_runtime.worker.state.loop_variables import LoopVariables
 from orch_runtime.worker.state.packing import Packer, copied
 from orch_runtime.worker.state.prepared import NamedBuffer, Prepared
-from orch_runtime.worker.streams.library_workarounds import plain_loader_of
-from orch_runtime.worker.streams.stream_loader import StreamLoader
+from orch_runtime.worker.step.step_driver import StepDriver

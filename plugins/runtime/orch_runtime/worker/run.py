@@ -13,13 +13,9 @@ from orch_runtime.worker.loops.training_loader import TrainingLoader
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.settings import read_settings
 from orch_runtime.worker.state.carried_values import Carried
-from orch_runtime.worker.streams.mixing import mixed
-from orch_runtime.worker.streams.shuffling import shuffled
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
-
-__all__ = ["Run", "attach", "init", "mixed", "shuffled"]
 
 Item = TypeVar("Item")
 T = TypeVar("T")

@@ -159,7 +159,7 @@ def _trim(formatted: traceback.TracebackException, seen: set[int]) -> None:
 
 
 def _ours(filename: str) -> bool:
-    return is_orch_file(filename) or filename in _RUNPY
+    return is_orch_file(filename) or filename in _RUNPY or "/pluggy/" in filename  # which calls orch_make_loader
 
 
 def _kind(error: BaseException) -> str:

@@ -1,217 +1,106 @@
-"""Loading of a shard's samples from a map-style data set, with the same result on any worker.
+"""The interface through which the loops read any kind of data, and the handling of collated batches.
 
-With ``num_workers=0`` the script's process loads. Otherwise the processes of
-:mod:`orch_runtime.worker.data.loader_pool` prefetch the shards that are assigned to this worker. Every sample is loaded
-under its own seed, and loading leaves the script's generators unchanged.
+The runtime's own loader reads map-style data sets. Plugins add others with the hook ``orch_make_loader``.
 """
 
 import copy
 import zlib
-from collections.abc import Callable, Mapping, MutableMapping, Sequence
-from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from typing import Any
 
-import numpy as np
 import torch
-from torch.utils.data import Subset, TensorDataset, default_collate
 
-from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
-from orch_runtime.protocol.sharding.sample_order import check_batch, cut
-from orch_runtime.worker.data.loader_pool import LoaderPool
-from orch_runtime.worker.data.samples import Samples, ShardSamples
-from orch_runtime.worker.data.sampling import ReadingOrder, Sampling, checksum
-from orch_runtime.worker.internals import split_by_rank
-from orch_runtime.worker.seeds import Generators, seed_of
-from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.streams.stream_loader import StreamLoader
-
-CHECKSUM_ELEMENTS = 256  # the most elements of each tensor that the data checksum covers
-AHEAD = 2  # tasks per loader process that are in progress, or done and not yet used
+from orch_runtime.worker.data.checksums import CHECKSUM_ELEMENTS
+from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.data.sampling import BatchOrder
+from orch_runtime.worker.sharded.slicing import UNSLICED
 
 
-class Loader:
-    """The loader for one loop over a map-style data set: its sample order and its loader processes."""
+class Loader(ABC):
+    """The source of samples for a script's loop over one data set. A shard's samples must be equal on every worker.
 
-    is_far = False  # random access: seeking to any batch is immediate
+    A batch is identified by its `start`: the number of samples that the loop has read before it.
+    """
+
+    order: BatchOrder  # set by begin()
     slice = UNSLICED  # the part of each shard that this process loads
+    ahead = 0  # the number of shards to name in expect()
+    data_checksum = 0  # of the last load, for the members to compare; 0 if there is none
+    is_foreseeable = True  # each epoch's order depends only on the job's seed and the epoch
+    keeps_position = False  # in `History.stream`, so a joiner can begin in mid-epoch although batches were skipped
 
-    def __init__(
-        self,
-        dataset: Any,
-        batch_size: int,
-        *,
-        seed: int,
-        device: torch.device,
-        collate_fn: Callable[[list[Any]], Any] | None = None,
-        num_workers: int = 0,
-        pin_memory: bool = False,
-        persistent_workers: bool = False,
-        worker_init_fn: Callable[[int], None] | None = None,
-        shuffle: bool | None = None,
-        drop_last: bool = False,
-        sampler: Any = None,
-        batch_sampler: Any = None,
-    ) -> None:
-        self.dataset = dataset
-        length, subset = samples_in(dataset), subset_of(dataset)
-        sampling = Sampling(length, batch_size, shuffle is None or shuffle, drop_last, sampler, batch_sampler, subset)
-        sampling.check()
-        self.sampling = sampling.unbatched
-        if batch_sampler is None:
-            check_batch(length, batch_size, drop_last=drop_last and sampler is None)
-        check_processes(num_workers)
-        self._seed = seed
-        self._device = device
+    def __init__(self, dataset: Any, seed: int, device: torch.device, num_workers: int, pin_memory: bool) -> None:
+        if type(num_workers) is not int or num_workers < 0:
+            raise ConfigurationError(f"num_workers is {num_workers!r}: it is a number of processes, 0 for none")
+        self.dataset, self._seed, self._device = dataset, seed, device
         self._pin = pin_memory and torch.cuda.is_available()
-        self._samples = Samples(dataset, collate_fn or default_collate, seed, num_workers, worker_init_fn)
-        self._quiet = draws_nothing(dataset) and collate_fn is None
-        self._fast = type(dataset) is TensorDataset and collate_fn is None and _is_plain(dataset)
-        self._persists = persistent_workers
-        self._pool = LoaderPool(self._samples, num_workers) if num_workers else None
-        self._versions = _versions(dataset)
-        self.data_checksum = (
-            0  # data checksum of the last load; 0 for plain tensors, which `reads_the_same_as` compares
-        )
-        self.epoch = 0
-        self._order: ReadingOrder | None = None
 
+    @abstractmethod
     def __len__(self) -> int:
-        """Return the number of batches in a whole epoch, even if an earlier run has read part of this epoch."""
-        return self.sampling.count() if self._order is None else len(self._order)
-
-    def begin(self, epoch: int, turn: int = 0, before: "Loader | StreamLoader | None" = None) -> None:
-        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop.
-
-        With `persistent_workers`, this loader takes over the processes of `before` if they load the same data.
-        """
-        if before is not None and before is not self:
-            if self._persists and isinstance(before, Loader) and self._samples.same_as(before._samples):
-                self._pool, before._pool = before._pool, self._pool
-            before.close()
-        self.epoch, self._order, self.slice = epoch, self.order_of(epoch, turn), UNSLICED
-
-    def widen(self, slice_: Slice) -> None:
-        """Regroup the loop's samples into batches of nearly equal size, in which each slice has at most a usual batch.
-
-        Equal sizes avoid a short last batch, in which some slices would be empty.
-        """
-        samples, size = len(self.order.samples), self.order.usual * slice_.of
-        count = -(-samples // size)
-        starts = [samples * number // count for number in range(count + 1)]
-        self.slice, self._order = slice_, replace(self.order, starts=starts)
-
-    def order_of(self, epoch: int, turn: int) -> ReadingOrder:
-        """Return the sample order for loop number `turn` of an epoch. If shuffled, each loop has a different order."""
-        return self.sampling.order(seed_of("turn", self._seed, turn) if turn else self._seed, epoch)
+        """Return the number of batches in a whole epoch. Raises TypeError if it is unknown."""
 
     @property
-    def is_foreseeable(self) -> bool:
-        return self.sampling.is_foreseeable
+    @abstractmethod
+    def length(self) -> int:
+        """The number of samples in the current loop, or 0 if it is unknown."""
 
-    def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
-        """Return whether `other` appears to read the same samples, without loading any.
+    @abstractmethod
+    def begin(self, epoch: int, turn: int = 0, before: "Loader | None" = None) -> None:
+        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop."""
 
-        Internal changes to a data set of the script's own class are not detected.
-        """
-        if not isinstance(other, Loader) or self.sampling != other.sampling:
-            return False
-        old, new = other.dataset, self.dataset
-        if type(old) is not TensorDataset or type(new) is not TensorDataset:
-            return old is new
-        if other._versions != _versions(old):
-            return False  # modified since `other` was created
-        pairs = zip(old.tensors, new.tensors, strict=False)
-        return len(old.tensors) == len(new.tensors) and all(one is two or torch.equal(one, two) for one, two in pairs)
+    @abstractmethod
+    def reads_the_same_as(self, other: "Loader") -> bool:
+        """Return whether `other` appears to read the same samples, without loading any."""
 
-    @property
-    def order(self) -> ReadingOrder:
-        assert self._order is not None
-        return self._order
-
+    @abstractmethod
     def cuts(self, start: int, shards: int) -> tuple[int, ...]:
         """Return the `shards` + 1 shard boundaries, as offsets within the batch that begins at `start`."""
-        return cut(len(self.order.batch(start)), shards, self.order.usual)
 
+    @abstractmethod
     def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
-        cuts, number = self.cuts(start, shards), self.order.number(start)
-        samples = self.order.samples[start + cuts[shard] : start + cuts[shard + 1]]
-        listed = samples.tolist() if isinstance(samples, np.ndarray) else samples
-        return ShardSamples(self.epoch, number, shard, listed, start, slice=self.slice)
+        """Return which samples make up one shard of the batch at `start`."""
 
-    def whole(self, start: int) -> Sequence[Any]:
-        """Return the data set indices of the whole batch that begins at `start`."""
-        return self.task(start, 1, Shard(0)).samples
-
+    @abstractmethod
     def load(self, task: ShardSamples) -> Any:
-        """Return a shard's collated samples on the device, and record their data checksum."""
-        if self._pool is not None:
-            loaded = self._pool.take(task)
-        elif self._fast:
-            own = task.own
-            is_plain = type(own[0]) is int  # numpy converts ints in half the time
-            index = torch.from_numpy(np.array(own)) if is_plain else torch.tensor(own, device="cpu")
-            loaded = [tensor[index] for tensor in self.dataset.tensors]
-        elif self._quiet:
-            loaded = self._samples.load(task, seeded=False)
-        else:
-            generators = Generators.now()
-            try:
-                loaded = self._samples.load(task)
-            finally:
-                generators.put_back()
-        self.data_checksum = 0 if self._fast else data_checksum(loaded)
-        return moved(loaded, self._device, pin=self._pin)
+        """Return a shard's collated samples on the device."""
 
-    def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
-        """Load a shard of an earlier batch again, and return the checksums that it may have had then."""
-        self.load(self.task(start, shards, shard))
-        return {self.data_checksum}
-
-    def first_slice_checksum(self, start: int, shards: int, shard: Shard, slices: int) -> int:
-        """Return the checksum that a shard of an earlier batch had on a worker that read it in `slices` slices."""
-        self.load(replace(self.task(start, shards, shard), slice=Slice(0, slices)))
-        return self.data_checksum
-
-    def first_sample(self) -> Any:
-        """Return the loop's first sample, uncollated, in a list. The list is empty if the loop has no samples."""
-        generators = Generators.now()
-        try:
-            task = self.task(0, 1, Shard(0)) if self.order.batch(0) else None
-            return self._samples.read(replace(task, samples=task.samples[:1], slice=UNSLICED)) if task else []
-        finally:
-            generators.put_back()
-
+    @abstractmethod
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
-        """Load samples for an iteration whose gradient does not count.
+        """Load samples for an iteration whose gradient does not count. With `other`, not those of the last call."""
 
-        With `other`, load samples from the end of the batch instead, because the script ran no backward pass on the
-        task's own.
-        """
-        return self.load(replace(task, samples=self.whole(task.start)[-len(task.samples) :]) if other else task)
+    @abstractmethod
+    def whole_batches(self, epoch: int) -> Iterator[Any]:
+        """Yield every batch whole, for a loop that does not train, such as one that computes an accuracy."""
 
-    def go_past(self, said: Sequence[str] = ()) -> None:
-        """Do nothing: unlike a stream, a map-style data set has no position to advance after a batch."""
-
-    def expect(self, wanted: Sequence[tuple[int, Shard]], shards: int) -> None:
-        """Prefetch the shards in `wanted`, given as (batch start, shard), in order.
-
-        Discard all other prefetched work.
-        """
-        if self._pool is not None:
-            self._pool.expect([self.task(start, shards, shard) for start, shard in wanted])
+    @abstractmethod
+    def close(self) -> None:
+        """End the loader's processes."""
 
     @property
-    def ahead(self) -> int:
-        """The number of shards to prefetch."""
-        return 0 if self._pool is None else AHEAD * self._pool.size
+    def is_far(self) -> bool:
+        """Whether seeking to the current batch would take long."""
+        return False
 
-    def close(self) -> None:
-        if self._pool is not None:
-            self._pool.close()
+    def batches_before(self, start: int) -> int | None:
+        """Return how many batches precede the one at `start` if all epochs are like this one, or None if unknown."""
+        return None
+
+    def prepare(self, start: int) -> int | None:
+        """Open the batch that begins at `start` and return None, or else return the position to try next."""
+        return None
+
+    def expect(self, wanted: Sequence[tuple[int, Shard]], shards: int) -> None:
+        """Prefetch the shards in `wanted`, given as (batch start, shard), in order, and discard other such work."""
+
+    def go_past(self, gathered: Sequence[str] = ()) -> None:
+        """Advance past the open batch after it was applied or skipped. `gathered` has the members' barrier reports."""
+
+    def _moved(self, loaded: Any) -> Any:
+        return moved(loaded, self._device, pin=self._pin)
 
 
 def moved(loaded: Any, device: torch.device, *, pin: bool) -> Any:
@@ -221,34 +110,6 @@ def moved(loaded: Any, device: torch.device, *, pin: bool) -> Any:
     if device.type == "cpu":
         return loaded
     return _map(loaded, lambda tensor: tensor.to(device, non_blocking=pin), lambda thing: thing.to(device))
-
-
-def check_processes(num_workers: int) -> None:
-    if type(num_workers) is not int or num_workers < 0:
-        raise ConfigurationError(f"num_workers is {num_workers!r}: it is a number of processes, 0 for none")
-
-
-@split_by_rank.as_zero()
-def samples_in(dataset: Any) -> int:
-    """Return the length of a map-style data set. Raises LoopError for anything else."""
-    if isinstance(dataset, torch.utils.data.DataLoader):
-        raise LoopError(
-            "batches() takes the data set itself, not a DataLoader: pass loader.dataset, batch_size and so on"
-        )
-    if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
-        raise LoopError(
-            f"a {type(dataset).__name__} is not a map-style data set, with __len__ and __getitem__, nor an "
-            f"IterableDataset: make it one of the two"
-        )
-    return len(dataset)
-
-
-def subset_of(dataset: Any) -> int:
-    """Return a checksum of the indices of a (possibly nested) Subset, or 0 for any other data set."""
-    found = 0
-    while isinstance(dataset, Subset):
-        found, dataset = checksum(dataset.indices, found), dataset.dataset
-    return found
 
 
 def data_checksum(loaded: Any) -> int:
@@ -264,22 +125,6 @@ def data_checksum(loaded: Any) -> int:
 
     _map(loaded, add)
     return found or 1
-
-
-def draws_nothing(dataset: Any) -> bool:
-    """Return whether reading a sample is known to use no random numbers, so that seeding can be skipped."""
-    if type(dataset) is Subset:
-        return draws_nothing(dataset.dataset)
-    return type(dataset) is TensorDataset
-
-
-def _versions(dataset: Any) -> list[int]:
-    """Return the version counters of a TensorDataset's tensors, or an empty list for any other data set."""
-    return [tensor._version for tensor in dataset.tensors] if type(dataset) is TensorDataset else []
-
-
-def _is_plain(dataset: TensorDataset) -> bool:
-    return all(type(tensor) is torch.Tensor and tensor.layout == torch.strided for tensor in dataset.tensors)
 
 
 def _map(value: Any, change: Callable[[torch.Tensor], torch.Tensor], move: Callable[[Any], Any] | None = None) -> Any:

@@ -11,6 +11,7 @@ from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
 
 FEW = 2  # samples in an iteration that does not count: BatchNorm needs more than one
 NO_SHARD = Shard(-1)
+WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
 Key = tuple[int, int, Shard, tuple[range, ...], Slice]  # epoch, batch, shard, pieces and slice
 

@@ -9,7 +9,7 @@ import zlib
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -22,12 +22,38 @@ from orch_runtime.worker.internals import split_by_rank
 from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
 
 
+class BatchOrder(Protocol):
+    """The sequence of batches in one loop. A batch is identified by its `start`: the number of samples before it."""
+
+    @property
+    def usual(self) -> int:
+        """The size of a full batch."""
+
+    @property
+    def checksum(self) -> int: ...
+
+    @property
+    def drop_last(self) -> bool: ...
+
+    @property
+    def span(self) -> int:
+        """The number of samples by which a loop over this order advances the position in its epoch."""
+
+    def is_last(self, start: int) -> bool: ...
+
+    def number(self, start: int) -> int:
+        """Return the index of the batch that begins at `start`."""
+
+    def batch(self, start: int) -> range:
+        """Return the sample positions of the batch that begins at `start`; empty if there is no such batch."""
+
+
 @dataclass(frozen=True, slots=True)
 class ReadingOrder:
-    """One epoch's samples in order. A batch is identified by its `start`: the number of samples before it."""
+    """The :class:`BatchOrder` of a map-style data set: one epoch's samples in order."""
 
     samples: Any  # the data set's indices: numbers, or whatever a sampler yields
-    usual: int  # the size of a full batch
+    usual: int
     checksum: int
     drop_last: bool = False
     starts: Sequence[int] = ()  # with a batch sampler: the start of each batch, then the end of the last one
@@ -38,7 +64,6 @@ class ReadingOrder:
 
     @property
     def span(self) -> int:
-        """The number of samples by which a loop over this order advances the position in its epoch."""
         return len(self.samples)
 
     def is_last(self, start: int) -> bool:
@@ -51,11 +76,9 @@ class ReadingOrder:
         return batches_in(len(self.samples) - start, self.usual, drop_last=self.drop_last)
 
     def number(self, start: int) -> int:
-        """Return the index of the batch that begins at `start`."""
         return bisect_right(self.starts, start) - 1 if self.starts else start // self.usual
 
     def batch(self, start: int) -> range:
-        """Return the positions in `samples` of the batch that begins at `start`; empty if there is no such batch."""
         if not self.starts:
             return batch_from(start, len(self.samples), self.usual, drop_last=self.drop_last)
         after = bisect_right(self.starts, start)

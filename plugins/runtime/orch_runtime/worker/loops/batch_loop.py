@@ -15,15 +15,14 @@ from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep
 from orch_runtime.local.step_journal import OPTIMIZER, SYNC
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
 from orch_runtime.worker.loops.iterables import Batch
-from orch_runtime.worker.loops.loop_position import AnyLoader
 from orch_runtime.worker.loops.passes import PassContext, Passes
 from orch_runtime.worker.loops.resume_point import ResumePoint
 from orch_runtime.worker.seeds import after_seed, seed_all, step_seed
 from orch_runtime.worker.sharded import sharding_checks
-from orch_runtime.worker.streams.stream_loader import StreamLoader
 
 if TYPE_CHECKING:
     from orch_runtime.worker.session import Session
@@ -53,9 +52,14 @@ class BatchLoop:
         self._samples_read = 0  # by this worker, in the newest step
         self._early_pass: tuple[Callable[[BaseException], bool], bool] | None = None  # see `begin_early_pass`
 
+    @property
+    def _loader(self) -> Loader:
+        assert self._position.loader is not None
+        return self._position.loader
+
     # ---------------------------------------------------------------- batches
 
-    def batches(self, loader: AnyLoader, call: str = "run.batches()") -> Iterator[Batch]:
+    def batches(self, loader: Loader, call: str = "run.batches()") -> Iterator[Batch]:
         """Return an iterator over the remaining batches of `loader`. `call` names the API that the script has used."""
         self._guard.check()
         if not self._position.in_epochs:
@@ -68,7 +72,7 @@ class BatchLoop:
         self._steps.gradients.is_loader_loop = call == "run.loader()"
         return self._batches(loader)
 
-    def _batches(self, loader: AnyLoader) -> Iterator[Batch]:
+    def _batches(self, loader: Loader) -> Iterator[Batch]:
         steps, position = self._steps, self._position
         if position.loops_begun and not position.is_exhausted and position.is_over:  # ended in the previous loop
             self._is_open = False
@@ -103,7 +107,7 @@ class BatchLoop:
             steps.leave_batches(cursor, whole=position.is_exhausted, over=position.is_over)
         seed_all(after_seed(self.context.seed, position.epoch, position.loops_begun), self.context.generator)
 
-    def _begin_loop(self, loader: AnyLoader) -> None:
+    def _begin_loop(self, loader: Loader) -> None:
         """Start `loader`, wait for a state if this worker has none, and find the first batch to yield."""
         steps, position = self._steps, self._position
         if position.loader is None:
@@ -113,7 +117,7 @@ class BatchLoop:
         self._has_several_loops = self._has_several_loops or position.loops_begun > 0
         position.begin_loop(loader)
         loader.slice = self.context.slice
-        if self.context.sliced is not None and isinstance(loader, Loader):
+        if self.context.sliced is not None and isinstance(loader, IndexedLoader):
             self.context.sliced.check_data(loader)
         if steps.history.training is None or steps.applied is None:
             self._session.get_ready(self._training(loader))
@@ -125,30 +129,25 @@ class BatchLoop:
         position.next_start = position.start
         self._resume_point.check_data(loader)
 
-    def _training(self, loader: AnyLoader) -> Training:
+    def _training(self, loader: Loader) -> Training:
         """Return the dimensions of training as far as they are known: epochs, samples, batch size and step limit."""
         steps, position = self._steps, self._position
         epochs, limit = position.max_epochs, position.max_steps
         assert epochs is not None
         extra, regular = 0, not (steps.history.irregular or steps.history.iterations > 1 or self._has_several_loops)
-        if isinstance(loader, StreamLoader):
-            return Training(epochs, loader.length, loader.order.usual, loader.order.drop_last, regular, limit)
-        order = loader.order
-        if regular:
-            remaining = order.count(position.start) + (epochs - position.epoch - 1) * len(order)
-            extra = steps.global_step + remaining - epochs * len(order)
-        return Training(epochs, len(order.samples), order.usual, order.drop_last, regular, limit, extra)
+        if regular and (before := loader.batches_before(position.start)) is not None:
+            extra = steps.global_step - before
+        return Training(epochs, loader.length, loader.order.usual, loader.order.drop_last, regular, limit, extra)
 
     def _begin_step(self, start: int, iteration: int = 0) -> GlobalStep | None:
         """Open the next step, on the batch at `start`. Return its number, or None if this loop has no more steps."""
-        position, loader = self._position, self._position.loader
+        position, loader = self._position, self._loader
         if not self._open(start, iteration):
             return None
-        if isinstance(loader, StreamLoader) and not iteration:
-            while (corrected := loader.prepare(position.start)) is not None:
-                self._steps.history.cursor = position.cursor_at(corrected)
-                if not (loader.order.batch(corrected) and self._open(corrected)):
-                    return None
+        while not iteration and (corrected := loader.prepare(position.start)) is not None:
+            self._steps.history.cursor = position.cursor_at(corrected)
+            if not (loader.order.batch(corrected) and self._open(corrected)):
+                return None
         context = self.context
         if context.sliced is not None:
             context.mesh.writes.check()
@@ -161,9 +160,8 @@ class BatchLoop:
     def _open(self, start: int, iteration: int = 0) -> bool:
         """Open a step at `start`. Return False if training is over, or a state from after this loop has arrived."""
         steps, position = self._steps, self._position
-        assert position.loader is not None
         cursor, self._early_pass = position.cursor_at(start, iteration), None
-        if steps.begin(cursor, last=position.loader.order.is_last(start)) is None or position.is_cursor_past_loop:
+        if steps.begin(cursor, last=self._loader.order.is_last(start)) is None or position.is_cursor_past_loop:
             return False
         if steps.cursor is not cursor:  # a state has arrived: compare what this script reads there with the others
             steps.epoch.begin_step()
@@ -184,7 +182,7 @@ class BatchLoop:
             raise self._guard.wrong(
                 f"step {batch.step} ended without its inner loop: put forward and backward into `for ... in batch:`"
             )
-        elif isinstance(self._position.loader, Loader):  # a stream may have no next epoch for joiners to wait for
+        elif not self._loader.keeps_position:  # a stream may have no next epoch for joiners to wait for
             self._steps.history.irregular = True  # a skipped batch is not a step: the next batch takes its number
 
     def _report_step(self) -> None:
@@ -215,7 +213,7 @@ class BatchLoop:
         position.is_exhausted = last and self.inner_done
         if position.is_exhausted:
             self._steps.leave_batch()
-        elif not (isinstance(position.loader, StreamLoader) and self.inner_done and position.is_over):
+        elif not (self._loader.keeps_position and self.inner_done and position.is_over):
             self._steps.history.irregular = True
         self.batch = None
 
@@ -253,8 +251,7 @@ class BatchLoop:
         return report.part
 
     def passes_of(self, batch: Batch) -> Passes:
-        assert self._position.loader is not None
-        return Passes(self.context, self._position.loader, batch.step, self._position.start)
+        return Passes(self.context, self._loader, batch.step, self._position.start)
 
     def begin_early_pass(self, has_raised: Callable[[BaseException], bool]) -> None:
         """Record that a pass begins before its step is entered. `has_raised` tells whether an error came from it."""

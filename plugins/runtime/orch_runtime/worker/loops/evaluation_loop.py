@@ -17,14 +17,13 @@ from typing import Any
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker import accelerator
-from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
+from orch_runtime.worker.data.samples import WHOLE
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of, slice_seed
 from orch_runtime.worker.state.carried_values import Values
 from orch_runtime.worker.step.logged_means import LoggedMeans
-
-WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
 
 class Evaluation:
@@ -38,7 +37,7 @@ class Evaluation:
         print(evaluation.means["accuracy"])
     """
 
-    def __init__(self, loop: "EvaluationLoop", loader: Loader, guard: LoopGuard) -> None:
+    def __init__(self, loop: "EvaluationLoop", loader: IndexedLoader, guard: LoopGuard) -> None:
         self._loop, self._guard = loop, guard
         self._loader = loader
         self._means: Mapping[str, float] | None = None
@@ -76,7 +75,7 @@ class EvaluationLoop:
         self._context = context
         self._is_open = False
 
-    def run(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+    def run(self, loader: IndexedLoader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
         """Yield this worker's batches of `loader`, then call `store` with the means over all samples."""
         guard = self._context.guard
         guard.check()
@@ -97,7 +96,7 @@ class EvaluationLoop:
         self._context.current_pass.clear_note()
         self._is_open = False
 
-    def _evaluate(self, loader: Loader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+    def _evaluate(self, loader: IndexedLoader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
         """Run one evaluation: take the members' recorded result, share the work with them, or do all of it here."""
         context = self._context
         steps, before, before_there = context.steps, Generators.now(), accelerator.generator_state()
@@ -136,7 +135,7 @@ class EvaluationLoop:
             before.put_back()
             accelerator.set_generator_state(before_there)
 
-    def _batches(self, loader: Loader, shard: Shard, batches: range, totals: LoggedMeans) -> Iterator[Any]:
+    def _batches(self, loader: IndexedLoader, shard: Shard, batches: range, totals: LoggedMeans) -> Iterator[Any]:
         """Yield the batches with these indices, and add the values that the script logs for each to `totals`."""
         context, carried = self._context, self._context.steps.carried
         values: Values = {}

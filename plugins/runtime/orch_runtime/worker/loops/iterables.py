@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from orch_core.contracts.ids import GlobalStep
+from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.loops.loop_guard import LoopGuard
-from orch_runtime.worker.loops.loop_position import AnyLoader
 from orch_runtime.worker.step.stopwatch import LOSS
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class Batches:
     Its length is the number of batches in a whole epoch.
     """
 
-    def __init__(self, loop: "BatchLoop", loader: AnyLoader) -> None:
+    def __init__(self, loop: "BatchLoop", loader: Loader) -> None:
         self._loop = loop
         self._loader = loader
 

@@ -4,15 +4,10 @@ An epoch may contain several loops over batches. Within a loop, a batch is ident
 loop's samples before it. A cursor's `offset` counts from the start of the epoch instead.
 """
 
-from typing import TypeAlias
-
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.step.step_driver import StepDriver
-from orch_runtime.worker.streams.stream_loader import StreamLoader
-
-AnyLoader: TypeAlias = Loader | StreamLoader
 
 
 class LoopPosition:
@@ -25,7 +20,7 @@ class LoopPosition:
         self.in_epochs = False
         self.left_because = ""  # why the script left its loop over epochs; cleared when it waits for the end
         self.epoch = 0
-        self.loader: AnyLoader | None = None  # of the newest loop over batches
+        self.loader: Loader | None = None  # of the newest loop over batches
         self.loops_begun = 0  # loops over batches in this epoch
         self.is_exhausted = False  # the newest loop has gone through all of its batches
         self.next_start = 0  # the start of the batch after the last finished one
@@ -35,7 +30,7 @@ class LoopPosition:
     def begin_epoch(self) -> None:
         self._loop_end, self.loops_begun, self.is_exhausted, self.loop_offset, self.next_start = 0, 0, False, 0, 0
 
-    def begin_loop(self, loader: AnyLoader) -> None:
+    def begin_loop(self, loader: Loader) -> None:
         """Start the epoch's next loop over batches, which reads from `loader`."""
         loader.begin(self.epoch, self.loops_begun, self.loader)
         self.loader, self.loops_begun = loader, self.loops_begun + 1
@@ -104,7 +99,7 @@ class LoopPosition:
     def prefetch(self) -> None:
         """Ask the loader's processes, if there are any, for the shards that this worker will probably compute next."""
         loader, steps = self.loader, self._steps
-        if not (isinstance(loader, Loader) and loader.ahead):
+        if loader is None or not loader.ahead:
             return
         wanted: list[tuple[int, Shard]] = []
         shards, step, start = steps.cursor.shards, steps.next_step, self.start

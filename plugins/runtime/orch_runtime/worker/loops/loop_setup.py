@@ -21,8 +21,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 from torch.utils.data import IterableDataset
 
-from orch_core.contracts.errors import ConfigurationError
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, BatchLoop
 from orch_runtime.worker.loops.epoch_loop import EpochLoop
@@ -30,13 +32,12 @@ from orch_runtime.worker.loops.evaluation_loop import Evaluation, EvaluationLoop
 from orch_runtime.worker.loops.iterables import Batches, Epochs
 from orch_runtime.worker.loops.loader_loop import LoaderLoop
 from orch_runtime.worker.loops.loop_guard import LoopGuard
-from orch_runtime.worker.loops.loop_position import AnyLoader, LoopPosition
+from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.loops.partial_values import PartialValues
 from orch_runtime.worker.loops.passes import CurrentPass, PassContext
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
 from orch_runtime.worker.step.stopwatch import Stopwatch
-from orch_runtime.worker.streams.stream_loader import StreamLoader
 
 if TYPE_CHECKING:
     from orch_runtime.worker.session import Session
@@ -141,7 +142,7 @@ class LoopSetup:
         return Epochs(lambda: self._epoch_loop.run(epochs, begins_at), epochs, self.guard)
 
     def make_batches(self, dataset: Any, batch_size: int, **options: Any) -> Batches:
-        """Return the iterable of ``run.batches``. `options` are those of :class:`Loader`."""
+        """Return the iterable of ``run.batches``. `options` are those of :class:`IndexedLoader`."""
         self.check()
         if self.ended:
             raise self.wrong("run.batches() after the end of training: there are no more steps to run")
@@ -151,24 +152,22 @@ class LoopSetup:
         """Return the iterable of ``run.evaluate``. Raises ConfigurationError for an IterableDataset."""
         self.check()
         loader = self.make_loader(dataset, batch_size, shuffle=False, **options)
-        if isinstance(loader, StreamLoader):
+        if not isinstance(loader, IndexedLoader):
             raise ConfigurationError(
                 "run.evaluate() shares out numbered samples, and was given an IterableDataset: give it list(dataset), "
                 "or loop over run.loader(dataset, ...) under torch.no_grad()"
             )
         return Evaluation(self._evaluation_loop, loader, self.guard)
 
-    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> AnyLoader:
-        """Return a StreamLoader for an IterableDataset, and a :class:`Loader` for any other data set."""
-        options |= {"seed": self.context.seed, "device": self._session.device}
-        if isinstance(dataset, IterableDataset):
-            return StreamLoader(dataset, batch_size, steps=self.steps, has_batch_norm=self._has_batch_norm, **options)
-        return Loader(dataset, batch_size, **options)
+    def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> Loader:
+        """Return the loader of a plugin that reads `dataset`, or else the runtime's own for a map-style data set."""
+        options |= {"batch_size": batch_size, "seed": self.context.seed, "device": self._session.device}
+        loader: Loader | None = plugins.installed().make_loader(dataset, options, self.steps, self.context.prepared)
+        if loader is None and isinstance(dataset, IterableDataset):
+            raise PluginError(plugins.missing("loader", "streams"))
+        return IndexedLoader(dataset, **options) if loader is None else loader
 
-    def _has_batch_norm(self) -> bool:
-        return any(buffer.name.endswith("running_mean") for buffer in self._session.prepared.buffers)
-
-    def iterations(self, loader: AnyLoader) -> LoaderLoop:
+    def iterations(self, loader: Loader) -> LoaderLoop:
         """Return the iterator of a training loop over ``run.loader``."""
         setting = self._session.setting
         shares = not setting.alone or self.steps.cursor.shards > 1 or bool(setting.spec.cuts)

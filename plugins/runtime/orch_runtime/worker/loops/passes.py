@@ -20,9 +20,10 @@ from torch import Generator, Tensor
 from orch_core.contracts.ids import GlobalStep, Shard
 from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.local.step_journal import DATA, FORWARD, SYNC
+from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_runtime.worker.loops.loop_guard import LoopGuard
-from orch_runtime.worker.loops.loop_position import AnyLoader, LoopPosition
+from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.seeds import pass_seed, seed_all, slice_seed
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
@@ -105,7 +106,7 @@ class PassContext:
 class Passes:
     """This worker's passes in one training step. `start` is the start of the step's batch in its loop."""
 
-    def __init__(self, context: PassContext, loader: AnyLoader, step: GlobalStep, start: int) -> None:
+    def __init__(self, context: PassContext, loader: Loader, step: GlobalStep, start: int) -> None:
         self._context, self._steps, self._loader, self._watch = context, context.steps, loader, context.stopwatch
         self.step, self.start = step, start
         self._shards = self._steps.cursor.shards

@@ -2,12 +2,12 @@
 
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.stepper import REHEARSED
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_DATA
-from orch_runtime.worker.loops.loop_position import AnyLoader, LoopPosition
+from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch, next_start, why_other_kind, why_restarted
 from orch_runtime.worker.step.step_driver import StepDriver
-from orch_runtime.worker.streams.stream_loader import StreamLoader
 
 SLICES = (*range(1, 9), 16)  # the earlier run may have had another --procs-per-worker
 
@@ -19,7 +19,7 @@ class ResumePoint:
         self._steps, self._position = steps, position
         self._unchecked: PartialEpoch | None = None  # the resumed epoch, until its data have been compared
 
-    def locate(self, loader: AnyLoader) -> None:
+    def locate(self, loader: Loader) -> None:
         """Move the cursor to the first unread sample, or to the epoch's start if `loader` cannot continue the epoch.
 
         Nothing happens unless this worker has just restored a checkpoint from the middle of an epoch.
@@ -29,9 +29,9 @@ class ResumePoint:
         def find(saved: PartialEpoch) -> int | str:
             stream = self._steps.history.stream
             was_stream = stream is not None and stream.epoch == saved.cursor.epoch
-            if stream is not None and was_stream and isinstance(loader, StreamLoader):
+            if stream is not None and was_stream and loader.keeps_position:
                 return max(saved.cursor.offset, stream.turn * loader.order.span + stream.read)  # more after a `break`
-            if was_stream or isinstance(loader, StreamLoader):
+            if was_stream or not isinstance(loader, IndexedLoader):
                 return why_other_kind(saved, was_stream=was_stream)
             order = loader.order_of(epoch, saved.turn)
             start = next_start(order, loader.sampling, saved)
@@ -42,14 +42,14 @@ class ResumePoint:
 
         self._steps.find_start(epoch, find)
 
-    def check_data(self, loader: AnyLoader) -> None:
+    def check_data(self, loader: Loader) -> None:
         """Read part of the last batch before the checkpoint again, once, and mark the job as inexact if it differs.
 
         Such a script derives its data from something that the checkpoint lacks, so this epoch does not end as it would
         have without the interruption.
         """
         saved, position = self._unchecked, self._position
-        if saved is None or not isinstance(loader, Loader) or not loader.order.batch(position.next_start):
+        if saved is None or not isinstance(loader, IndexedLoader) or not loader.order.batch(position.next_start):
             return
         self._unchecked, decision = None, saved.decision
         if decision is None or not decision.data_checksum or (before := decision.parts[0].cursor) is None:

@@ -1,7 +1,7 @@
 """The object that ``run.loader`` returns, which replaces a DataLoader and takes the same arguments."""
 
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.utils.data import (
@@ -15,14 +15,9 @@ from torch.utils.data import (
 from torch.utils.data.distributed import DistributedSampler
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import Shard
 from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.loops.loop_setup import LoopSetup
 
-if TYPE_CHECKING:
-    from orch_runtime.worker.loops.loop_position import AnyLoader
-    from orch_runtime.worker.loops.loop_setup import LoopSetup
-
-WHOLE = Shard(0)  # the only shard of a batch that is not divided
 NO_SIZE = "run.loader() needs a batch_size, because all workers share each batch: let the data set give single samples"
 
 
@@ -40,7 +35,7 @@ class TrainingLoader:
         ConfigurationError: If an IterableDataset or a DataLoader comes without a batch size.
     """
 
-    def __init__(self, loops: "LoopSetup", dataset: Any, options: Mapping[str, Any]) -> None:
+    def __init__(self, loops: LoopSetup, dataset: Any, options: Mapping[str, Any]) -> None:
         self._loops = loops
         if isinstance(dataset, DataLoader):
             dataset, options = dataset.dataset, {**_arguments_of(dataset), **options}
@@ -49,7 +44,7 @@ class TrainingLoader:
         self._dataset, self._options = dataset, {"batch_size": 1, "shuffle": False, **options}
         self._loader = self._make()
 
-    def _make(self) -> "AnyLoader":
+    def _make(self) -> Loader:
         return self._loops.make_loader(self._dataset, **self._options)
 
     def __len__(self) -> int:
@@ -58,21 +53,7 @@ class TrainingLoader:
     def __iter__(self) -> Iterator[Any]:
         if torch.is_grad_enabled():
             return self._loops.iterations(self._loader)
-        loader = self._make()
-        return self._read(loader) if isinstance(loader, Loader) else loader.whole_batches(self._loops.epoch)
-
-    def _read(self, loader: Loader) -> Iterator[Any]:
-        """Yield every batch whole, for a loop that does not train, such as one that computes an accuracy."""
-        loader.begin(self._loops.epoch)
-        order, start = loader.order, 0
-        try:
-            while batch := order.batch(start):
-                ahead = range(start, min(start + order.usual * loader.ahead, len(order.samples)), order.usual)
-                loader.expect([(one, WHOLE) for one in ahead if not order.starts and order.batch(one)], 1)
-                yield loader.load(loader.task(start, 1, WHOLE))
-                start = batch.stop
-        finally:
-            loader.close()
+        return self._make().whole_batches(self._loops.epoch)
 
     @property
     def means(self) -> Mapping[str, float]:

@@ -16,7 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.data.checksums import sample_checksum
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.internals.backward_patch import Losses, wrap_backward
 from orch_runtime.worker.internals.torch_private import is_alias, is_in_backward
 from orch_runtime.worker.loops.loop_guard import LoopGuard
@@ -25,7 +26,6 @@ from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.state.digests import digests_of
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.logged_means import LoggedMeans
-from orch_runtime.worker.streams.checksums import checksum
 
 if TYPE_CHECKING:
     from orch_runtime.worker.loops.passes import CurrentPass, PassReport
@@ -94,9 +94,9 @@ class SlicedPasses:
         for index, optimizer in enumerate(self._prepared.optimizers):
             optimizer.register_step_pre_hook(torch.compiler.disable(functools.partial(self._meet_to_step, index)))
 
-    def check_data(self, loader: Loader) -> None:
+    def check_data(self, loader: IndexedLoader) -> None:
         """Raise LoopError if the processes differ in their order of samples, or in a repeatable first sample."""
-        first, again = (checksum(loader.first_sample(), 0) for _ in range(2))
+        first, again = (sample_checksum(loader.first_sample(), 0) for _ in range(2))
         own = (loader.order.checksum, loader.order.span), first if first == again else None
         orders, firsts = zip(*self._ranks.gather("the start of a loop", own), strict=True)
         if len({*orders}) > 1 or (None not in firsts and len({*firsts}) > 1):

@@ -185,6 +185,10 @@ class Prepared:
         """Whether any parameter is a DTensor."""
         return bool(self._by_sharding)
 
+    @property
+    def has_batch_norm(self) -> bool:
+        return any(buffer.name.endswith("running_mean") for buffer in self.buffers)
+
     def sharded_like(self, tensor: Tensor) -> str | None:
         """Return the name of a parameter that is sharded like the DTensor `tensor`, or None if there is none."""
         return self._by_sharding.get(local_shards.sharding(tensor))

@@ -18,8 +18,7 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_runtime.dataplane.step.barrier import STATE_LOST
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.wire.peer_group import Blob
-from orch_runtime.protocol.sharding.stream_assignment import Progress
-from orch_runtime.worker.state.history import History
+from orch_runtime.worker.state.history import History, Progress
 from orch_runtime.worker.state.live_tensors import NONE, LiveTensors
 
 VERSION = 6

@@ -9,8 +9,8 @@ from typing import Any
 from torch.utils.data import ChainDataset
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.worker.streams.isolated_stream import has_state
-from orch_runtime.worker.streams.shuffling import drawn_seed
+from orch_streams.isolated_stream import has_state
+from orch_streams.shuffling import drawn_seed
 
 _ENDED = object()
 

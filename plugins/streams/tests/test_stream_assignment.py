@@ -6,8 +6,8 @@ from itertools import cycle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from orch_runtime.protocol.sharding import stream_assignment
-from orch_runtime.protocol.sharding.stream_assignment import Batching, Report
+from orch_streams import stream_assignment
+from orch_streams.stream_assignment import Batching, Report
 
 seeded = settings(derandomize=True, max_examples=150)
 LENGTHS = st.lists(st.integers(0, 60), min_size=1, max_size=8)

@@ -7,12 +7,12 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, IterableDataset
 
-from orch_runtime.worker.streams import repeatability_checks
-from orch_runtime.worker.streams.reader import OPENING
+from orch_streams import repeatability_checks
+from orch_streams.reader import OPENING
+from plugins.streams.tests.sources import Numbers, lane
+from plugins.streams.tests.test_stream_loader import batches_of, kills, script_with
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import Job, door, joins, strategy
-from tests.worker.streams.sources import Numbers, lane
-from tests.worker.streams.test_stream_loader import batches_of, kills, script_with
 
 __all__ = ["door", "strategy"]  # fixtures
 

@@ -19,37 +19,10 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import NamedTuple
 
-from orch_runtime.protocol.sharding.sample_order import cut
+from orch_runtime.api.training import Lane, Mark, Progress, Spread, cut
 
-PLENTY = 2**48  # samples: more than any stream has
 SOON_FOUND = 1000  # samples: seeking this far into a lane is considered free
 PATIENCE = 8  # lanes are redistributed once one in this many of the loop's batches had an idle shard
-
-Spread = tuple[tuple[int, ...], ...]  # each shard's lanes, the next one to read first
-
-
-class Mark(NamedTuple):
-    """A resume point in a lane, from which a reader can start without reading the earlier samples."""
-
-    at: int = 0  # samples before it
-    checksum: int = 0  # of those samples
-    state: str = ""  # the data set's own state at this point
-
-
-class Lane(NamedTuple):
-    """The read progress of one lane (a partition of a stream), counted in samples."""
-
-    read: int = 0  # consumed by applied steps
-    seen: int = 0  # the lane has at least this many
-    ended: bool = False  # the lane has exactly `seen` samples
-    checked: int = 0  # the samples that `checksum` covers; fewer than `read` if the script skipped batches
-    checksum: int = 0
-    mark: Mark = Mark()
-
-    @property
-    def left(self) -> int:
-        """The number of unread samples, or PLENTY if the end of the lane has not been seen yet."""
-        return self.seen - self.read if self.ended else PLENTY
 
 
 class Report(NamedTuple):
@@ -70,22 +43,6 @@ class Take(NamedTuple):
     lane: int
     start: int
     stop: int
-
-
-@dataclass(frozen=True, slots=True)
-class Progress:
-    """The read progress of one loop over a stream. It is part of the training state."""
-
-    epoch: int
-    turn: int  # the index of this loop within the epoch
-    lanes: tuple[Lane, ...]
-    spread: Spread
-    batches: int = 0  # the number of completed batches
-    lacking: int = 0  # batches in which a shard had no lane, since lanes were last redistributed
-
-    @property
-    def read(self) -> int:
-        return sum(lane.read for lane in self.lanes)
 
 
 @dataclass(frozen=True, slots=True)

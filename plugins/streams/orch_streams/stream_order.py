@@ -2,13 +2,10 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
-from orch_runtime.protocol.sharding import stream_assignment
-from orch_runtime.protocol.sharding.stream_assignment import PLENTY, Batching, Draw, Progress, Report
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.api.training import PLENTY, Progress, StepDriver
+from orch_streams import stream_assignment
+from orch_streams.stream_assignment import Batching, Draw, Report
 
 
 class StreamOrder:
@@ -25,7 +22,7 @@ class StreamOrder:
     checksum = 0
 
     def __init__(
-        self, steps: "StepDriver", epoch: int, turn: int, batching: Batching, lanes_each: int, fixed_lanes: int = 1
+        self, steps: StepDriver, epoch: int, turn: int, batching: Batching, lanes_each: int, fixed_lanes: int = 1
     ) -> None:
         self._steps, self._loop = steps, (epoch, turn)
         self._batching, self._lanes_each, self._fixed_lanes = batching, lanes_each, fixed_lanes

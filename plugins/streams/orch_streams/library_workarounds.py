@@ -5,7 +5,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from orch_runtime.worker.seeds import seed_of
+from orch_runtime.api.training import seed_of
 
 FORGETS_BUFFER = "state_dict() lacks what is in the buffer of its shuffle(), unlike that of orch.shuffled()"
 

@@ -7,6 +7,7 @@ neither on the process that reads it nor on what else that process reads.
 import base64
 import pickle
 import random
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,13 +20,19 @@ import numpy as np
 import torch
 from torch.utils.data import ChainDataset
 
-from orch_runtime.dataplane.wire.tcp_framing import bytes_of
-from orch_runtime.worker.internals import split_by_rank
-from orch_runtime.worker.internals.worker_info import LaneInfo, WorkerInfo, swap_worker_info
-from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
-from orch_runtime.worker.state.carried_values import decode, encode
-from orch_runtime.worker.streams import lane_dependence, library_workarounds
-from orch_runtime.worker.streams.lane_copies import check_apart, copy_of, parts_of
+from orch_runtime.api.training import (
+    Generators,
+    WorkerInfo,
+    bytes_of,
+    decode,
+    encode,
+    seed_of,
+    seed_sample,
+    split_by_rank,
+    swap_worker_info,
+)
+from orch_streams import lane_dependence, library_workarounds
+from orch_streams.lane_copies import check_apart, copy_of, parts_of
 
 STATES_LIMIT = 16 << 20  # characters for all lanes together, because states are sent in a barrier
 
@@ -52,6 +59,23 @@ class Stream:
     def plain_lanes(self) -> int:
         """The number of lanes that a DataLoader with the script's `num_workers` reads."""
         return self.processes or 1
+
+
+class LaneInfo:
+    """The object that `get_worker_info()` returns in a lane. It records reads of attributes that can split a stream."""
+
+    def __init__(self, info: WorkerInfo) -> None:
+        self._info = info
+        self.asked = False
+        self.splitters: set[str] = set()  # the packages that have read `num_workers`
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        self.asked |= name in ("id", "num_workers", "dataset")
+        if name == "num_workers":
+            self.splitters.add(str(sys._getframe(1).f_globals.get("__name__")).partition(".")[0])
+        return getattr(self._info, name)
 
 
 class IsolatedStream:

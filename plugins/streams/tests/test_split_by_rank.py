@@ -11,9 +11,9 @@ import torch
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.internals import split_by_rank
+from plugins.streams.tests.sources import Numbers, Unrepeatable, Whole
+from plugins.streams.tests.test_stream_loader import batches_of, plain, script_with
 from tests.worker.loops.threaded_job import Job, strategy
-from tests.worker.streams.sources import Numbers, Unrepeatable, Whole
-from tests.worker.streams.test_stream_loader import batches_of, plain, script_with
 
 __all__ = ["strategy"]  # a fixture
 

@@ -7,11 +7,12 @@ import torch
 from torch.utils.data import DataLoader
 
 import orch_core as orch
-from orch_core.contracts.errors import ConfigurationError
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
+from plugins.streams.tests.sources import Augmented, Numbers, Unrepeatable, Whole, lane
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import Job, door, initial, joins, strategy
-from tests.worker.streams.sources import Augmented, Numbers, Unrepeatable, Whole, lane
 
 __all__ = ["door", "strategy"]  # fixtures
 
@@ -153,6 +154,13 @@ def test_what_cannot_work_is_refused(alone):
         alone().loader(Numbers(9), batch_size=None)
     with pytest.raises(ConfigurationError, match="gives 0 samples in epoch 0"):
         batches_of(alone(), Numbers(0), 3)
+
+
+def test_without_this_plugin_a_stream_gives_the_command_that_installs_it(alone, monkeypatch):
+    run = alone()
+    monkeypatch.setattr(plugins, "installed", plugins.Plugins)
+    with pytest.raises(PluginError, match=r"run pip install .*\[streams\]"):
+        run.loader(Numbers(9), 3)
 
 
 def test_its_length_is_known_if_the_data_set_knows_it(alone, capsys):

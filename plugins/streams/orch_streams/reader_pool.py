@@ -5,11 +5,9 @@ import time
 from collections.abc import Iterable
 from functools import partial
 
-from orch_runtime.protocol.sharding.stream_assignment import Lane, Mark, Progress
-from orch_runtime.worker.data import loader_process
-from orch_runtime.worker.data.loader_process import ENDS_WITHIN_S, Failed
-from orch_runtime.worker.streams.isolated_stream import Stream
-from orch_runtime.worker.streams.reader import Answer, Reader, Request
+from orch_runtime.api.training import Lane, Mark, Progress, loader_process
+from orch_streams.isolated_stream import Stream
+from orch_streams.reader import Answer, Reader, Request
 
 KEPT_OPEN = 1000  # batches for which an unused lane stays open, so a shard that returns soon rereads less
 
@@ -78,14 +76,14 @@ class _ProcessReader:
         self._process.send((lane._replace(mark=Mark()), request, then))
 
     def take(self) -> Answer:
-        answer: Answer | Failed = self._process.receive()
-        if isinstance(answer, Failed):
+        answer: Answer | loader_process.Failed = self._process.receive()
+        if isinstance(answer, loader_process.Failed):
             answer.reraise()
         return answer
 
     def close(self) -> None:
         self._process.sock.close()
-        self._process.reap(time.monotonic() + ENDS_WITHIN_S)
+        self._process.reap(time.monotonic() + loader_process.ENDS_WITHIN_S)
 
 
 def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None:
@@ -102,4 +100,4 @@ def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None
             ready = {then: reader.answer(then)} if then and then.moves_to <= answer.report.seen else {}
     except Exception as error:  # noqa: BLE001 - it is raised again in the parent
         if is_asked or next(requests, None):
-            loader_process.reply(sock, Failed.of(error, number), number)
+            loader_process.reply(sock, loader_process.Failed.of(error, number), number)

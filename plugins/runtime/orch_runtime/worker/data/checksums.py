@@ -1,4 +1,4 @@
-"""Checksums of a stream's samples, which show whether a worker that takes over a lane reads the same samples."""
+"""Checksums of samples, which show whether two processes or workers read the same data."""
 
 import zlib
 from collections.abc import Mapping
@@ -14,7 +14,7 @@ DEEPEST = 6
 OF_THE_HOST = ("__url__", "__local_path__")  # WebDataset's keys for a sample's file, which vary by host
 
 
-def checksum(value: Any, before: int, depth: int = 0) -> int:
+def sample_checksum(value: Any, before: int, depth: int = 0) -> int:
     """Return a CRC-32 over a few elements of each part of a sample, continuing from the checksum `before`."""
     if isinstance(value, torch.Tensor):
         return zlib.crc32(_of_tensor(value), before)
@@ -28,7 +28,7 @@ def checksum(value: Any, before: int, depth: int = 0) -> int:
     if type(value) is list and value and type(value[0]) is type(value[-1]) is int:  # tokens
         return zlib.crc32(str([one for one in _few(value) if type(one) is int]).encode(), before)
     for part in _parts(value) if depth < DEEPEST else ():
-        before = checksum(part, before, depth + 1)
+        before = sample_checksum(part, before, depth + 1)
     return before
 
 

@@ -4,12 +4,12 @@ import time
 from contextlib import closing
 from dataclasses import replace
 
-from orch_runtime.protocol.sharding.stream_assignment import Lane, Progress
-from orch_runtime.worker.streams.isolated_stream import Stream
-from orch_runtime.worker.streams.lane_copies import parts_of
-from orch_runtime.worker.streams.lane_dependence import has_own_code
-from orch_runtime.worker.streams.reader import OPENING, Answer, Request
-from orch_runtime.worker.streams.reader_pool import Readers
+from orch_runtime.api.training import Lane, Progress
+from orch_streams.isolated_stream import Stream
+from orch_streams.lane_copies import parts_of
+from orch_streams.lane_dependence import has_own_code
+from orch_streams.reader import OPENING, Answer, Request
+from orch_streams.reader_pool import Readers
 
 COUNT_FOR_S = 3.0  # time limit for counting, during which the job waits
 COUNT_AT_ONCE = 16  # samples between two checks of the time limit

@@ -15,8 +15,8 @@ import torch
 from torch.utils.data import IterableDataset, get_worker_info
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.worker.seeds import seed_of
-from orch_runtime.worker.streams.isolated_stream import has_state
+from orch_runtime.api.training import seed_of
+from orch_streams.isolated_stream import has_state
 
 
 def shuffled(stream: Any, buffer_size: int = 1000) -> "Shuffled":

@@ -10,8 +10,8 @@ from typing import Any
 
 from torch.utils.data import IterableDataset
 
-from orch_runtime.local.own_code import PACKAGES
-from orch_runtime.worker.streams.library_workarounds import is_webdataset, is_webdataset_mix, name_of
+from orch_runtime.api.training import is_orch_module
+from orch_streams.library_workarounds import is_webdataset, is_webdataset_mix, name_of
 
 LIBRARIES = frozenset({"datasets", "webdataset"})
 
@@ -28,8 +28,8 @@ def why_plain_lanes(parts: Iterable[Any]) -> str:
 
 def has_own_code(parts: Iterable[Any]) -> bool:
     """Return whether `parts` include a stream of a class that is not from torch, orch or a known library."""
-    known = LIBRARIES | PACKAGES | {"torch"}
-    return any(isinstance(part, IterableDataset) and _package(part) not in known for part in parts)
+    packages = {_package(part) for part in parts if isinstance(part, IterableDataset)}
+    return not all(map(is_orch_module, packages - LIBRARIES - {"torch"}))
 
 
 def is_split_twice(packages: set[str]) -> bool:

@@ -16,11 +16,9 @@ from typing import Any, NamedTuple
 from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.protocol.sharding.stream_assignment import Lane, Mark, Report
-from orch_runtime.worker.internals import split_by_rank
-from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
-from orch_runtime.worker.streams.checksums import checksum
-from orch_runtime.worker.streams.isolated_stream import IsolatedStream, Stream
+from orch_runtime.api.training import Generators, Lane, Mark, sample_checksum, seed_of, seed_sample, split_by_rank
+from orch_streams.isolated_stream import IsolatedStream, Stream
+from orch_streams.stream_assignment import Report
 
 PROOF = 256  # minimum number of samples between a published mark and the position
 MARK_EVERY = 512  # minimum number of samples between marks
@@ -158,7 +156,7 @@ class Reader:
         samples, checksums, wanted = self._samples, self._checksums, self._end + count
         try:
             for sample in islice(self._source.samples, count):
-                checksums.append(checksum(sample, checksums[-1]))
+                checksums.append(sample_checksum(sample, checksums[-1]))
                 samples.append(sample)
         except Exception as error:
             error.add_note(f"(sample {self._end} in lane {self._number} of {self._stream.lanes} of the stream)")

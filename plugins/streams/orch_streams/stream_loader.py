@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 import torch
@@ -18,25 +18,29 @@ from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import Shard
-from orch_runtime.local import local_ranks
-from orch_runtime.protocol.sharding import stream_assignment
-from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
-from orch_runtime.protocol.sharding.stream_assignment import Batching, Draw, Progress, Report, Take
-from orch_runtime.worker.data.loader import Loader, check_processes, moved
-from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
-from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
-from orch_runtime.worker.internals import split_by_rank
-from orch_runtime.worker.seeds import seed_of
-from orch_runtime.worker.sharded.slicing import UNSLICED
-from orch_runtime.worker.streams import lane_dependence, library_workarounds, repeatability_checks
-from orch_runtime.worker.streams.isolated_stream import Stream
-from orch_runtime.worker.streams.lane_copies import parts_of
-from orch_runtime.worker.streams.reader import Answer, Request, collate
-from orch_runtime.worker.streams.reader_pool import Readers
-from orch_runtime.worker.streams.stream_order import StreamOrder
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.api.training import (
+    FEW,
+    NO_SHARD,
+    OTHER_SAMPLES,
+    Loader,
+    Prepared,
+    Progress,
+    ShardSamples,
+    StepDriver,
+    batches_in,
+    check_batch,
+    cut,
+    local_ranks,
+    seed_of,
+    split_by_rank,
+)
+from orch_streams import lane_dependence, library_workarounds, repeatability_checks, stream_assignment
+from orch_streams.isolated_stream import Stream
+from orch_streams.lane_copies import parts_of
+from orch_streams.reader import Answer, Request, collate
+from orch_streams.reader_pool import Readers
+from orch_streams.stream_assignment import Batching, Draw, Report, Take
+from orch_streams.stream_order import StreamOrder
 
 NOT_SPLIT = """\
 the IterableDataset {name} does not split itself, so every worker reads all of it and keeps its part of each batch. \
@@ -65,25 +69,23 @@ _LINES: msgspec.json.Decoder[Report | Finding] = msgspec.json.Decoder(Report | F
 Line = TypeVar("Line", Report, Finding)
 
 
-class StreamLoader:
-    """The loader for one loop over an IterableDataset: the counterpart of the map-style :class:`Loader`.
+class StreamLoader(Loader):
+    """The loader for one loop over an IterableDataset.
 
-    `has_batch_norm` returns whether a prepared model has a BatchNorm layer.
+    Its readers prefetch and verify checksums by themselves. Every process of a worker reads a whole shard from its
+    lane, and collates only its slice.
     """
 
-    ahead = 0  # readers prefetch by themselves
-    data_checksum = 0  # readers verify their own checksums
-    is_foreseeable = True
-    slice = UNSLICED  # every process reads a whole shard from its lane, and collates only this part
-    order: StreamOrder  # set by begin()
+    keeps_position = True
+    order: StreamOrder
 
     def __init__(
         self,
         dataset: Any,
         batch_size: int,
         *,
-        steps: "StepDriver",
-        has_batch_norm: Callable[[], bool],
+        steps: StepDriver,
+        prepared: Prepared,
         seed: int,
         device: torch.device,
         collate_fn: Callable[[list[Any]], Any] | None = None,
@@ -100,14 +102,12 @@ class StreamLoader:
                 f"and shuffle it with orch.shuffled(dataset, buffer_size=10_000)"
             )
         check_batch(1, batch_size)
-        check_processes(num_workers)
-        self.dataset = dataset
-        self._steps, self._seed, self._has_batch_norm = steps, seed, has_batch_norm
+        super().__init__(dataset, seed, device, num_workers, pin_memory)
+        self._steps, self._prepared = steps, prepared
         self._batching = Batching(batch_size, 1, drop_last)
         self._stream = Stream(
             dataset, None if collate_fn is default_collate else collate_fn, worker_init_fn, num_workers
         )
-        self._moved = partial(moved, device=device, pin=pin_memory and torch.cuda.is_available())
         self._readers = Readers(self._stream)
         self._spare: list[Any] = []  # samples for iterations whose gradient does not count
         self._warned: set[str] = set()
@@ -115,21 +115,18 @@ class StreamLoader:
         self._is_compared = False  # this worker has sent the checksum of the stream's first samples
 
     def __len__(self) -> int:
-        """Return the number of batches in an epoch. Raises TypeError if the data set has no length."""
         with split_by_rank.as_zero():
             return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
 
     @property
     def length(self) -> int:
-        """The number of samples in the data set, or 0 if it is unknown."""
         try:
             with split_by_rank.as_zero():
                 return len(self.dataset)
         except (TypeError, NotImplementedError):
             return 0
 
-    def begin(self, epoch: int, turn: int, before: "Loader | StreamLoader | None") -> None:
-        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop."""
+    def begin(self, epoch: int, turn: int = 0, before: Loader | None = None) -> None:
         if before is not None:
             before.close()
         if isinstance(before, StreamLoader):
@@ -138,7 +135,7 @@ class StreamLoader:
         self._stream = replace(self._stream, seed=seed_of("stream", self._seed, epoch, turn), epoch=epoch)
         self._readers, self._spare = Readers(self._stream), []
         steady = self._batching.drop_last and bool(self._steps.carried.names)
-        batching = replace(self._batching, steady=steady, pairs=self._has_batch_norm())
+        batching = replace(self._batching, steady=steady, pairs=self._prepared.has_batch_norm)
         parts, plain = parts_of(self.dataset), self._stream.plain_lanes
         self._why_one_lane, self._why_plain_lanes = (
             library_workarounds.why_one_lane(parts),
@@ -147,7 +144,7 @@ class StreamLoader:
         lanes_each = 0 if self._why_one_lane or self._why_plain_lanes else plain
         self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each, 1 if self._why_one_lane else plain)
 
-    def reads_the_same_as(self, other: "Loader | StreamLoader") -> bool:
+    def reads_the_same_as(self, other: Loader) -> bool:
         return isinstance(other, StreamLoader) and (self.dataset is other.dataset and self._batching == other._batching)
 
     def whole_batches(self, epoch: int) -> Iterator[Any]:
@@ -208,8 +205,8 @@ class StreamLoader:
 
     def _survey(self, batch: Draw) -> None:
         before = batch.before
-        said = self._steps.survey(partial(self._look, batch))
-        reports, findings = _decoded(said, Report), _decoded(said, Finding)
+        gathered = self._steps.survey(partial(self._look, batch))
+        reports, findings = _decoded(gathered, Report), _decoded(gathered, Finding)
         progress, count = stream_assignment.informed(before, reports), len(before.lanes)
         if _is_unread(before):
             self._compare_openings(count, findings)
@@ -263,11 +260,8 @@ class StreamLoader:
             finding = Finding(opening, max(answer.why_plain_lanes for answer in answers.values()))
             self._steps.work.found.append(msgspec.json.encode(finding).decode())
 
-    def go_past(self, said: Sequence[str] = ()) -> None:
-        """Advance past the open batch after it was applied or skipped. `said` has the members' reports from the
-        barrier.
-        """
-        reports = _decoded(said, Report)
+    def go_past(self, gathered: Sequence[str] = ()) -> None:
+        reports = _decoded(gathered, Report)
         if stream_assignment.disagree(reports):
             self._steps.exactness.found = OTHER_SAMPLES
         self.order.go_past(reports)
@@ -309,12 +303,11 @@ class StreamLoader:
         return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start, slice=self.slice)
 
     def load(self, task: ShardSamples) -> Any:
-        """Return a shard's collated samples on the device."""
         batch = self.order.draw(task.start)
         takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)
         if batch.takes[task.shard : task.shard + 1] != tuple(takes):
             samples = [sample for take in takes for sample in self._read(batch, take, None)]
-        elif task.slice == UNSLICED:
+        elif task.slice.of == 1:
             return self._moved(self._read(batch, takes[0], task.shard, collated=True))
         else:
             samples = self._read(batch, takes[0], task.shard)
@@ -386,5 +379,5 @@ def _is_unread(progress: Progress) -> bool:
     return not any(lane.seen for lane in progress.lanes)
 
 
-def _decoded(said: Sequence[str], kind: type[Line]) -> list[Line]:
-    return [line for text in said for line in _LINES.decode_lines(text) if isinstance(line, kind)]
+def _decoded(gathered: Sequence[str], kind: type[Line]) -> list[Line]:
+    return [line for text in gathered for line in _LINES.decode_lines(text) if isinstance(line, kind)]

@@ -10,12 +10,13 @@ import torch
 
 import orch_core as orch
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.protocol.sharding import stream_assignment
-from orch_runtime.protocol.sharding.stream_assignment import Batching, Lane
-from orch_runtime.worker.streams.isolated_stream import Stream
-from orch_runtime.worker.streams.lane_copies import copy_of
-from orch_runtime.worker.streams.reader import MARK_EVERY, PROOF, Reader, Request
-from tests.worker.streams.sources import Augmented, Numbers, Resumable, Unrepeatable, Whole
+from orch_runtime.api.training import Lane
+from orch_streams import stream_assignment
+from orch_streams.isolated_stream import Stream
+from orch_streams.lane_copies import copy_of
+from orch_streams.reader import MARK_EVERY, PROOF, Reader, Request
+from orch_streams.stream_assignment import Batching
+from plugins.streams.tests.sources import Augmented, Numbers, Resumable, Unrepeatable, Whole
 
 ROWS = 2400
 

@@ -1,0 +1,235 @@
+"""Loading of a shard's samples from a map-style data set, with the same result on any worker.
+
+With ``num_workers=0`` the script's process loads. Otherwise the processes of
+:mod:`orch_runtime.worker.data.loader_pool` prefetch the shards that are assigned to this worker. Every sample is loaded
+under its own seed, and loading leaves the script's generators unchanged.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import Subset, TensorDataset, default_collate
+
+from orch_core.contracts.errors import LoopError
+from orch_core.contracts.ids import Shard
+from orch_runtime.protocol.sharding.sample_order import check_batch, cut
+from orch_runtime.worker.data.loader import Loader, data_checksum
+from orch_runtime.worker.data.loader_pool import LoaderPool
+from orch_runtime.worker.data.samples import WHOLE, Samples, ShardSamples
+from orch_runtime.worker.data.sampling import ReadingOrder, Sampling, checksum
+from orch_runtime.worker.internals import split_by_rank
+from orch_runtime.worker.seeds import Generators, seed_of
+from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
+
+AHEAD = 2  # tasks per loader process that are in progress, or done and not yet used
+
+
+class IndexedLoader(Loader):
+    """The loader for one loop over a map-style data set: its sample order and its loader processes."""
+
+    order: ReadingOrder
+
+    def __init__(
+        self,
+        dataset: Any,
+        batch_size: int,
+        *,
+        seed: int,
+        device: torch.device,
+        collate_fn: Callable[[list[Any]], Any] | None = None,
+        num_workers: int = 0,
+        pin_memory: bool = False,
+        persistent_workers: bool = False,
+        worker_init_fn: Callable[[int], None] | None = None,
+        shuffle: bool | None = None,
+        drop_last: bool = False,
+        sampler: Any = None,
+        batch_sampler: Any = None,
+    ) -> None:
+        length, subset = samples_in(dataset), subset_of(dataset)
+        sampling = Sampling(length, batch_size, shuffle is None or shuffle, drop_last, sampler, batch_sampler, subset)
+        sampling.check()
+        self.sampling = sampling.unbatched
+        if batch_sampler is None:
+            check_batch(length, batch_size, drop_last=drop_last and sampler is None)
+        super().__init__(dataset, seed, device, num_workers, pin_memory)
+        self._samples = Samples(dataset, collate_fn or default_collate, seed, num_workers, worker_init_fn)
+        self._quiet = draws_nothing(dataset) and collate_fn is None
+        self._fast = type(dataset) is TensorDataset and collate_fn is None and _is_plain(dataset)
+        self._persists = persistent_workers
+        self._pool = LoaderPool(self._samples, num_workers) if num_workers else None
+        self._versions = _versions(dataset)
+        self.ahead, self.is_foreseeable = AHEAD * num_workers, self.sampling.is_foreseeable
+        self.epoch = 0
+
+    def __len__(self) -> int:
+        """Return the number of batches in a whole epoch, even if an earlier run has read part of this epoch."""
+        return len(self.order) if hasattr(self, "order") else self.sampling.count()
+
+    @property
+    def length(self) -> int:
+        return len(self.order.samples)
+
+    def begin(self, epoch: int, turn: int = 0, before: Loader | None = None) -> None:
+        """Start loop number `turn` of an epoch, and close `before`, the loader of the previous loop.
+
+        With `persistent_workers`, this loader takes over the processes of `before` if they load the same data.
+        """
+        if before is not None and before is not self:
+            if self._persists and isinstance(before, IndexedLoader) and self._samples.same_as(before._samples):
+                self._pool, before._pool = before._pool, self._pool
+            before.close()
+        self.epoch, self.order, self.slice = epoch, self.order_of(epoch, turn), UNSLICED
+
+    def widen(self, slice_: Slice) -> None:
+        """Regroup the loop's samples into batches of nearly equal size, in which each slice has at most a usual batch.
+
+        Equal sizes avoid a short last batch, in which some slices would be empty.
+        """
+        samples, size = len(self.order.samples), self.order.usual * slice_.of
+        count = -(-samples // size)
+        starts = [samples * number // count for number in range(count + 1)]
+        self.slice, self.order = slice_, replace(self.order, starts=starts)
+
+    def order_of(self, epoch: int, turn: int) -> ReadingOrder:
+        """Return the sample order for loop number `turn` of an epoch. If shuffled, each loop has a different order."""
+        return self.sampling.order(seed_of("turn", self._seed, turn) if turn else self._seed, epoch)
+
+    def batches_before(self, start: int) -> int:
+        return (self.epoch + 1) * len(self.order) - self.order.count(start)
+
+    def reads_the_same_as(self, other: Loader) -> bool:
+        """Return whether `other` appears to read the same samples, without loading any.
+
+        Internal changes to a data set of the script's own class are not detected.
+        """
+        if not isinstance(other, IndexedLoader) or self.sampling != other.sampling:
+            return False
+        old, new = other.dataset, self.dataset
+        if type(old) is not TensorDataset or type(new) is not TensorDataset:
+            return old is new
+        if other._versions != _versions(old):
+            return False  # modified since `other` was created
+        pairs = zip(old.tensors, new.tensors, strict=False)
+        return len(old.tensors) == len(new.tensors) and all(one is two or torch.equal(one, two) for one, two in pairs)
+
+    def cuts(self, start: int, shards: int) -> tuple[int, ...]:
+        return cut(len(self.order.batch(start)), shards, self.order.usual)
+
+    def task(self, start: int, shards: int, shard: Shard) -> ShardSamples:
+        cuts, number = self.cuts(start, shards), self.order.number(start)
+        samples = self.order.samples[start + cuts[shard] : start + cuts[shard + 1]]
+        listed = samples.tolist() if isinstance(samples, np.ndarray) else samples
+        return ShardSamples(self.epoch, number, shard, listed, start, slice=self.slice)
+
+    def whole(self, start: int) -> Sequence[Any]:
+        """Return the data set indices of the whole batch that begins at `start`."""
+        return self.task(start, 1, WHOLE).samples
+
+    def load(self, task: ShardSamples) -> Any:
+        if self._pool is not None:
+            loaded = self._pool.take(task)
+        elif self._fast:
+            own = task.own
+            is_plain = type(own[0]) is int  # numpy converts ints in half the time
+            index = torch.from_numpy(np.array(own)) if is_plain else torch.tensor(own, device="cpu")
+            loaded = [tensor[index] for tensor in self.dataset.tensors]
+        elif self._quiet:
+            loaded = self._samples.load(task, seeded=False)
+        else:
+            generators = Generators.now()
+            try:
+                loaded = self._samples.load(task)
+            finally:
+                generators.put_back()
+        self.data_checksum = 0 if self._fast else data_checksum(loaded)  # `reads_the_same_as` compares plain tensors
+        return self._moved(loaded)
+
+    def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
+        """Load a shard of an earlier batch again, and return the checksums that it may have had then."""
+        self.load(self.task(start, shards, shard))
+        return {self.data_checksum}
+
+    def first_slice_checksum(self, start: int, shards: int, shard: Shard, slices: int) -> int:
+        """Return the checksum that a shard of an earlier batch had on a worker that read it in `slices` slices."""
+        self.load(replace(self.task(start, shards, shard), slice=Slice(0, slices)))
+        return self.data_checksum
+
+    def first_sample(self) -> Any:
+        """Return the loop's first sample, uncollated, in a list. The list is empty if the loop has no samples."""
+        generators = Generators.now()
+        try:
+            task = self.task(0, 1, WHOLE) if self.order.batch(0) else None
+            return self._samples.read(replace(task, samples=task.samples[:1], slice=UNSLICED)) if task else []
+        finally:
+            generators.put_back()
+
+    def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
+        """Load samples for an iteration whose gradient does not count.
+
+        With `other`, load samples from the end of the batch instead, because the script ran no backward pass on the
+        task's own.
+        """
+        return self.load(replace(task, samples=self.whole(task.start)[-len(task.samples) :]) if other else task)
+
+    def expect(self, wanted: Sequence[tuple[int, Shard]], shards: int) -> None:
+        if self._pool is not None:
+            self._pool.expect([self.task(start, shards, shard) for start, shard in wanted])
+
+    def whole_batches(self, epoch: int) -> Iterator[Any]:
+        self.begin(epoch)
+        order, start = self.order, 0
+        try:
+            while batch := order.batch(start):
+                ahead = range(start, min(start + order.usual * self.ahead, len(order.samples)), order.usual)
+                self.expect([(one, WHOLE) for one in ahead if not order.starts and order.batch(one)], 1)
+                yield self.load(self.task(start, 1, WHOLE))
+                start = batch.stop
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        if self._pool is not None:
+            self._pool.close()
+
+
+@split_by_rank.as_zero()
+def samples_in(dataset: Any) -> int:
+    """Return the length of a map-style data set. Raises LoopError for anything else."""
+    if isinstance(dataset, torch.utils.data.DataLoader):
+        raise LoopError(
+            "batches() takes the data set itself, not a DataLoader: pass loader.dataset, batch_size and so on"
+        )
+    if not (hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")):
+        raise LoopError(
+            f"a {type(dataset).__name__} is not a map-style data set, with __len__ and __getitem__, nor an "
+            f"IterableDataset: make it one of the two"
+        )
+    return len(dataset)
+
+
+def subset_of(dataset: Any) -> int:
+    """Return a checksum of the indices of a (possibly nested) Subset, or 0 for any other data set."""
+    found = 0
+    while isinstance(dataset, Subset):
+        found, dataset = checksum(dataset.indices, found), dataset.dataset
+    return found
+
+
+def draws_nothing(dataset: Any) -> bool:
+    """Return whether reading a sample is known to use no random numbers, so that seeding can be skipped."""
+    if type(dataset) is Subset:
+        return draws_nothing(dataset.dataset)
+    return type(dataset) is TensorDataset
+
+
+def _versions(dataset: Any) -> list[int]:
+    """Return the version counters of a TensorDataset's tensors, or an empty list for any other data set."""
+    return [tensor._version for tensor in dataset.tensors] if type(dataset) is TensorDataset else []
+
+
+def _is_plain(dataset: TensorDataset) -> bool:
+    return all(type(tensor) is torch.Tensor and tensor.layout == torch.strided for tensor in dataset.tensors)
