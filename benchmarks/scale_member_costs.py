@@ -192,7 +192,7 @@ def _frame(members: Iterable[int]) -> bytes:
 
 def _part(member: int) -> BarrierPart:
     shard, presence = Shard(member), (1 << TENSORS) - 1
-    return BarrierPart(member, (shard,), {shard: {"loss": 2.5}}, presence=presence, cost=100_000, cursor=Cursor(1))
+    return BarrierPart(member, (shard,), {shard: {"loss": 2.5}}, presence=presence, pass_us=100_000, cursor=Cursor(1))
 
 
 def _hosts(workers: int, per_host: int) -> list[str]:

@@ -8,7 +8,7 @@ import torch
 from orch_core.contracts.cursor import Cursor
 from orch_runtime.dataplane.device.transport import TransportOptions
 from orch_runtime.dataplane.reduce.widening import Weight
-from orch_runtime.dataplane.step.barrier import MemberReport
+from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_sync_allreduce.strategy import AllReduce
@@ -93,7 +93,7 @@ class Hosted:
     def finish(self):
         def finish(me):
             try:
-                return self.engines[me].finish(self.deal, me, self.groups[me], MemberReport(cursor=Cursor(self.shards)))
+                return self.engines[me].finish(self.deal, me, self.groups[me], BarrierPart(cursor=Cursor(self.shards)))
             except Exception:
                 self.groups[me].abort()
                 raise

@@ -9,12 +9,17 @@ from orch_core.contracts.cursor import Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
 from orch_runtime.dataplane.step import barrier
-from orch_runtime.dataplane.step.barrier import BarrierPart, Difference
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Decision, Difference
 
 
 def part(member: int, shards: list[int], loss: dict[int, float] | None = None, **rest: object) -> BarrierPart:
     logged = {Shard(shard): {"loss": value} for shard, value in (loss or {}).items()}
     return BarrierPart(member, tuple(Shard(shard) for shard in shards), logged, **rest)  # type: ignore[arg-type]
+
+
+def decided(parts: list[BarrierPart], shards: int = 2) -> Decision:
+    return Decision(0, shards, tuple(parts), 1)
 
 
 def canonical(values: list[float]) -> float:
@@ -30,15 +35,15 @@ def test_a_mean_is_the_canonical_one_whoever_carried_what(values: list[float], m
         part(m, list(range(m, len(values), members)), {s: values[s] for s in range(m, len(values), members)})
         for m in range(members)
     ]
-    mean = barrier.means(parts, len(values))["loss"]
+    mean = decided(parts, len(values)).means["loss"]
     expected = canonical(values) * (1.0 / len(values))
     assert mean == expected or (math.isnan(mean) and math.isnan(expected))
 
 
 def test_only_shards_that_logged_a_name_count() -> None:
     parts = [part(0, [0, 1], {1: 4.0}), part(1, [2, 3], {3: 8.0})]
-    assert barrier.means(parts, 4) == {"loss": 6.0}
-    assert barrier.means([part(0, [0])], 1) == {}
+    assert decided(parts, 4).means == {"loss": 6.0}
+    assert decided([part(0, [0])], 1).means == {}
 
 
 @given(
@@ -50,8 +55,8 @@ def test_only_shards_that_logged_a_name_count() -> None:
         shares=st.dictionaries(st.integers(0, 15).map(Shard), st.floats(allow_nan=False)),
         presence=st.integers(0, 2**2000),
         cursor=st.none() | st.builds(Cursor, st.integers(1, 9), offset=st.integers(0, 2**70)),
-        cut=st.builds(Resharding, st.integers(0, 9), st.integers(0, 9)),
-        said=st.sampled_from(["", "{}", "größer", "file-\udcff"]),
+        resharding=st.builds(Resharding, st.integers(0, 9), st.integers(0, 9)),
+        payload=st.sampled_from(["", "{}", "größer", "file-\udcff"]),
         stop=st.booleans(),
         digests=st.none() | st.lists(st.integers(0, 2**32 - 1)).map(tuple),
         reset=st.lists(st.integers(0, 15).map(Shard)).map(tuple),
@@ -93,18 +98,18 @@ def test_nonsense_is_malformed(raw: object) -> None:
 
 def test_one_stop_stops_all_and_presence_is_the_union() -> None:
     parts = [part(0, [0], presence=0b01), part(1, [1], presence=0b10, stop=True)]
-    assert barrier.stop(parts)
-    assert not barrier.stop(parts[:1])
-    assert barrier.presence(parts) == 0b11
+    assert decided(parts).stop
+    assert not decided(parts[:1]).stop
+    assert decided(parts).presence == 0b11
 
 
 def test_the_first_difference_names_who_agrees_with_whom() -> None:
     digests = [(1, 2, 3), (1, 9, 3), (1, 2, 4)]
     parts = [part(m, [], digests=d) for m, d in enumerate(digests)]
-    assert barrier.difference(parts) == Difference(1, ((0, 2), (1,)))
-    assert barrier.difference([parts[0], parts[0]]) is None
-    assert barrier.difference([part(0, []), part(1, [])]) is None
-    assert barrier.difference([parts[0], part(1, [], digests=(1, 2))]) == Difference(None, ((0,), (1,)))
+    assert decided(parts).difference == Difference(1, ((0, 2), (1,)))
+    assert decided([parts[0], parts[0]]).difference is None
+    assert decided([part(0, []), part(1, [])]).difference is None
+    assert decided([parts[0], part(1, [], digests=(1, 2))]).difference == Difference(None, ((0,), (1,)))
 
 
 def test_a_shard_that_nobody_or_two_carried_is_found() -> None:

@@ -17,7 +17,7 @@ from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.sync import GradientSync
 from orch_core.dataplane import Bucket, Comm
 from orch_runtime.dataplane.reduce import rounds
-from orch_runtime.dataplane.step.barrier import MemberReport
+from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.strategy.comm import generator
@@ -674,7 +674,7 @@ class TestTheBarrier:
         return engines
 
     def test_all_members_learn_the_same(self) -> None:
-        left, right = finish_all(self.members(), [[0, 1], [2]], report=MemberReport(digests=(1, 2, 3)))
+        left, right = finish_all(self.members(), [[0, 1], [2]], report=BarrierPart(digests=(1, 2, 3)))
         assert left.parts == right.parts
         assert left.means == {"loss": 3.0, "rare": 5.0}
         assert left.presence == 1
@@ -686,8 +686,8 @@ class TestTheBarrier:
         deal = shards_of([[0, 1], [2]])
         outcomes = side_by_side(
             [
-                lambda: engines[0].finish(deal, 0, groups[0], MemberReport(stop=False, digests=(1, 2))),
-                lambda: engines[1].finish(deal, 1, groups[1], MemberReport(stop=True, digests=(1, 7))),
+                lambda: engines[0].finish(deal, 0, groups[0], BarrierPart(stop=False, digests=(1, 2))),
+                lambda: engines[1].finish(deal, 1, groups[1], BarrierPart(stop=True, digests=(1, 7))),
             ]
         )
         for group in groups:

@@ -13,7 +13,7 @@ from orch_core.contracts.sync import GradientSync
 from orch_runtime.dataplane.reduce import gather_round, rounds
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch
 from orch_runtime.dataplane.step import parameter_transfer
-from orch_runtime.dataplane.step.barrier import MemberReport
+from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.wire.link_ends import Link
@@ -94,7 +94,7 @@ def step(group, hosts, deal, strategy=None, *, evaluates=False):
             reducer.report(shard, {}, {})
         else:
             reducer.contribute(shard, [torch.randn(size, generator=source) for size in SIZES])
-    results = reducer.finish(deal, me, group, MemberReport(cursor=Cursor(shards)), keep=True)
+    results = reducer.finish(deal, me, group, BarrierPart(cursor=Cursor(shards)), keep=True)
     return torch.cat(results.gradients).tolist()
 
 

@@ -100,7 +100,7 @@ def test_a_strategy_does_not_notice_evaluations(alone):
 
         def engine():
             made = make()
-            made.strategy = strategy
+            made.strategy = made._buckets.strategy = strategy
             return made
 
         run._session.steps._make_engine = engine

@@ -182,7 +182,7 @@ class Job:
 
         def made():
             engine = make()
-            engine.strategy = self.strategy
+            engine.strategy = engine._buckets.strategy = self.strategy
             return engine
 
         session.steps._make_engine = made

@@ -54,6 +54,7 @@ from itertools import chain
 from typing import TypeAlias
 
 import torch
+from msgspec import structs
 from torch import Tensor
 
 from orch_core import failpoints
@@ -65,7 +66,7 @@ from orch_runtime.dataplane.device.transport import Transport, TransportOptions
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch, RoundContext, ShardAssignment
 from orch_runtime.dataplane.reduce.widening import UNWEIGHTED, Weight
 from orch_runtime.dataplane.step import barrier
-from orch_runtime.dataplane.step.barrier import EMPTY_REPORT, BarrierPart, MemberReport
+from orch_runtime.dataplane.step.barrier import EMPTY_PART, BarrierPart
 from orch_runtime.dataplane.step.gradient_buckets import GradientBuckets, Release
 from orch_runtime.dataplane.step.open_step import Contribution, OpenStep
 from orch_runtime.dataplane.step.overlap import LastPass, Overlap
@@ -110,7 +111,7 @@ class GradientReducer:
         `carries` means that passes leave bytes for the next pass over their shard.
         """
         self.buffer_layout = buffer_layout or BufferLayout()
-        self.name = name
+        self.strategy, self.name = strategy, name
         self.decision: Decision | None = None  # of the last applied step
         self.results: Results | None = None  # that decision with the sums, if they were to be kept
         self._carries = carries
@@ -129,14 +130,6 @@ class GradientReducer:
     def layout(self) -> Layout:
         """The buckets of the open or next step."""
         return self._buckets.layout
-
-    @property
-    def strategy(self) -> GradientSync[Tensor]:
-        return self._buckets.strategy
-
-    @strategy.setter
-    def strategy(self, strategy: GradientSync[Tensor]) -> None:
-        self._buckets.strategy = strategy
 
     @property
     def shards(self) -> int:
@@ -331,7 +324,7 @@ class GradientReducer:
         deal: ShardAssignment,
         me: int,
         group: PeerGroup | None = None,
-        report: MemberReport = EMPTY_REPORT,
+        report: BarrierPart = EMPTY_PART,
         *,
         ended_in: int = 0,
         summed: Callable[[], None] = lambda: None,
@@ -374,7 +367,8 @@ class GradientReducer:
                 if self._waiting is None:
                     self._run_rounds(step, self._context(deal, me, report.cursor))
                 forms, misled, frozen = self.transport.say(), self.overlap.has_misled, self._buckets.trained.frozen
-                return self._open.part(me, self.state_shards, report, forms=forms, misled=misled, frozen=frozen)
+                part = structs.replace(report, member=me, forms=forms, misled=misled, frozen=frozen)
+                return self._open.complete(part, self.state_shards)
 
             def run_barrier(part: BarrierPart) -> tuple[BarrierPart, ...]:
                 try:

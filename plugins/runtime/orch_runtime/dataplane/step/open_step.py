@@ -4,6 +4,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from msgspec.structs import replace
 from torch import Tensor
 
 from orch_core.contracts.errors import StrategyError
@@ -11,7 +12,7 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step
 from orch_runtime.dataplane.device.transport import Transport
 from orch_runtime.dataplane.reduce.rounds import RoundContext, check_mark
 from orch_runtime.dataplane.reduce.widening import UNWEIGHTED, ShardWeights, Weight
-from orch_runtime.dataplane.step.barrier import BarrierPart, MemberReport
+from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.mean_round import MeanRound
 from orch_runtime.dataplane.step.step_results import Decision
 from orch_runtime.dataplane.strategy.bucket_rounds import BucketRounds
@@ -124,10 +125,8 @@ class OpenStep:
         if context.group is not None:
             context.group.run(go_on=self._advance_buckets, to_come=self._to_come)
 
-    def part(
-        self, member: int, state: Collection[Shard], report: MemberReport, *, forms: str, misled: bool, frozen: int
-    ) -> BarrierPart:
-        """Build this member's barrier part. `state` lists the shards whose strategy state this member holds."""
+    def complete(self, report: BarrierPart, state: Collection[Shard]) -> BarrierPart:
+        """Add this step's contributions to a barrier part. `state` lists the shards whose strategy state is here."""
         shards, logged, shares, counts = tuple(sorted(self.contributions)), {}, {}, {}
         weighed, bits = False, 0
         for shard in shards:
@@ -140,29 +139,15 @@ class OpenStep:
             if one.counts is not None:
                 counts[shard] = one.counts
         reset = tuple(sorted(self.contributions.keys() - state))
-        return BarrierPart(
-            member,
-            shards,
-            logged,
-            shares,
-            counts,
-            weighed,
-            bits,
-            stop=report.stop,
-            digests=report.digests,
+        return replace(
+            report,
+            shards=shards,
+            logged=logged,
+            shares=shares,
+            counts=counts,
+            weighed=weighed,
+            presence=bits,
             reset=reset,
-            cost=report.pass_us,
-            cursor=report.cursor,
-            cut=report.resharding,
-            saves=report.saves,
-            data_checksum=report.data_checksum,
-            learnt=report.gradient_checksum,
-            inexact=report.inexact,
-            said=report.payload,
-            forms=forms,
-            misled=misled,
-            frozen=f"{frozen:x}" if frozen else "",
-            leftovers=report.leftovers,
         )
 
     def gradients(self) -> list[Tensor]:

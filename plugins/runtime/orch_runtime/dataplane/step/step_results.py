@@ -4,8 +4,11 @@ A member sends its barrier part only after all rounds. So a member that is one s
 the decision.
 """
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import reduce
+from operator import add, itemgetter, or_
 from typing import Any
 
 from torch import Tensor
@@ -13,12 +16,23 @@ from torch import Tensor
 from orch_core.contracts.cursor import Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard, Step
+from orch_runtime.dataplane.reduce import widening
+from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.dataplane.step import barrier
-from orch_runtime.dataplane.step.barrier import BarrierPart, Difference
+from orch_runtime.dataplane.step.barrier import NOT_HERE, STATE_LOST, BarrierPart
 from orch_runtime.dataplane.strategy.comm import Result
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.sharding.summation_tree import Subtree, combine, leaf
 
 VERSION = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """The first point at which the members' state digests differ, and which members agree with each other."""
+
+    index: int | None  # of the first digest that differs; None: they differ in number
+    groups: tuple[tuple[int, ...], ...]  # members that agree with each other, largest group first
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,47 +46,75 @@ class Decision:
 
     @property
     def means(self) -> dict[str, float]:
-        """The weighted mean of each value that the shards have logged."""
-        return barrier.means(self.parts, self.shards)
+        """The weighted mean of each value that the shards have logged. NaN and infinities propagate."""
+        return means_of(self.totals)
 
     @property
     def totals(self) -> dict[str, tuple[float, float]]:
-        """The weighted sum and the total weight of each value that the shards have logged."""
-        return barrier.totals(self.parts, self.shards)
+        """The weighted sum and the total weight of each value that the shards have logged.
+
+        The sums are computed in float64 and in a fixed order, so every member gets the same bits.
+        """
+        shares = {shard: share for part in self.parts for shard, share in part.shares.items()}
+        counts = {shard: count for part in self.parts for shard, count in part.counts.items()}
+        sums: dict[str, dict[Subtree, float]] = {}
+        weights: dict[str, dict[Shard, float]] = {}
+        for shard, values in sorted((one for part in self.parts for one in part.logged.items()), key=itemgetter(0)):
+            for name, value in values.items():
+                weight = shares.get(shard, 1.0)
+                sums.setdefault(name, {})[leaf(shard)] = value if shard in counts else value * weight
+                weights.setdefault(name, {})[shard] = counts[shard][name] if shard in counts else weight
+        totals = {name: combine(values, self.shards, add) for name, values in sorted(sums.items())}
+        return {name: (0.0 if total is None else total, sum(weights[name].values())) for name, total in totals.items()}
 
     @property
     def correction(self) -> float:
         """The factor for the gradients if the script has weighed its passes with ``run.weigh``; otherwise 1."""
-        return barrier.correction(self.parts, self.shards)
+        if not any(part.weighed for part in self.parts):
+            return 1.0
+        weights = {one: Weight(part.shares.get(one, 1.0), part.weighed) for part in self.parts for one in part.shards}
+        return widening.correction(weights, self.shards)
 
     @property
     def presence(self) -> int:
         """A bit mask in which bit i is set if parameter i had a gradient in any shard."""
-        return barrier.presence(self.parts)
+        return reduce(or_, (part.presence for part in self.parts), 0)
 
     @property
     def stop(self) -> bool:
-        return barrier.stop(self.parts)
+        return any(part.stop for part in self.parts)
 
     @property
     def reset(self) -> tuple[Shard, ...]:
         """Shards whose strategy state was lost."""
-        return barrier.reset(self.parts)
+        return tuple(sorted(shard for part in self.parts for shard in part.reset))
 
     @property
     def difference(self) -> Difference | None:
-        """The first difference between the members' state digests; None if they agree or this step was not checked."""
-        return barrier.difference(self.parts)
+        """The first difference between the members' state digests; None if they agree or this step was not checked.
+
+        A digest of `NOT_HERE` agrees with every other one.
+        """
+        reported = {part.member: part.digests for part in self.parts if part.digests is not None}
+        if len({*reported.values()}) <= 1:
+            return None
+        if len({len(digests) for digests in reported.values()}) > 1:
+            return Difference(None, _grouped({member: len(digests) for member, digests in reported.items()}))
+        for index, column in enumerate(zip(*reported.values(), strict=True)):
+            here = {member: digest for member, digest in zip(reported, column, strict=True) if digest != NOT_HERE}
+            if len({*here.values()}) > 1:
+                return Difference(index, _grouped(here))
+        return None
 
     @property
     def costs(self) -> tuple[int, ...]:
         """The duration of one pass on each member, in microseconds; 0 if unknown."""
-        return tuple(part.cost for part in self.parts)
+        return tuple(part.pass_us for part in self.parts)
 
     @property
     def cut(self) -> Resharding:
         """The newest resharding request that all members have received."""
-        return barrier.cut(self.parts)
+        return min((part.resharding for part in self.parts), key=lambda resharding: resharding.number)
 
     @property
     def saves(self) -> int:
@@ -82,22 +124,22 @@ class Decision:
     @property
     def data_checksum(self) -> int:
         """A checksum of part of the data that were read for shard 0; 0 if unknown."""
-        return barrier.data_checksum(self.parts)
+        return max(part.data_checksum for part in self.parts)
 
     @property
-    def learnt(self) -> int:
+    def gradient_checksum(self) -> int:
         """A checksum of part of shard 0's gradient, which a joiner compares with its own; 0 if unknown."""
-        return barrier.learnt(self.parts)
+        return max(part.gradient_checksum for part in self.parts)
 
     @property
     def inexact(self) -> str:
         """The reason why the weights depend on which workers computed them from this step on, or "" if they do not."""
-        return barrier.inexact(self.parts)
+        return next((part.inexact for part in self.parts if part.inexact), STATE_LOST if self.reset else "")
 
     @property
     def strays(self) -> tuple[int, ...]:
-        """The members whose cursors differed from the first member's."""
-        return barrier.strays(self.parts)
+        """The members whose cursors differed from the first member's, which happens only if their scripts diverge."""
+        return tuple(part.member for part in self.parts if part.cursor != self.parts[0].cursor)
 
     def encode(self) -> Blob:
         """Serialize the decision, to the same bytes on all members."""
@@ -173,3 +215,16 @@ class Results(Decision):
         except (KeyError, TypeError, ValueError, RuntimeError) as error:  # RuntimeError: too few tensors
             raise MalformedMessage(f"a step's results cannot be read: {error!r}") from error
         return cls.of(decision, (), rounds)
+
+
+def means_of(totals: Mapping[str, tuple[float, float]]) -> dict[str, float]:
+    """Divide each weighted sum by its total weight; NaN if that weight is zero."""
+    return {name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals.items()}
+
+
+def _grouped(values: Mapping[int, int]) -> tuple[tuple[int, ...], ...]:
+    """Return the members that have equal `values`, with the largest group first."""
+    groups: dict[int, list[int]] = {}
+    for member, value in sorted(values.items()):
+        groups.setdefault(value, []).append(member)
+    return tuple(sorted(map(tuple, groups.values()), key=lambda group: (-len(group), group)))

@@ -3,8 +3,8 @@
 A job begins with the parameters that require a gradient in its first step. Later changes follow from barriers alone, so
 all members make them at the same step, and a joiner receives the present choice with the state:
 
-* A parameter outside the buckets that gets a gradient is reduced by extra rounds in that step (see `reducer.py`), and
-  is covered from then on.
+* A parameter outside the buckets that gets a gradient is reduced by extra rounds in that step (see
+  `gradient_reducer.py`), and is covered from then on.
 * A parameter that is frozen, and has had no gradient for a whole window of steps, leaves the buckets. The window keeps
   a script that freezes and unfreezes in turns, as for a GAN, from changing the buckets in every step.
 """
@@ -29,12 +29,9 @@ class TrainedParameters:
     def __init__(self) -> None:
         self.mask: int | None = None  # None until it is chosen: the buckets cover all parameters
         self._recent = 0  # the parameters that have had a gradient in the present window
-        self._frozen = 0  # those that this member would leave out after the open step
-
-    @property
-    def frozen(self) -> int:
-        """The mask that this member reports in the open step's barrier: empty, except at the end of a window."""
-        return self._frozen
+        #: Those that this member would leave out after the open step, as a hexadecimal mask for its barrier part. It
+        #: is empty, except at the end of a window.
+        self.frozen = ""
 
     def choose(self, requires_grad: Sequence[bool]) -> None:
         """Make the first choice, unless there is one already."""
@@ -43,11 +40,12 @@ class TrainedParameters:
 
     def open(self, global_step: GlobalStep, parameters: Sequence[Tensor]) -> None:
         """Look at the parameters with which global step `global_step` begins, if that step needs them."""
-        self._frozen = 0
+        self.frozen = ""
         if parameters and (self.mask is None or not global_step % WINDOW):
             requires_grad = [parameter.requires_grad for parameter in parameters]
             self.choose(requires_grad)
-            self._frozen = 0 if global_step % WINDOW else (self.mask or 0) & ~mask_of(requires_grad)
+            if not global_step % WINDOW and (frozen := (self.mask or 0) & ~mask_of(requires_grad)):
+                self.frozen = f"{frozen:x}"
 
     def apply(self, global_step: GlobalStep, decision: Decision) -> None:
         """Update the choice from the barrier of global step `global_step`."""

@@ -68,14 +68,14 @@ class Reproducibility:
     def __init__(self, prepared: Prepared, news: Callable[[], News]) -> None:
         self.why = ""  # the reason, known to all members, why the weights are not reproducible, or ""
         self.found = ""  # such a reason found by this worker, to be sent in the next barrier
-        self.learnt = 0  # gradient checksum of shard 0 in the open step, if a joiner will compare it
+        self.gradient_checksum = 0  # of shard 0 in the open step, if a joiner will compare it
         self._prepared, self._news = prepared, news
         self._passes = 0
         self._watch: Provenance | None = None
         self._left: dict[int, LeftoverStorage] = {}  # left by the previous pass, if it was watched
 
     def begin_step(self) -> None:
-        self.learnt = 0
+        self.gradient_checksum = 0
 
     def watch(self, step: int, data: Any, observe: Observer | None = None) -> AbstractContextManager[object]:
         """Return the context in which to run a pass over `data`. In a watched step, `observe` sees its operations."""
@@ -96,11 +96,11 @@ class Reproducibility:
             if used:
                 self.found = LEFT_BEHIND.format(" and ".join(dict.fromkeys(map(str, used))))
         if shard == REHEARSED and self._news().awaits and accelerator.is_exact(self._prepared.parameters):
-            self.learnt = gradient_checksum(gradients)
+            self.gradient_checksum = gradient_checksum(gradients)
 
     def compare(self, results: Decision) -> None:
         """Compare this joiner's gradient checksum with the one in the members' `results`, and record a mismatch."""
-        if self.learnt and results.learnt not in (0, self.learnt):
+        if self.gradient_checksum and results.gradient_checksum not in (0, self.gradient_checksum):
             self.found = self.found or DIFFERENT
 
     def apply(self, results: Decision, *, aloud: bool) -> None:

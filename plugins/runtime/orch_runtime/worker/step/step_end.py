@@ -16,8 +16,8 @@ from orch_core.contracts.cursor import Cursor, ExchangeKind, Resharding, planned
 from orch_core.contracts.errors import ViewBroken
 from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
-from orch_runtime.dataplane.step.barrier import MemberReport, means_of
-from orch_runtime.dataplane.step.step_results import Decision, Results
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.step_results import Decision, Results, means_of
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.stepper import REHEARSED, Fetch, Pass, Stepper
@@ -101,7 +101,7 @@ class StepEnd:
         assert self._stepper.plan is not None
         return self._stepper.plan.view.number
 
-    def barrier_report(self, work: StepWork, *, stop: bool) -> MemberReport:
+    def barrier_report(self, work: StepWork, *, stop: bool) -> BarrierPart:
         """Collect the values that this member sends in the barrier. `stop`: the script has called ``run.stop()``."""
         stepper, state, plan = self._stepper, self._state, self._stepper.plan
         assert plan is not None
@@ -111,14 +111,14 @@ class StepEnd:
             captured = state.comparable()
             digests = (*captured.digests(), *state.owners.digests())
             work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
-        return MemberReport(
+        return BarrierPart(
             stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
             digests=digests,
             cursor=state.cursor,
             resharding=stepper.ordered,
             pass_us=stepper.cost,
             data_checksum=work.data_checksum,
-            gradient_checksum=state.exactness.learnt,
+            gradient_checksum=state.exactness.gradient_checksum,
             inexact=state.exactness.found,
             leftovers=self._prepared.leftovers.report if is_step else "",
             payload="\n".join(work.found) if is_step or is_survey else work.payload,
@@ -221,7 +221,7 @@ class StepEnd:
         ):
             return
         self._links.agree()
-        evaluated, work.gathered = None, [part.said for part in results.parts]
+        evaluated, work.gathered = None, [part.payload for part in results.parts]
         if state.cursor.kind is ExchangeKind.EVALUATION:
             evaluated = work.evaluated = LoggedMeans(results.totals).means
             self._end_exchange(work)
