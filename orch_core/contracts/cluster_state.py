@@ -392,7 +392,7 @@ class ClusterState:
     version: Literal[1] = 1
     coordinators: tuple[Replica, ...] = ()  # none unless they move: see `coordinator_placement`
     coordinators_total: int = 0  # all that were ever listed, because their ids are not reused
-    manager: AgentId | None = SUBMITTER  # with `--on`, the agent that starts the others: see `fleet_manager`
+    manager: AgentId | None = SUBMITTER  # with `--on`, the agent that starts the others: see `fleet_placement`
     dashboard: DashboardPlacement | None = None  # None unless it can move: see `dashboard_placement`
     out_of_service: tuple[OutOfService, ...] = ()  # as the agents report them
     rejected: tuple[Rejection, ...] = ()  # joiners that do not fit, which their agents end
