@@ -18,7 +18,7 @@ import grpc
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
 from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.receiver import GrpcReceiver
+from orch_dashboard_panel.receiver import serve_grpc
 from orch_dashboard_panel.store import Store
 
 METHOD = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export"
@@ -52,8 +52,7 @@ def send(port: int, points: int, seconds: float, started: Event) -> None:
 async def over_grpc(points: int, seconds: float) -> tuple[float, float]:
     """Return the points ingested per second of wall time and per second of this process's CPU time."""
     store = Store()
-    server = GrpcReceiver(Intake(store), "127.0.0.1:0")
-    port = await server.start()
+    server, port = await serve_grpc(Intake(store), "127.0.0.1:0")
     processes = multiprocessing.get_context("spawn")
     started = processes.Event()
     client = processes.Process(target=send, args=(port, points, seconds, started))
@@ -63,7 +62,7 @@ async def over_grpc(points: int, seconds: float) -> tuple[float, float]:
     await asyncio.to_thread(client.join)
     taken = store.counts["points"] - before
     wall_s, cpu_s = time.monotonic() - began, time.process_time() - cpu
-    await server.close()
+    await server.stop(grace=0.2)
     return taken / wall_s, taken / cpu_s
 
 

@@ -167,11 +167,9 @@ class Alerts:
             self._store.set(rule.name, now_s, float(row.values[0]), labels)
 
     def _update(self, group: Group, rule: AlertRule, rows: Iterable[Row], now_s: float) -> Iterable[Transition]:
-        held = {}
-        for row in rows:
+        held = {(group.name, rule.name, row.labels): row for row in rows}
+        for key, row in held.items():
             labels, value = dict(row.labels), float(row.values[0])
-            held[group.name, rule.name, row.labels] = (labels, value)
-        for key, (labels, value) in held.items():
             alert = self._active.get(key)
             if alert is None:
                 alert = self._active[key] = Alert(_id(key), rule.name, {}, {}, value, now_s)

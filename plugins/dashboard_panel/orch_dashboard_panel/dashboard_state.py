@@ -137,10 +137,6 @@ class Board:
             self.dismissed &= {insight.id for insight in self._insights}
         return self._insights
 
-    @insights.setter
-    def insights(self, found: list[Insight]) -> None:
-        self._insights = found
-
     @property
     def is_large(self) -> bool:
         """Whether the pages summarize the job by host. Once true it stays so, because the earlier series remain."""
@@ -294,10 +290,10 @@ class Board:
     # ---- live updates
 
     def _send_changes(self) -> None:
-        self.feed.send_state("job", self.describe_job)
-        self.feed.send_state("alerts", lambda: [self.describe(alert) for alert in self.alerts.active])
-        self.feed.send_state("insights", self.describe_insights)
-        self.feed.send_state("reach", self.describe_reach)
+        self.feed.send("job", self.describe_job, is_state=True)
+        self.feed.send("alerts", lambda: [self.describe(alert) for alert in self.alerts.active], is_state=True)
+        self.feed.send("insights", self.describe_insights, is_state=True)
+        self.feed.send("reach", self.describe_reach, is_state=True)
         self._send_phases()
         if new := [self._new_spans.popleft() for _ in range(len(self._new_spans))]:
             self.feed.send("spans", lambda: new)

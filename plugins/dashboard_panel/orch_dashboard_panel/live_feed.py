@@ -79,25 +79,15 @@ class Feed:
         """The topics that have at least one subscriber. Data for other topics need not be computed."""
         return frozenset().union(*(viewer.topics for viewer in self._viewers))
 
-    def send(self, topic: str, data: Callable[[], Any]) -> None:
-        """Send the result of `data()` to the subscribers of `topic`.
+    def send(self, topic: str, data: Callable[[], Any], *, is_state: bool = False) -> None:
+        """Send the result of `data()` to the subscribers of `topic`. `data` is called once, and only if there are any.
 
-        `data` is called once, and only if there are any.
+        With `is_state`, a frame that equals the last one on that topic is not sent.
         """
         wanting = [viewer for viewer in self._viewers if topic in viewer.topics]
-        if wanting:
-            frame = encode(topic, data())
-            for viewer in wanting:
-                viewer.offer(frame)
-
-    def send_state(self, topic: str, data: Callable[[], Any]) -> None:
-        """Send the result of `data()` to the subscribers of `topic`, unless it equals the last frame sent on that
-        topic.
-        """
-        wanting = [viewer for viewer in self._viewers if topic in viewer.topics]
-        frame = encode(topic, data()) if wanting else b""
-        if wanting and frame != self._states.get(topic):
-            self._states[topic] = frame
+        if wanting and (frame := encode(topic, data())) != self._states.get(topic):
+            if is_state:
+                self._states[topic] = frame
             for viewer in wanting:
                 viewer.offer(frame)
 

@@ -135,17 +135,14 @@ class Sender:
         self._tasks: list[asyncio.Task[None]] = []
         self.page = ""  # the dashboard's URL, set once it is served
         self.failures: dict[str, str] = {}  # receiver name -> error of its latest attempt
-        self.dropped = 0
 
     def send(self, notification: Notification) -> None:
         receiver = notification.receiver
         if receiver not in self._queues:
             self._queues[receiver] = asyncio.Queue(WAITING_LIMIT)
             self._tasks.append(asyncio.create_task(self._serve(receiver), name=f"notify-{receiver.name}"))
-        try:
+        with contextlib.suppress(asyncio.QueueFull):
             self._queues[receiver].put_nowait(notification)
-        except asyncio.QueueFull:
-            self.dropped += 1
 
     async def drained(self) -> None:
         """Wait until delivery of every queued notification has been attempted."""

@@ -19,7 +19,7 @@ from opentelemetry.proto.common.v1.common_pb2 import AnyValue, KeyValue
 from opentelemetry.proto.metrics.v1 import metrics_pb2 as pb
 from opentelemetry.proto.trace.v1 import trace_pb2
 
-from orch_dashboard_panel.metric_names import Kind, Labels, Metric, labels_of, with_label
+from orch_dashboard_panel.metric_names import Kind, Metric, labels_of, with_label
 from orch_dashboard_panel.store import PHASES, Event, Logged, Phase, Series, Span, Store, Value
 
 Attributes: TypeAlias = dict[str, Value]
@@ -62,20 +62,11 @@ class _ExponentialCounts:
     counts: Counter[int] = field(default_factory=Counter)
 
 
-_AnyPoint: TypeAlias = pb.NumberDataPoint | pb.HistogramDataPoint | pb.ExponentialHistogramDataPoint
+class _Point:
+    """A data point of any type, with the resource, metric and attributes that identify its series."""
 
-
-class _HistogramPoint:
-    """A histogram data point, with the resource, metric and attributes that identify its series."""
-
-    def __init__(
-        self,
-        resource: _Resource,
-        metric: pb.Metric,
-        point: pb.HistogramDataPoint | pb.ExponentialHistogramDataPoint,
-        delta: bool,
-    ) -> None:
-        self.resource, self.metric, self.point, self.delta = resource, metric, point, delta
+    def __init__(self, resource: _Resource, metric: pb.Metric, kind: Kind, point: Any, delta: bool) -> None:
+        self.resource, self.metric, self.kind, self.point, self.delta = resource, metric, kind, point, delta
         self.attributes = _bytes_of(point.attributes)
         self.at_s = point.time_unix_nano / NS
 
@@ -122,11 +113,8 @@ class Intake:
                     for metric in scope.metrics:
                         self._metric(resource, metric, latest_s)
             refused = _refused(store) - refused
-        return (
-            Rejected(refused, "too many series or buckets, no time, a time in the future, or a summary")
-            if refused
-            else Rejected()
-        )
+        reason = "too many series or buckets, no time, a time in the future, or a summary"
+        return Rejected(refused, reason) if refused else Rejected()
 
     def traces(self, request: ExportTraceServiceRequest) -> Rejected:
         phases: list[Phase] = []
@@ -152,49 +140,35 @@ class Intake:
 
     def _metric(self, resource: _Resource, metric: pb.Metric, latest_s: float) -> None:
         shape = metric.WhichOneof("data")
-        if shape == "gauge":
-            self._numbers(resource, metric, Kind.GAUGE, metric.gauge.data_points, latest_s, delta=False)
-        elif shape == "sum":
-            kind = Kind.COUNTER if metric.sum.is_monotonic else Kind.GAUGE
-            delta = metric.sum.aggregation_temporality == _DELTA
-            self._numbers(resource, metric, kind, metric.sum.data_points, latest_s, delta=delta)
-        elif shape == "histogram":
-            delta = metric.histogram.aggregation_temporality == _DELTA
-            for point in metric.histogram.data_points:
-                if self._is_taken(point, latest_s):
-                    self._histogram(_HistogramPoint(resource, metric, point, delta), _bounded(point), delta=delta)
-        elif shape == "exponential_histogram":
-            delta = metric.exponential_histogram.aggregation_temporality == _DELTA
-            for spread_point in metric.exponential_histogram.data_points:
-                if self._is_taken(spread_point, latest_s):
-                    self._exponential(_HistogramPoint(resource, metric, spread_point, delta), spread_point)
-        elif shape is not None:
+        if shape == "summary":
             self._store.counts["dropped.summary"] += len(metric.summary.data_points)
+        if shape is None or shape == "summary":
+            return
+        data = getattr(metric, shape)
+        delta = shape != "gauge" and data.aggregation_temporality == _DELTA
+        points = [point for point in data.data_points if self._is_taken(point, latest_s)]
+        if shape == "histogram":
+            for point in points:
+                self._histogram(_Point(resource, metric, Kind.HISTOGRAM, point, delta), _bounded(point), delta=delta)
+        elif shape == "exponential_histogram":
+            for point in points:
+                self._exponential(_Point(resource, metric, Kind.HISTOGRAM, point, delta))
+        else:
+            kind = Kind.COUNTER if shape == "sum" and data.is_monotonic else Kind.GAUGE
+            self._numbers(resource, metric, kind, points, delta=delta)
 
-    def _numbers(
-        self,
-        resource: _Resource,
-        metric: pb.Metric,
-        kind: Kind,
-        points: Iterable[pb.NumberDataPoint],
-        latest_s: float,
-        *,
-        delta: bool,
-    ) -> None:
+    def _numbers(self, resource: _Resource, metric: pb.Metric, kind: Kind, points: list[Any], *, delta: bool) -> None:
+        """Store the points of a gauge or a sum. Most points are such, so a known series is found without a `_Point`."""
         store, known, name = self._store, resource.series, metric.name
         for point in points:
-            if not self._is_taken(point, latest_s):
-                continue
             key = (name, "", _bytes_of(point.attributes))
-            series = known.get(key) or self._series(resource, metric, kind, key, point)
-            if series is None:
-                continue
-            value = point.as_double if point.HasField("as_double") else float(point.as_int)
-            if delta:
-                series.accumulated = value = series.accumulated + value
-            store.add(series, point.time_unix_nano / NS, value)
+            if series := known.get(key) or self._series(_Point(resource, metric, kind, point, delta), "", ""):
+                value = point.as_double if point.HasField("as_double") else float(point.as_int)
+                if delta:
+                    series.accumulated = value = series.accumulated + value
+                store.add(series, point.time_unix_nano / NS, value)
 
-    def _histogram(self, of: "_HistogramPoint", buckets: Mapping[str, float], *, delta: bool) -> None:
+    def _histogram(self, of: _Point, buckets: Mapping[str, float], *, delta: bool) -> None:
         """Store the count, sum and buckets of a histogram point.
 
         `delta` is True if `buckets` are increments since the previous point. Count and sum use `of.delta` instead.
@@ -205,21 +179,18 @@ class Intake:
         for bound, value in buckets.items():
             self._part(of, "bucket", bound, value, delta)
 
-    def _part(self, of: "_HistogramPoint", part: str, bound: str, value: float, delta: bool) -> None:
+    def _part(self, of: _Point, part: str, bound: str, value: float, delta: bool) -> None:
         key = (of.metric.name, part + bound, of.attributes)
-        series = of.resource.series.get(key) or self._series(
-            of.resource, of.metric, Kind.HISTOGRAM, key, of.point, part, bound
-        )
+        series = of.resource.series.get(key) or self._series(of, part, bound)
         if series is not None:
             if delta:
                 series.accumulated = value = series.accumulated + value
             self._store.add(series, of.at_s, value)
 
-    def _exponential(self, of: "_HistogramPoint", point: pb.ExponentialHistogramDataPoint) -> None:
-        spread = of.resource.spreads.setdefault(
-            (of.metric.name, of.attributes), _ExponentialCounts(point.start_time_unix_nano / NS)
-        )
-        low, counts = _rescaled(point)
+    def _exponential(self, of: _Point) -> None:
+        empty = _ExponentialCounts(of.point.start_time_unix_nano / NS)
+        spread = of.resource.spreads.setdefault((of.metric.name, of.attributes), empty)
+        low, counts = _rescaled(of.point)
         if of.delta:
             low, counts = spread.low + low, spread.counts + counts
         widest = (spread.counts | counts).keys()
@@ -236,52 +207,38 @@ class Intake:
         buckets[INFINITE] = low + counts.total()
         self._histogram(of, buckets, delta=False)
 
-    def _backfill(self, of: "_HistogramPoint", bound: str, spread: _ExponentialCounts, value: float) -> None:
+    def _backfill(self, of: _Point, bound: str, spread: _ExponentialCounts, value: float) -> None:
         """Add a point with `value` at the histogram's previous timestamp to a new bucket, so that its rate is correct.
 
         A cumulative bucket below all earlier ones held only the non-positive values, and one above them held all
         values.
         """
-        key = (of.metric.name, f"bucket{bound}", of.attributes)
-        series = self._series(of.resource, of.metric, Kind.HISTOGRAM, key, of.point, "bucket", bound, zero=False)
+        series = self._series(of, "bucket", bound, zero=False)
         if series is not None and spread.at_s > 0:
             self._store.add(series, spread.at_s, value)
 
-    def _series(
-        self,
-        resource: _Resource,
-        metric: pb.Metric,
-        kind: Kind,
-        key: tuple[str, str, bytes],
-        point: "_AnyPoint",
-        part: str = "",
-        bound: str = "",
-        *,
-        zero: bool = True,
-    ) -> Series | None:
-        """Find or create the series for `point` and cache it under `key`. Return None if the store is full.
+    def _series(self, of: _Point, part: str, bound: str, *, zero: bool = True) -> Series | None:
+        """Find or create the series for a point, or for a part of it, and cache it. Return None if the store is full.
 
         With `zero`, a new counter or histogram gets a point of 0 at its start time, so that its first increase counts.
         """
-        labels: Labels = labels_of(resource.attributes, _labels(point.attributes))
+        resource, metric, point = of.resource, of.metric, of.point
+        labels = labels_of(resource.attributes, _labels(point.attributes))
         if bound:
             labels = with_label(labels, "le", bound)
-        about = Metric(metric.name[:TEXT_LIMIT], kind, metric.unit[:TEXT_LIMIT], metric.description[:TEXT_LIMIT])
+        about = Metric(metric.name[:TEXT_LIMIT], of.kind, metric.unit[:TEXT_LIMIT], metric.description[:TEXT_LIMIT])
         series = self._store.series_of(about, part, labels)
         if series is None:  # not cached, so that the next point tries again
             return None
         if len(resource.series) >= KNOWN_LIMIT:
             resource.series.clear()
-        resource.series[key] = series
-        if (
-            zero
-            and kind is not Kind.GAUGE
-            and series.ring.newest_s < 0 < point.start_time_unix_nano < point.time_unix_nano
-        ):
-            self._store.add(series, point.start_time_unix_nano / NS, 0.0)
+        resource.series[metric.name, part + bound, of.attributes] = series
+        start_ns = point.start_time_unix_nano
+        if zero and of.kind is not Kind.GAUGE and series.ring.newest_s < 0 < start_ns < point.time_unix_nano:
+            self._store.add(series, start_ns / NS, 0.0)
         return series
 
-    def _is_taken(self, point: "_AnyPoint", latest_s: float) -> bool:
+    def _is_taken(self, point: Any, latest_s: float) -> bool:
         if point.flags & _NO_VALUE:
             return False
         if 0 < point.time_unix_nano / NS <= latest_s:
@@ -364,17 +321,12 @@ def _bytes_of(attributes: Iterable[KeyValue]) -> bytes:
 
 
 def _labels(attributes: Iterable[KeyValue]) -> dict[str, str]:
-    texts = {key: str(value).lower() if isinstance(value, bool) else str(value) for key, value in _pairs(attributes)}
-    return {key: text for key, text in texts.items() if text}
+    pairs = _attributes(attributes).items()
+    return {key: text for key, one in pairs if (text := str(one).lower() if isinstance(one, bool) else str(one))}
 
 
 def _attributes(attributes: Iterable[KeyValue]) -> Attributes:
-    return dict(_pairs(attributes))
-
-
-def _pairs(attributes: Iterable[KeyValue]) -> list[tuple[str, Value]]:
-    pairs = [(pair.key[:TEXT_LIMIT], _value(pair.value)) for pair in attributes if pair.key]
-    return pairs[:ATTRIBUTES_LIMIT]
+    return dict([(pair.key[:TEXT_LIMIT], _value(pair.value)) for pair in attributes if pair.key][:ATTRIBUTES_LIMIT])
 
 
 def _value(value: AnyValue) -> Value:

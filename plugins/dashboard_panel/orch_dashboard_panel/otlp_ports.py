@@ -6,13 +6,15 @@ Telemetry does not go through the coordinators, because they must respond within
 workers send.
 """
 
+import grpc.aio
+
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.hosts import to_listen_on
 from orch_dashboard_panel.access_control import is_loopback
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.receiver import GrpcReceiver
+from orch_dashboard_panel.receiver import serve_grpc
 
 
 class OtlpPorts:
@@ -23,7 +25,7 @@ class OtlpPorts:
 
     def __init__(self, intake: Intake, job: Job) -> None:
         self._intake, self._job = intake, job
-        self._opened: list[GrpcReceiver] = []
+        self._opened: list[grpc.aio.Server] = []
         self.here = self.hosts = ""
 
     async def open(self, host: str, here: str, hosts: str) -> None:
@@ -50,18 +52,18 @@ class OtlpPorts:
             self.hosts = f"https://{joined(job.host, await self._open(bound, hosts, None, job.token))}"
 
     async def close(self) -> None:
-        for receiver in self._opened:
-            await receiver.close()
+        for server in self._opened:
+            await server.stop(grace=0.2)
 
     async def _open(self, host: str, before: str, token: str | None, tls_token: str = "") -> int:
-        """Start a `GrpcReceiver` on the port of the URL `before`, or else on any free port, and return the port."""
+        """Start a receiver on the port of the URL `before`, or else on any free port, and return the port."""
         port = int(before.rpartition(":")[2]) if before else 0
-        receiver = GrpcReceiver(self._intake, joined(host, port), token, tls_token=tls_token, host=self._job.host)
         try:
-            found = await receiver.start()
+            address = joined(host, port)
+            server, found = await serve_grpc(self._intake, address, token, tls_token=tls_token, host=self._job.host)
         except ConfigurationError:
             if not port:
                 raise
             return await self._open(host, "", token, tls_token)
-        self._opened.append(receiver)
+        self._opened.append(server)
         return found

@@ -9,11 +9,12 @@ import hmac
 import zlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from types import ModuleType
 from typing import Any, Final
 
 import grpc
 import grpc.aio
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 from opentelemetry.proto.collector.logs.v1 import logs_service_pb2 as logs_pb
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metrics_pb
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as trace_pb
@@ -27,7 +28,6 @@ from orch_dashboard_panel.otlp import Intake, Rejected
 
 REQUEST_LIMIT = 16 * 1024 * 1024  # bytes, unpacked
 PROTOBUF = "application/x-protobuf"
-_SERVICE = "opentelemetry.proto.collector.{}.v1.{}Service"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,29 +40,19 @@ class Signal:
     response: Callable[..., Any]
     rejected: str  # the partial-success field that holds the number of rejected items
 
+    @classmethod
+    def of(cls, name: str, module: ModuleType, rejected: str) -> "Signal":
+        """Describe the signal whose service is defined in the generated `module`."""
+        [service] = module.DESCRIPTOR.services_by_name.values()
+        export = service.methods_by_name["Export"]
+        request, response = getattr(module, export.input_type.name), getattr(module, export.output_type.name)
+        return cls(name, service.full_name, request, response, rejected)
+
 
 SIGNALS: Final = (
-    Signal(
-        "metrics",
-        _SERVICE.format("metrics", "Metrics"),
-        metrics_pb.ExportMetricsServiceRequest,
-        metrics_pb.ExportMetricsServiceResponse,
-        "rejected_data_points",
-    ),
-    Signal(
-        "traces",
-        _SERVICE.format("trace", "Trace"),
-        trace_pb.ExportTraceServiceRequest,
-        trace_pb.ExportTraceServiceResponse,
-        "rejected_spans",
-    ),
-    Signal(
-        "logs",
-        _SERVICE.format("logs", "Logs"),
-        logs_pb.ExportLogsServiceRequest,
-        logs_pb.ExportLogsServiceResponse,
-        "rejected_log_records",
-    ),
+    Signal.of("metrics", metrics_pb, "rejected_data_points"),
+    Signal.of("traces", trace_pb, "rejected_spans"),
+    Signal.of("logs", logs_pb, "rejected_log_records"),
 )
 
 
@@ -85,69 +75,40 @@ def take(intake: Intake, signal: Signal, body: bytes) -> bytes:
     except DecodeError as error:
         raise Malformed(f"this is no {type(request).__name__} in protobuf: {error}") from error
     rejected: Rejected = getattr(intake, signal.name)(request)
-    return _answer(signal, rejected).SerializeToString()
-
-
-def _answer(signal: Signal, rejected: Rejected) -> Message:
-    answer: Message = signal.response()
-    if rejected.count:
-        partial: Any = answer.partial_success  # type: ignore[attr-defined]  # all three have it
-        setattr(partial, signal.rejected, rejected.count)
-        partial.error_message = rejected.reason
-    return answer
+    partial = {signal.rejected: rejected.count, "error_message": rejected.reason} if rejected.count else None
+    return bytes(signal.response(partial_success=partial).SerializeToString())
 
 
 # ---- gRPC
 
 
-class GrpcReceiver:
-    """An OTLP/gRPC server on one address."""
+async def serve_grpc(
+    intake: Intake, address: str, token: str | None = None, *, tls_token: str = "", host: str = ""
+) -> tuple[grpc.aio.Server, int]:
+    """Start an OTLP/gRPC server, and return it with its port. Raises ConfigurationError if the port is in use.
 
-    def __init__(
-        self, intake: Intake, address: str, token: str | None = None, *, tls_token: str = "", host: str = ""
-    ) -> None:
-        """Configure the server without starting it.
+    Args:
+        intake: Stores the received data.
+        address: The HOST:PORT to listen on.
+        token: The token that senders must present as `authorization: Bearer`, or None to require none.
+        tls_token: If set, only processes of the job can connect, over TLS. See `calls.serve`.
+        host: Passed to `calls.serve` together with `tls_token`.
+    """
+    services = [_service(intake, signal, token) for signal in SIGNALS]
+    return await calls.serve(address, lambda server: server.add_generic_rpc_handlers(services), tls_token, host=host)
 
-        Args:
-            intake: Stores the received data.
-            address: The HOST:PORT to listen on.
-            token: The token that senders must present as `authorization: Bearer`, or None to require none.
-            tls_token: If set, only processes of the job can connect, over TLS. See `calls.serve`.
-            host: Passed to `calls.serve` together with `tls_token`.
-        """
-        self._intake = intake
-        self._address = address
-        self._token = token
-        self._tls_token, self._host = tls_token, host
-        self._server: grpc.aio.Server | None = None
 
-    async def start(self) -> int:
-        """Start the server and return its port. Raises ConfigurationError if the port is in use."""
-        self._server, port = await calls.serve(self._address, self._add_services, self._tls_token, host=self._host)
-        return port
+def _service(intake: Intake, signal: Signal, token: str | None) -> Any:
+    async def export(body: bytes, context: Any) -> bytes:
+        if token is not None and not _shows(dict(context.invocation_metadata()), token):
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the job's token as authorization: Bearer")
+        try:
+            return take(intake, signal, body)
+        except Malformed as error:
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+            raise
 
-    async def close(self) -> None:
-        if self._server is not None:
-            await self._server.stop(grace=0.2)
-
-    def _add_services(self, server: grpc.aio.Server) -> None:
-        for signal in SIGNALS:
-            handler = grpc.unary_unary_rpc_method_handler(self._export(signal))
-            server.add_generic_rpc_handlers(
-                (grpc.method_handlers_generic_handler(signal.service, {"Export": handler}),)
-            )
-
-    def _export(self, signal: Signal) -> Callable[[bytes, Any], Any]:
-        async def export(body: bytes, context: Any) -> bytes:
-            if self._token is not None and not _shows(dict(context.invocation_metadata()), self._token):
-                await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the job's token as authorization: Bearer")
-            try:
-                return take(self._intake, signal, body)
-            except Malformed as error:
-                await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
-                raise
-
-        return export
+    return grpc.method_handlers_generic_handler(signal.service, {"Export": grpc.unary_unary_rpc_method_handler(export)})
 
 
 def _shows(metadata: Mapping[str, Any], token: str) -> bool:

@@ -16,7 +16,7 @@ import yaml
 from orch_dashboard_panel import alert_message_renderer
 from orch_dashboard_panel.metric_names import Labels, plain
 from orch_dashboard_panel.promql import Expression, QueryError, parse
-from orch_dashboard_panel.promql.lexer import seconds
+from orch_dashboard_panel.promql.parser import seconds
 from orch_dashboard_panel.promql.syntax import Kind, Matcher, kind_of
 from orch_dashboard_panel.safe_regex import PatternError, fully_matches
 

@@ -134,7 +134,8 @@ class History:
                 chunks = [(self._id(p.series), p.tier.name, p.start_s, p.rows[0, -1], _packed(p.rows)) for p in pieces]
                 self._db.executemany("insert or replace into chunks values (?, ?, ?, ?, ?)", chunks)
                 if phases:
-                    row = (phases[0].start_s, phases[-1].start_s, _text_packed([_phase_row(p) for p in phases]))
+                    text = json.dumps([(p.start_s, p.end_s, p.step, p.worker, p.name) for p in phases])
+                    row = (phases[0].start_s, phases[-1].start_s, zlib.compress(text.encode(), 1))
                     self._db.execute("insert into phases values (?, ?, ?)", row)
                 self._db.executemany(
                     "insert into spans values (?, ?, ?)", [(s.start_s, s.end_s, json.dumps(asdict(s))) for s in spans]
@@ -338,11 +339,3 @@ def _packed(rows: Floats) -> bytes:
 
 def _unpacked(blob: bytes, height: int) -> Floats:
     return np.frombuffer(zlib.decompress(blob)).reshape(height, -1)
-
-
-def _text_packed(rows: Sequence[Sequence[float | str]]) -> bytes:
-    return zlib.compress(json.dumps(rows).encode(), 1)
-
-
-def _phase_row(phase: Phase) -> tuple[float, float, int, str, str]:
-    return (phase.start_s, phase.end_s, phase.step, phase.worker, phase.name)

@@ -1,20 +1,18 @@
 """Streaming export of stored telemetry as CSV, JSON and Prometheus' text format. Times are UTC, in ISO 8601."""
 
-import csv
-import io
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
 from itertools import islice
-from typing import Any, Final
+from typing import Any
 
 import orjson
 
 from orch_dashboard_panel.metric_names import Kind
 from orch_dashboard_panel.store import Logged, Series, Store
+from orch_jobs.export import csv_lines
 
-FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")  # prefixes that make a spreadsheet evaluate a cell as a formula
 BYTE_ORDER_MARK = "\ufeff"  # without it, spreadsheets assume a legacy encoding instead of UTF-8
 ROWS_AT_ONCE = 5000
 
@@ -27,15 +25,15 @@ def iso(at_s: float) -> str:
 def as_csv(store: Store, chosen: Sequence[Series], start_s: float, end_s: float) -> Iterator[str]:
     """Yield CSV text with one row per point: time_iso, time_unix, metric, a column per label, value."""
     keys = sorted({key for series in chosen for key, _ in series.labels})
-    yield _rows([["time_iso", "time_unix", "metric", *keys, "value"]])
+    yield csv_lines([["time_iso", "time_unix", "metric", *keys, "value"]])
     for series in chosen:
         labels = dict(series.labels)
-        cells = [_safe(series.name), *(_safe(labels.get(key, "")) for key in keys)]
+        cells = [series.name, *(labels.get(key, "") for key in keys)]
         times, values = store.points(series, start_s, end_s)
         for begin in range(0, len(times), ROWS_AT_ONCE):
             piece = slice(begin, begin + ROWS_AT_ONCE)
             points = zip(times[piece].tolist(), values[piece].tolist(), strict=True)
-            yield _rows([iso(at), f"{at:.6f}", *cells, repr(value)] for at, value in points)
+            yield csv_lines([iso(at), f"{at:.6f}", *cells, value] for at, value in points)
 
 
 def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float, *, whole: bool) -> Iterator[bytes]:
@@ -60,9 +58,9 @@ def as_json(store: Store, chosen: Sequence[Series], start_s: float, end_s: float
 
 def steps_as_csv(found: Iterable[Logged], names: Sequence[str]) -> Iterator[str]:
     """Yield CSV text with one row per step: step, time, and a column per name. Missing values are empty cells."""
-    yield _rows([["step", "time", *(_safe(column(name)) for name in names)]])
+    yield csv_lines([["step", "time", *map(column, names)]])
     for some in batched(found, ROWS_AT_ONCE):
-        yield _rows([str(one.step), iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in some)
+        yield csv_lines([one.step, iso(one.at_s), *(_cell(one.values.get(name)) for name in names)] for one in some)
 
 
 def steps_as_json(found: Iterable[Logged], names: Sequence[str]) -> Iterator[bytes]:
@@ -85,8 +83,8 @@ def batched(found: Iterable[Logged], size: int) -> Iterator[list[Logged]]:
         yield some
 
 
-def _cell(value: float | None) -> str:
-    return "" if value is None or math.isnan(value) else repr(value)
+def _cell(value: float | None) -> float | None:
+    return None if value is None or math.isnan(value) else value
 
 
 def describe(series: Series) -> dict[str, Any]:
@@ -137,13 +135,3 @@ def number_text(value: float) -> str:
 def _escaped(text: str, *, quote: bool = True) -> str:
     text = text.replace("\\", r"\\").replace("\n", r"\n")
     return text.replace('"', r"\"") if quote else text
-
-
-def _safe(text: str) -> str:
-    return f"'{text}" if text.startswith(FORMULA) else text
-
-
-def _rows(rows: Iterable[Iterable[str]]) -> str:
-    text = io.StringIO()
-    csv.writer(text).writerows(rows)
-    return text.getvalue()

@@ -262,7 +262,7 @@ def test_who_hears_whom_is_told_and_streamed(ask: Ask, board: Board) -> None:
 
 def test_alerts_rules_and_insights(ask: Ask, board: Board) -> None:
     board.alerts.evaluate(NOW)
-    board.insights = []
+    board._insights = []
     assert ask("GET", "/api/v1/alerts").json()["rules_error"] == ""
     groups = ask("GET", "/api/v1/alerts/rules").json()["groups"]
     assert groups[0]["rules"][0]["evaluated_s"] == NOW
@@ -278,7 +278,7 @@ def test_an_alert_is_acknowledged_and_an_insight_dismissed(ask: Ask, board: Boar
     assert ask("POST", path, json={"who": "me"}).status_code == 401
     assert ask("POST", path, json={"who": "me"}, headers=BEARER).json()["acknowledged_by"] == "me"
     assert ask("POST", f"/api/v1/alerts/{'0' * 12}/acknowledge", json={}, headers=BEARER).status_code == 404
-    board.insights = [Insight("waiting", "job", "info", "t", "e", "g", "a")]
+    board._insights = [Insight("waiting", "job", "info", "t", "e", "g", "a")]
     assert [row["id"] for row in ask("GET", "/api/v1/insights").json()["insights"]] == ["waiting:job"]
     assert ask("POST", "/api/v1/insights/waiting:job/dismiss", headers=BEARER).status_code == 200
     assert ask("GET", "/api/v1/insights").json()["insights"] == []
@@ -462,7 +462,7 @@ def test_a_frame_is_made_once_for_all_viewers_and_not_at_all_for_none() -> None:
         feed.subscribe(feed.join(), ["events", "job"])
     feed.send("events", lambda: made.append(1))
     for _ in range(2):
-        feed.send_state("job", lambda: {"step": 1})
+        feed.send("job", lambda: {"step": 1}, is_state=True)
     assert made == [1]
     late = feed.join()
     feed.subscribe(late, ["job"])

@@ -19,7 +19,7 @@ from starlette.applications import Starlette
 
 from orch_dashboard_panel import receiver
 from orch_dashboard_panel.otlp import Intake
-from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, GrpcReceiver, Malformed, TooLarge, take, unpacked
+from orch_dashboard_panel.receiver import REQUEST_LIMIT, SIGNALS, Malformed, TooLarge, serve_grpc, take, unpacked
 from orch_dashboard_panel.store import Store
 
 Run = Callable[..., Any]
@@ -245,8 +245,8 @@ def test_the_sdks_grpc_exporters_are_understood(run: Run) -> None:
     store = Store()
 
     async def main() -> None:
-        server = GrpcReceiver(Intake(store), "127.0.0.1:0")
-        where = f"http://127.0.0.1:{await server.start()}"
+        server, port = await serve_grpc(Intake(store), "127.0.0.1:0")
+        where = f"http://127.0.0.1:{port}"
         made = [
             kind(endpoint=where, insecure=True, compression=grpc.Compression.Gzip)
             for kind in (OTLPMetricExporter, OTLPSpanExporter, OTLPLogExporter)
@@ -254,7 +254,7 @@ def test_the_sdks_grpc_exporters_are_understood(run: Run) -> None:
         try:
             await asyncio.to_thread(send_everything, *made)
         finally:
-            await server.close()
+            await server.stop(grace=0.2)
 
     run(main())
     assert_everything_is_there(store)
@@ -343,8 +343,7 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
     store = Store(clock=lambda: T0 + 0.0)
 
     async def main() -> list[tuple[grpc.StatusCode, str]]:
-        server = GrpcReceiver(Intake(store), "127.0.0.1:0", token="secret")
-        port = await server.start()
+        server, port = await serve_grpc(Intake(store), "127.0.0.1:0", token="secret")
         said = []
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             export = channel.unary_unary(method)
@@ -357,7 +356,7 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
                     await export(body, metadata=(("authorization", f"Bearer {token}"),))
                 except grpc.aio.AioRpcError as error:
                     said.append((error.code(), error.details() or ""))
-        await server.close()
+        await server.stop(grace=0.2)
         return said
 
     malformed, stranger = run(main())

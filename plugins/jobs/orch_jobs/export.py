@@ -16,18 +16,18 @@ FORMULA: Final = ("=", "+", "-", "@", "\t", "\r")  # prefixes that make a spread
 
 def as_csv(table: Table) -> Iterator[str]:
     """Yield CSV text with a row for each step. A value that was not logged in a step is an empty cell."""
-    yield _lines([["step", "time", *table.curves]])
+    yield csv_lines([["step", "time", *table.curves]])
     for rows in table.rows():
-        yield _lines([step, at, *map(values.get, table.curves)] for step, at, values in rows)
+        yield csv_lines([step, at, *map(values.get, table.curves)] for step, at, values in rows)
 
 
 def compared_as_csv(tables: Mapping[str, Table]) -> Iterator[str]:
     """Yield CSV text like :func:`as_csv` for several jobs, whose names are the keys and fill the first column."""
     names = sorted({name for table in tables.values() for name in table.curves}, key=order)
-    yield _lines([["job", "step", "time", *names]])
+    yield csv_lines([["job", "step", "time", *names]])
     for job, table in tables.items():
         for rows in table.rows():
-            yield _lines([job, step, at, *map(values.get, names)] for step, at, values in rows)
+            yield csv_lines([job, step, at, *map(values.get, names)] for step, at, values in rows)
 
 
 def as_json_lines(table: Table) -> Iterator[str]:
@@ -50,10 +50,10 @@ def jobs_as_csv(jobs: Sequence[Job]) -> str:
         started = datetime.fromtimestamp(job.started_at, UTC).strftime("%Y-%m-%dT%H:%M:%SZ") if job.started_at else None
         values = [getattr(job.metrics.get(name), figure, None) for name, figure in figures]
         rows.append([job.name, job.state, job.steps, started, round(job.duration_s, 3), job.failures, *values])
-    return _lines(rows)
+    return csv_lines(rows)
 
 
-def _lines(rows: Iterable[Iterable[object]]) -> str:
+def csv_lines(rows: Iterable[Iterable[object]]) -> str:
     """Return rows as CSV, in which text that looks like a formula is quoted so that it stays text."""
     text = io.StringIO()
     cells = ([f"'{x}" if isinstance(x, str) and x.startswith(FORMULA) else x for x in row] for row in rows)

@@ -5,28 +5,23 @@ POST. An invalid request gets a 4xx response with a one-sentence message. Access
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
 from starlette.middleware.gzip import GZipMiddleware
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from orch_dashboard_panel.access_control import QUERIES
-from orch_dashboard_panel.api import (
-    actions,
-    alerts,
-    job,
-    logged_values_export,
-    metrics,
-    spans_and_events,
-    websocket_and_health,
-)
-from orch_dashboard_panel.api.form_post_middleware import PostedQueries
+from orch_dashboard_panel.api import actions, alerts, job, metrics, spans_and_events, websocket_and_health
 from orch_dashboard_panel.api.metrics import BadQuery
 from orch_dashboard_panel.api.shared_types import REFUSED, TOKEN, Json
 from orch_dashboard_panel.api.websocket_and_health import API
 from orch_dashboard_panel.dashboard_state import Board
-from orch_dashboard_panel.receiver import routes
+from orch_dashboard_panel.receiver import kind_of, routes
+
+FORM: Final = "application/x-www-form-urlencoded"
+BODY_LIMIT = 256 * 1024  # bytes: more than the longest query needs
 
 
 def create_app(board: Board) -> FastAPI:
@@ -41,7 +36,6 @@ def create_app(board: Board) -> FastAPI:
     )
     app.include_router(job.router(board), prefix=API, tags=["job"], responses=REFUSED)
     app.include_router(metrics.router(board), prefix=API, tags=["metrics"])
-    app.include_router(logged_values_export.router(board), prefix=API, tags=["metrics"])
     app.include_router(spans_and_events.router(board), prefix=API, tags=["traces and events"], responses=REFUSED)
     app.include_router(alerts.router(board), prefix=API, tags=["alerts and insights"], responses=REFUSED)
     app.include_router(actions.router(board), prefix=API, tags=["actions"], responses=TOKEN)
@@ -74,3 +68,39 @@ def _as_prometheus(error: BadQuery) -> Json:
 def _problem(problem: Mapping[str, Any]) -> str:
     location = ".".join(str(part) for part in problem.get("loc", ())[1:])
     return f"{location}: {problem.get('msg')}" if location else str(problem.get("msg"))
+
+
+class PostedQueries:
+    """ASGI middleware that rewrites a form-encoded POST to a query route into the equivalent GET.
+
+    Prometheus accepts such forms, too, because long queries do not fit in a URL.
+    """
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "http" and scope["method"] == "POST" and scope["path"] in QUERIES:
+            request = Request(scope, receive)
+            if kind_of(request.headers) in (FORM, ""):
+                # the body takes precedence
+                given = b"&".join(filter(None, [scope["query_string"], await _read_body(request)]))
+                scope, receive = {**scope, "method": "GET", "query_string": given}, _empty_body
+        await self._app(scope, receive, send)
+
+
+async def _read_body(request: Request) -> bytes:
+    """Read at most BODY_LIMIT bytes of the request body.
+
+    A truncated query is still longer than allowed, so validation rejects it.
+    """
+    body = b""
+    async for part in request.stream():
+        body += part
+        if len(body) > BODY_LIMIT:
+            break
+    return body[:BODY_LIMIT]
+
+
+async def _empty_body() -> Message:
+    return {"type": "http.request", "body": b"", "more_body": False}

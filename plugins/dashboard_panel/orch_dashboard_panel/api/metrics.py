@@ -1,8 +1,14 @@
-"""API routes for metrics: the catalogue, Prometheus-compatible queries, and export."""
+"""API routes for metrics: the catalogue, Prometheus-compatible queries, and the exports of points and of steps.
+
+The export of steps has the values that the script logged, one row per step, as CSV or JSON Lines.
+"""
 
 import asyncio
+import difflib
 import math
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from itertools import chain, takewhile
 from typing import Annotated, Any, Final, Literal
 
 import numpy as np
@@ -10,16 +16,34 @@ from fastapi import APIRouter, HTTPException, Query
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel
 
-from orch_dashboard_panel import metric_spelling_hints, telemetry_export
-from orch_dashboard_panel.api.logged_values_export import Mark, marked
-from orch_dashboard_panel.api.shared_types import LATEST_S, REFUSED, Json, Limit, Moment, PromQL, Step, seconds_or
+from orch_core.curves.file_format import FOLDER
+from orch_dashboard_panel import metric_spelling_hints, recorded_curves, telemetry_export
+from orch_dashboard_panel.api.shared_types import (
+    LATEST_S,
+    MISSING,
+    REFUSED,
+    Json,
+    Limit,
+    Moment,
+    PromQL,
+    Step,
+    seconds_or,
+)
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.promql import Matrix, QueryError, Row, evaluate, parse
 from orch_dashboard_panel.promql.evaluate import select
 from orch_dashboard_panel.promql.syntax import Kind, Selector
 from orch_dashboard_panel.store import Series
+from orch_jobs.curve_table import order
 
 TIMES_LIMIT = 11_000  # points per series in one range query, as in Prometheus
+NAMES_LIMIT = 100
+NOTHING: Final = "no step has logged anything yet"
+OR_OLD: Final = ", or an earlier version of orch has recorded this job: then /api/v1/export has the metrics"
+MEDIA_TYPES: Final = {"csv": "text/csv", "json": "application/json", "jsonl": "application/x-ndjson"}
+
+Names = Annotated[list[str], Query(max_length=NAMES_LIMIT, description="as in run.log(NAME=...); none: all")]
+Mark = Annotated[bool, Query(description="begin a CSV file with a byte order mark, for spreadsheets")]
 
 
 class PromRefusal(BaseModel):
@@ -29,9 +53,11 @@ class PromRefusal(BaseModel):
     detail: str  # repeats `error` under the key that all other error responses use
 
 
-EXPORTED: Final[dict[int | str, dict[str, Any]]] = {
-    200: {"content": {"text/csv": {"schema": {"type": "string"}}}},
-    **REFUSED,
+TEXT: Final = {"schema": {"type": "string"}}
+EXPORTED: Final[dict[int | str, dict[str, Any]]] = {200: {"content": {"text/csv": TEXT}}, **REFUSED}
+TABLE: Final[dict[int | str, dict[str, Any]]] = {
+    200: {"content": {"text/csv": TEXT, "application/x-ndjson": TEXT}},
+    **MISSING,
 }
 PROM: Final[dict[int | str, dict[str, Any]]] = {400: {"model": PromRefusal}, 422: {"model": PromRefusal}}
 
@@ -85,14 +111,48 @@ def router(board: Board) -> APIRouter:
         with board.store.lock:
             chosen = list(board.store.series.values()) if match is None else _selected(board, match, strict=True)
         start_s, end_s = seconds_or(start, 0.0), seconds_or(end, LATEST_S)
-        name = f'attachment; filename="{board.job.name}.{format}"'
         if format == "csv":
-            pieces = marked(telemetry_export.as_csv(board.store, chosen, start_s, end_s), bom=bom)
-            return StreamingResponse(pieces, media_type="text/csv", headers={"content-disposition": name})
+            return _download(telemetry_export.as_csv(board.store, chosen, start_s, end_s), board.job.name, format, bom)
         whole = telemetry_export.as_json(board.store, chosen, start_s, end_s, whole=match is None)
-        return StreamingResponse(whole, media_type="application/json", headers={"content-disposition": name})
+        return _download(whole, board.job.name, format, bom)
+
+    @api.get("/steps", summary="One row per step with all that the script has logged", responses=TABLE)
+    async def steps(
+        metric: Names = [],  # noqa: B006  # FastAPI copies it
+        format: Literal["csv", "jsonl"] = "csv",
+        start: Moment | None = None,
+        end: Moment | None = None,
+        bom: Mark = False,
+    ) -> StreamingResponse:
+        await board.keep_logged()
+        recorded = (await asyncio.to_thread(recorded_curves.read, board.job)).steps
+        if not (known := [*dict.fromkeys([*board.logged_names(), *sorted(recorded, key=order)])]):
+            raise HTTPException(404, NOTHING + ("" if (board.job.folder / FOLDER).exists() else OR_OLD))
+        names = _chosen(known, metric)
+        period = seconds_or(start, 0.0), seconds_or(end, LATEST_S)
+        first = min((curve.step[0] for curve in recorded.values()), default=math.inf)
+        before = takewhile(lambda row: row.step < first, board.logged(*period))  # from a release without curves
+        found = chain(before, recorded_curves.logged(recorded, *period))
+        write = telemetry_export.steps_as_csv if format == "csv" else telemetry_export.steps_as_json
+        return _download(write(found, names), f"{board.job.name}-steps", format, bom)
 
     return api
+
+
+def _download(pieces: Iterable[str | bytes], name: str, format: str, bom: bool) -> StreamingResponse:
+    """Return a response that a browser saves as a file. With `bom`, a CSV file begins with a byte order mark."""
+    mark = [telemetry_export.BYTE_ORDER_MARK] if bom and format == "csv" else []
+    headers = {"content-disposition": f'attachment; filename="{name}.{format}"'}
+    return StreamingResponse(chain(mark, pieces), media_type=MEDIA_TYPES[format], headers=headers)
+
+
+def _chosen(known: Sequence[str], wanted: Sequence[str]) -> Sequence[str]:
+    for name in wanted:
+        if name not in known:
+            near = difflib.get_close_matches(name, known, 1)
+            hint = f"did you mean {near[0]!r}?" if near else f"there are {', '.join(known[:NAMES_LIMIT])}"
+            raise HTTPException(400, f"the script has logged no {name!r}: {hint}")
+    return list(dict.fromkeys(wanted)) or known
 
 
 def _selected(board: Board, match: str, *, strict: bool = False) -> list[Series]:

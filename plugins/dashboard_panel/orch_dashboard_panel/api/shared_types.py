@@ -11,7 +11,7 @@ from fastapi.responses import JSONResponse
 from pydantic import BaseModel, BeforeValidator, ConfigDict, WithJsonSchema
 
 from orch_dashboard_panel.live_feed import ENCODING
-from orch_dashboard_panel.promql.lexer import seconds
+from orch_dashboard_panel.promql.parser import seconds
 
 LATEST_S = 1e11  # the year 5138
 LONGEST_STEP_S = 1e9

@@ -7,10 +7,11 @@ renders the page and caches it per user. If the cache is unusable, the page is r
 import contextlib
 import hashlib
 import os
-import tempfile
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
+
+from orch_core.filesystem import write_atomically
 
 DRAWERS: Final = ("bokeh", "panel")
 SOURCES: Final = ("charts.py", "render.py", "template.html")
@@ -40,7 +41,7 @@ def path_in(folder: Path) -> Path:
 
 def read(path: Path) -> str | None:
     try:
-        page = path.read_text()
+        page = path.read_text(encoding="utf-8")
     except (OSError, ValueError):
         return None
     with contextlib.suppress(OSError):
@@ -52,10 +53,7 @@ def write(path: Path, page: str) -> None:
     """Write the page to the cache atomically and evict the least recently used pages. I/O errors are ignored."""
     with contextlib.suppress(OSError):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        descriptor, scratch = tempfile.mkstemp(dir=path.parent)
-        with os.fdopen(descriptor, "w") as file:
-            file.write(page)
-        Path(scratch).replace(path)
+        write_atomically(path, page.encode(), mode=0o600)
         pages = sorted(path.parent.glob("page-*.html"), key=lambda page: page.stat().st_mtime)
         for old in pages[:-PAGES_KEPT]:
             old.unlink()
