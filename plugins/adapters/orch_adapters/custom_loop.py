@@ -13,6 +13,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from types import FrameType
 from typing import Any
 
@@ -23,7 +24,7 @@ from orch_adapters import object_changes, variable_liveness
 from orch_adapters.evidence import Division
 from orch_adapters.object_changes import SENT_BYTES, Snapshot
 from orch_adapters.outcomes import Outcome, Piece
-from orch_adapters.script_variables import SCALARS, Variables, scope_name, scopes_of, script_frames
+from orch_adapters.script_variables import SCALARS, Variables, package_of, scope_name, scopes_of, script_frames
 from orch_adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_runtime.api.training import IterationStage, LoaderLoop, _Iteration, frame_variables, loop_body
@@ -244,11 +245,8 @@ class CustomLoop(LoaderLoop):
         The forward pass that the script has already run is reused if its shard is the one that this worker is to
         compute first. The loop body is replayed for every other shard.
         """
-        passes, training, has_loss = (
-            trip.passes,
-            self._training,
-            self._stage is IterationStage.PASS and self._loss is not None,
-        )
+        passes, training = trip.passes, self._training
+        has_loss = self._stage is IterationStage.PASS and self._loss is not None
         if not has_loss:
             self._observe(None, is_replay=False)
         is_own = trip.shard is not None and trip.shard == passes.expected
@@ -261,7 +259,7 @@ class CustomLoop(LoaderLoop):
                 pieces, weight = training.weigh([self._data])
                 run()
                 trip.watch(None)
-                training.send(pieces, [self._counted(pieces[0])], weight, self._shown)
+                training.send(pieces, [replace(self._observed, counts=pieces[0].counts)], weight, self._shown)
                 self._undo()
             else:
                 trip.watch(None)
@@ -286,9 +284,6 @@ class CustomLoop(LoaderLoop):
     def _shown(self) -> float:
         return self._loss_factor / self._training.session.loss_scale
 
-    def _counted(self, piece: Piece) -> Outcome:
-        return Outcome(self._observed.loss, self._observed.results, self._observed.changes, piece.counts)
-
     def _try(self, pieces: Sequence[Piece]) -> list[Outcome]:
         return [self._replay(piece, is_trial=True) for piece in pieces]
 
@@ -308,7 +303,7 @@ class CustomLoop(LoaderLoop):
         if self._computed:
             self._steps.gradients.put(self._computed)
             self._computed = []
-        return self._counted(piece)
+        return replace(self._observed, counts=piece.counts)
 
     def _set_variables(self) -> None:
         """Set the variables that the script reads after `backward` to their whole-batch values, and make deferred
@@ -338,14 +333,9 @@ def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.A
         holder: Any = frame.f_globals if is_module else Variables(frame)
         key, value = name, known[name]
         for inner in keys:
-            inside = (
-                value
-                if isinstance(value, Mapping)
-                else None
-                if isinstance(value, Tensor)
-                else getattr(value, "__dict__", None)
-            )
-            if inside is None or inner not in inside:
+            attributes = {} if isinstance(value, Tensor) else getattr(value, "__dict__", {})
+            inside = value if isinstance(value, Mapping) else attributes
+            if inner not in inside:
                 break
             holder, key, value, name = inside, inner, inside[inner], f"{name}.{inner}"
         if isinstance(value, MutableMapping):
@@ -356,9 +346,5 @@ def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.A
 
 def _is_context(value: Any) -> bool:
     """Return whether `value` is training machinery (optimizer, scheduler, accelerator, progress bar or logger)."""
-    package = type(value).__module__.partition(".")[0]
-    return isinstance(value, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler) or package in (
-        "accelerate",
-        "tqdm",
-        "logging",
-    )
+    is_optimizing = isinstance(value, torch.optim.Optimizer | torch.optim.lr_scheduler.LRScheduler)
+    return is_optimizing or package_of(type(value)) in ("accelerate", "tqdm", "logging")

@@ -14,7 +14,7 @@ import numpy as np
 from torch import Tensor
 
 from orch_adapters import object_changes
-from orch_adapters.object_changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot
+from orch_adapters.object_changes import BIND, COPIED_BYTES, OVERWRITE, REMOVE, UNSENDABLE, Changes, Snapshot, checksum
 from orch_adapters.script_variables import COLLECTIONS, MANY, SCALARS, Entry, Kind, Path, ScriptObjects, shown
 from orch_runtime.api.training import LoopVariables
 
@@ -168,15 +168,9 @@ def _fingerprint(entry: Entry) -> Any:
 def _summary(value: Any) -> Any:
     """Return something small that changes when the plain value does. Large values are sampled."""
     if isinstance(value, Tensor):  # a change through `.data` does not count as a version
-        return (
-            value.shape,
-            object_changes.version_of(value),
-            object_changes.checksum(value, sampled=value.numel() > COPIED_BYTES),
-        )
+        return value.shape, object_changes.version_of(value), checksum(value, sampled=value.numel() > COPIED_BYTES)
     if isinstance(value, np.ndarray):
-        return value.shape, object_changes.checksum(
-            value, sampled=isinstance(value, np.memmap) or value.nbytes > 64 << 20
-        )
+        return value.shape, checksum(value, sampled=isinstance(value, np.memmap) or value.nbytes > 64 << 20)
     if isinstance(value, list | tuple | deque | dict):
         items = value.values() if isinstance(value, dict) else value
         is_flat = len(value) <= MANY * MANY and all(type(item) in (int, float) for item in islice(items, 3))

@@ -1,6 +1,7 @@
 """Evaluations that the workers share, if the script's evaluation step changes nothing but what orch can merge."""
 
 import functools
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -55,19 +56,11 @@ def share(
             results = object_changes.detached(dict(evaluate(inputs, number)))
             changed = object_changes.sendable(before.changes(), SENT_BYTES)
             before.restore(changed)
-            moved = [
-                (buffer, copy)
-                for buffer, saved, copy in buffers
-                if buffer.tensor is not saved.value or not saved.is_intact
-            ]
+            moved = [(one, copy) for one, saved, copy in buffers if not (one.tensor is saved.value and saved.is_intact)]
             for buffer, copy in moved:
                 buffer.put(copy)
                 saved_buffers.cache_clear()
-            if (
-                moved
-                or not object_changes.can_send(results, float("inf"))
-                or not _is_known(before.table, changed, lists)
-            ):
+            if moved or not (object_changes.can_send(results, math.inf) and _is_known(before.table, changed, lists)):
                 return None
             found.append((results, changed))
         return found
@@ -80,9 +73,7 @@ def share(
     rules = outcomes.declared_rules(start.table)[1]
     found = [Outcome(None, *row) for rows in ranges for row in rows or ()]
     return outcomes.in_sequence(
-        found,
-        start,
-        lambda parts: merge_rules.merge(parts, rules, [merge_rules.LAST], lambda _: None),
+        found, start, lambda parts: merge_rules.merge(parts, rules, [merge_rules.LAST], lambda _: None)
     )
 
 

@@ -116,12 +116,8 @@ class Training:
         """
         micro_batch_loader = make_loader(self.session, loader, accumulation, self.ranks, **options)
         micro_batch_loader.decide = self.decide
-        if (
-            _is_stream(micro_batch_loader)
-            and loader.batch_sampler is None
-            and not self.ranks
-            and accumulation < self.run.shards
-        ):
+        gives_batches = isinstance(micro_batch_loader, StreamMicroBatches) and loader.batch_sampler is None
+        if gives_batches and not self.ranks and accumulation < self.run.shards:
             self.report_obstacle("the stream gives whole batches")
         return micro_batch_loader
 
@@ -412,7 +408,7 @@ class Training:
         is_late = evidence.trials >= FIRST_TRIALS
         if not evidence.can_divide(loader.accumulation) and (is_late or not self.ranks):
             return []
-        if is_late and step > LAST_STREAM_TRIAL and _is_stream(loader):
+        if is_late and step > LAST_STREAM_TRIAL and isinstance(loader, StreamMicroBatches):
             return []
         sizes = [len(span.positions) for span in self._spans()[0]] if self.ranks else self.sizes
         if len(sizes := sizes[:2]) < min(2, loader.accumulation):
@@ -455,16 +451,14 @@ class Training:
             say(self.run, f"trial {after.attempts} took {took_s:.1f} s")
         if self.ranks:
             return
-        if before.trials >= FIRST_TRIALS and (refuted := after.refutes(before, self._division_of(before))):
+        division = before.division(len(self.sizes), self.run.shards)
+        if before.trials >= FIRST_TRIALS and (refuted := after.refutes(before, division)):
             self.warn(
                 f"step {self.run.step} shows that {refuted} of earlier steps may differ from plain Python's, because "
                 f"their batches were divided. From here on orch divides them as this step allows"
             )
         if after.obstacle and not after.uses_all(len(self.sizes), self.run.shards):
             self.report_obstacle(after.obstacle)
-
-    def _division_of(self, evidence: Evidence) -> Division:
-        return evidence.division(len(self.sizes), self.run.shards)
 
     def report_obstacle(self, obstacle: str, remedy: str = "--per-worker-batches would use all of them") -> None:
         """Warn that batches are not split and some workers are idle, giving `obstacle` as the reason."""
@@ -508,7 +502,3 @@ def _preferring(found: Mapping[str, list[str]], declared: Mapping[str, list[str]
         name: [rule for rule in rules if rule in found.get(name, rules)] or found[name] or rules
         for name, rules in declared.items()
     }
-
-
-def _is_stream(loader: MicroBatchLoader) -> bool:
-    return isinstance(loader, StreamMicroBatches)

@@ -1,6 +1,7 @@
 """Recording of ``self.log()`` calls during a pass, and their replay on every worker with whole-batch values."""
 
 import contextlib
+import functools
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
 from statistics import fmean
@@ -23,7 +24,7 @@ def recorded(module: Any, inputs: Any) -> Iterator[dict[str, Any]]:
     `inputs` is the batch, from which the batch size for logging is inferred.
     """
     results: dict[str, Any] = {}
-    signature = _signature(type(module))
+    signature = _signature(module.__class__)
 
     def log(*args: Any, **options: Any) -> None:
         call = signature.bind(module, *args, **options).arguments
@@ -74,14 +75,10 @@ def replay(module: Any, outcome: Outcome, ranks: Sequence[Outcome] = ()) -> dict
     return numbers
 
 
+@functools.cache
 def _signature(kind: type) -> inspect.Signature:
     """Return the signature of LightningModule's `log`, also if a subclass overrides it."""
-    return _SIGNATURES.get(kind) or _SIGNATURES.setdefault(
-        kind, inspect.signature(next(vars(base)["log"] for base in reversed(kind.__mro__) if "log" in vars(base)))
-    )
-
-
-_SIGNATURES: dict[type, inspect.Signature] = {}
+    return inspect.signature(next(vars(base)["log"] for base in reversed(kind.__mro__) if "log" in vars(base)))
 
 
 def _name_of(module: Any, metric: Metric) -> str:

@@ -1,6 +1,12 @@
-"""The entry points ``orch.integration:lightning`` and ``orch.integration:pytorch_lightning``."""
+"""The entry points ``orch.integration:lightning`` and ``orch.integration:pytorch_lightning``.
+
+They give orch's strategy to every Lightning Trainer that a script creates.
+"""
 
 import functools
+import importlib
+import inspect
+import os
 import sys
 from collections.abc import Callable
 from typing import Any
@@ -12,17 +18,53 @@ from orch_integration_lightning import unsupported_settings
 @hookimpl
 def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) -> None:
     """Patch the Trainer of `lightning` and of `pytorch_lightning` on import. Each package has its own copy."""
-    after_import("lightning.pytorch.trainer.trainer", lambda: _adopt("lightning.pytorch"))
-    after_import("pytorch_lightning.trainer.trainer", lambda: _adopt("pytorch_lightning"))
+    after_import("lightning.pytorch.trainer.trainer", lambda: adopt("lightning.pytorch"))
+    after_import("pytorch_lightning.trainer.trainer", lambda: adopt("pytorch_lightning"))
     after_import("lightning.fabric.fabric", lambda: _guard_fabric("lightning.fabric.fabric"))
     after_import("lightning_fabric.fabric", lambda: _guard_fabric("lightning_fabric.fabric"))
 
 
 @functools.cache
-def _adopt(framework: str) -> None:
-    from orch_integration_lightning import trainer
+def adopt(framework: str) -> None:
+    """Patch the `Trainer` class of the module `framework`, so that Trainers created from now on use orch's strategy."""
+    from orch_integration_lightning.strategy import OnOrch, strategy_of
 
-    trainer.adopt(framework)
+    module = importlib.import_module(framework)
+    importlib.import_module(f"{framework}.utilities.rank_zero").rank_zero_only.rank = int(os.environ.get("RANK", "0"))
+    strategy = strategy_of(framework)
+    module.strategies.StrategyRegistry.register(OnOrch.strategy_name, strategy, description="trains on orch")
+    environment = importlib.import_module(f"{framework}.plugins.environments").ClusterEnvironment
+    kind = module.Trainer
+    plain_init, plain_fit = kind.__init__, kind.fit
+
+    @functools.wraps(plain_init)
+    def make(self: Any, *args: Any, strategy: Any = "auto", plugins: Any = None, **options: Any) -> None:
+        if not isinstance(strategy, OnOrch):
+            unsupported_settings.check_strategy(strategy)
+            strategy = strategy_of(framework)()
+        strategy.devices = _count(options.pop("devices", "auto")) * int(options.pop("num_nodes", 1))
+        given = plugins if isinstance(plugins, list | tuple) else [plugins]
+        kept = [one for one in given if one is not None and not isinstance(one, environment)]
+        plain_init(self, *args, strategy=strategy, plugins=kept or None, devices=1, num_nodes=1, **options)
+
+    @functools.wraps(plain_fit)
+    def fit(self: Any, *args: Any, **options: Any) -> Any:
+        given = inspect.getcallargs(plain_fit, self, *args, **options)
+        self.strategy.continues_other = given.get("ckpt_path") is not None
+        if self.strategy.continues_other and self.strategy.goes_on():
+            given["ckpt_path"] = None
+        return plain_fit(**given)
+
+    kind.__init__, kind.fit = make, fit
+
+
+def _count(devices: Any) -> int:
+    """Return the number of devices that a Trainer's `devices` argument names. "auto" and -1 count as one."""
+    if isinstance(devices, str) and devices not in ("auto", "-1"):
+        devices = [part for part in devices.split(",") if part.strip()] if "," in devices else int(devices)
+    if isinstance(devices, list | tuple):
+        return max(1, len(devices))
+    return max(1, devices) if isinstance(devices, int) else 1
 
 
 @functools.cache

@@ -25,10 +25,9 @@ import orch_adapters
 from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import log_replay, unsupported_settings
-from orch_integration_lightning.epochs import JobEpochs
 from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
-from orch_integration_lightning.training_data import Placeholder, TrainBatches
+from orch_integration_lightning.training_data import JobEpochs, Placeholder, TrainBatches
 from orch_integration_lightning.validation import Row, SharedBatches
 
 OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"

@@ -21,10 +21,8 @@ class Files:
         self._run, self._is_shared = run, is_shared
         self._callbacks = [callback for callback in callbacks if hasattr(callback, "dirpath")]
         self._agreed = not self._callbacks
-        for callback in self._callbacks:
-            callback.file_exists = partial(
-                self._exists, callback
-            )  # Lightning's own method asks the main worker, which may be dead
+        for callback in self._callbacks:  # Lightning's own method asks the main worker, which may be dead
+            callback.file_exists = partial(self._exists, callback)
 
     def save(self, write: Callable[[Any], None], path: Any) -> None:
         """Write a checkpoint on one worker, by calling `write` with the path to write to.

@@ -79,11 +79,8 @@ def load_earlier_metrics(module: Any, saved: Mapping[str, Any]) -> None:
     for path, state in saved.items():
         metric = module.get_submodule(path)
         for name, value in state["values"].items():
-            setattr(
-                metric,
-                name,
-                [one.to(metric.device) for one in value] if isinstance(value, list) else value.to(metric.device),
-            )
+            moved = [one.to(metric.device) for one in value] if isinstance(value, list) else value.to(metric.device)
+            setattr(metric, name, moved)
         metric._update_count, metric._computed = state["updates"], None
 
 

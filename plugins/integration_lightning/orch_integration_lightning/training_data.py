@@ -1,4 +1,4 @@
-"""The Trainer's training data.
+"""The Trainer's training data, and the job's epoch loop, which advances alongside the Trainer's own.
 
 The Trainer's loop runs as ever, with the script's own `accumulate_grad_batches` and limits. In place of each batch of
 the loader it gets a :class:`Placeholder`. The first one of an optimizer step makes this worker compute its share of
@@ -18,6 +18,7 @@ from orch_adapters import Training, as_data_loader
 from orch_core.contracts.errors import ConfigurationError
 
 ENDLESS = 2**48  # batches
+MOST = 2**31 - 1  # epochs, where the script sets no limit
 
 
 class Placeholder:
@@ -146,6 +147,54 @@ class TrainBatches:
         self.given = 0
 
 
+class JobEpochs:
+    """The orch job's epoch loop for a Lightning Trainer.
+
+    A running or resumed job continues at its own position. A new job starts at the Trainer's position, which may come
+    from a Lightning checkpoint.
+
+    `continues_other` is True if the script passed `ckpt_path`. A worker that joins such a job later does not know how
+    many steps that checkpoint had.
+    """
+
+    def __init__(self, training: Training, trainer: Any, batches: TrainBatches, *, continues_other: bool) -> None:
+        fit = trainer.fit_loop
+        epoch, progress, length = fit.epoch_progress.current, fit.epoch_loop.batch_progress, batches.longest
+        is_open = epoch.ready > epoch.processed
+        if not hasattr(fit.epoch_loop, "restarted_on_train_batch_end"):  # 2.4 forgets what was begun when it has saved
+            progress.current.completed = progress.current.ready
+            is_open = fit.epoch_progress.total.ready > fit.epoch_progress.total.processed
+        most = fit.max_epochs if fit.max_epochs >= 0 else MOST
+        if trainer.max_steps >= 0 and not continues_other:
+            found = training.epochs(steps=min(trainer.max_steps, most * length))
+        else:
+            if trainer.max_steps >= 0 and not batches.is_stream:
+                most = min(most, -(-trainer.max_steps // length))
+            ready = length if progress.is_last_batch else -(-progress.current.ready // batches.accumulate)
+            whole, done = divmod(ready if is_open else 0, length)
+            start = epoch.processed + whole
+            read = batches.steps.samples_before(start, done) if done else 0
+            found = training.epochs(most, start=start, samples_read=read)
+            batches.given = done
+        self._epochs = found
+        self._first = next(self._epochs, None)
+        self.is_over = False
+        if self._first is not None and training.run.step:
+            epoch.ready = epoch.started = epoch.processed = epoch.completed = self._first
+
+    def next(self) -> bool:
+        """Start the next epoch. Return False if there is none: the job has finished or was stopped.
+
+        The job may also have ended before this worker could join.
+        """
+        first, self._first = self._first, None
+        self.is_over = first is None and next(self._epochs, None) is None
+        return not self.is_over
+
+    def close(self) -> None:
+        self._epochs.close()
+
+
 class RankBatches:
     """The batches that Lightning gives to torchrun's processes: the first of each rank, then the second, and so on."""
 
@@ -201,13 +250,9 @@ def _validations(trainer: Any, epoch: int) -> int:
     if not trainer.enable_validation or loader is None:
         return 0
     interval = trainer.val_check_interval
-    between = (
-        interval
-        if isinstance(interval, int)
-        else max(1, int(length * interval))
-        if isinstance(interval, float)
-        else length
-    )
+    between = interval if isinstance(interval, int) else length
+    if isinstance(interval, float):
+        between = max(1, int(length * interval))
     every = trainer.check_val_every_n_epoch
     times = epoch * length // between if every is None else epoch // every * (length // between)
     return int(times) * len(loader.flattened)

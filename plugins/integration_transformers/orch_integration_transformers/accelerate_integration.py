@@ -26,7 +26,7 @@ from orch_adapters import is_own_module, say
 from orch_core import Run
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, unsupported_accelerate
-from orch_integration_transformers.accelerate_loop_steps import CustomLoops, check_readers
+from orch_integration_transformers.accelerate_loop_steps import CustomLoops
 from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 
@@ -65,7 +65,7 @@ def _reading(plain: Callable[[Any], Iterator[Any]]) -> Callable[[Any], Iterator[
     def batches(loader: Any, own: list[object]) -> Iterator[Any]:
         frame = sys._getframe(1)
         if _active is not None and _active.loops.is_training(reader := reader_of(frame)):
-            check_readers(own.pop())
+            unsupported_accelerate.check_readers(own.pop())
             vars(loader).pop("is_evaluated", None)
             source = _active.loops.batches(loader, frame, reader)
         else:
@@ -103,10 +103,8 @@ def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
 
 
 def _note_evaluation(loader: Any, frame: FrameType) -> None:
-    if (
-        _active is not None and not process_identity.runs_for_main and not is_for_main(frame)
-    ):  # all workers count the same
-        _active.loops.other_loops.count()
+    if _active is not None and not process_identity.runs_for_main and not is_for_main(frame):
+        _active.loops.other_loops.count()  # all workers count the same
     if _active is not None and vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated"):
         _active.warn(
             "len() of a loader was read before an evaluation over it: with --per-worker-batches it gave the batches of "

@@ -9,26 +9,23 @@ import ast
 import dis
 import sys
 from collections.abc import Generator, Iterable, Iterator, Mapping
-from itertools import cycle
 from types import FrameType
 from typing import Any
 
 import torch
 from torch.utils.data import IterableDataset
 
-from orch_adapters import CustomLoop, EarlierVariables, Generators, MicroBatchLoader, Training, readers, say
+from orch_adapters import CustomLoop, EarlierVariables, Generators, MicroBatchLoader, Training, say
 from orch_core import Run
-from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.errors import LoopError
 from orch_integration_transformers import training_loop_detection, unsupported_accelerate
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
 from orch_integration_transformers.resumable_range import OtherLoops, Sized, Watch, tracked
 from orch_integration_transformers.training_loop_detection import Reader
 
 ENDLESS = 2**31 - 1  # epochs
-LEAVES_LOOP = (
-    "POP_TOP",
-    "POP_ITER",
-)  # the instructions of `break` and `return` that drop an iterator; they cannot raise
+# The instructions of `break` and `return` that drop an iterator. They cannot raise.
+LEAVES_LOOP = ("POP_TOP", "POP_ITER")
 
 
 class CustomLoops:
@@ -170,10 +167,8 @@ class CustomLoops:
         try:
             for batch in loop:
                 loader.end_of_dataloader, loader.remainder = loop.is_last, -1
-                if (
-                    loop.is_repeated and self.counted is not None
-                ):  # the script has skipped its part, but others have not
-                    accelerator.step = self.counted
+                if loop.is_repeated and self.counted is not None:
+                    accelerator.step = self.counted  # the script has skipped its part, but others have not
                 self.counted = accelerator.step
                 yield batch
         finally:
@@ -213,12 +208,6 @@ class CustomLoops:
         one.project_configuration.iteration = saved["saved"]
         self._positions.update(saved.get("positions", {}))
         self.other_loops.load(saved.get("other_loops"), usual=len(self._first_loaders) - 1)
-
-
-def check_readers(iterator: object) -> None:
-    """Raise ConfigurationError if `itertools.cycle` reads the iterator: it would repeat the first epoch's batches."""
-    if any(isinstance(reader, cycle) for reader in readers(iterator)):
-        raise ConfigurationError(unsupported_accelerate.CYCLE)
 
 
 def _is_accelerates(value: object) -> bool:

@@ -42,11 +42,9 @@ class Watch:
 
     def called(self, frame: FrameType, found: range) -> Iterable[int]:
         loop = training_loop_detection.loop_over_call(frame)
-        return (
-            self._take(frame, loop, found)
-            if loop is not None and training_loop_detection.reaches_backward(loop)
-            else found
-        )
+        if loop is None or not training_loop_detection.reaches_backward(loop):
+            return found
+        return self._take(frame, loop, found)
 
 
 class _Range(type):

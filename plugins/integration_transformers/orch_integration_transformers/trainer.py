@@ -273,10 +273,8 @@ class OnOrch(Evaluates):
                 state.__dict__.update(identity)
             return state.best_model_checkpoint, state.stateful_callbacks
 
-        state.best_model_checkpoint, state.stateful_callbacks = job.run.once(write) or (
-            state.best_model_checkpoint,
-            state.stateful_callbacks,
-        )
+        if written := job.run.once(write):
+            state.best_model_checkpoint, state.stateful_callbacks = written
         best = state.best_model_checkpoint
         if self.args.load_best_model_at_end and best is not None and not os.path.isdir(best):
             raise ConfigurationError(

@@ -43,7 +43,7 @@ class Reader:
     def reads_one_iterator(self) -> bool:
         """Whether the loop gets its batches by calling `next()`, and all of its `next()` calls are written alike."""
         calls = (node for node in _reachable(self.loop) if isinstance(node, ast.Call)) if self.loop else ()
-        return not self.is_for and len({ast.unparse(call) for call in calls if _called(call) == "next"}) == 1
+        return not self.is_for and len({ast.unparse(call) for call in calls if _name(call.func) == "next"}) == 1
 
 
 def reader_of(frame: FrameType | None) -> Reader:
@@ -182,11 +182,7 @@ def _is_mode_switch(node: ast.AST) -> bool:
 
 
 def _is_over_range(loop: ast.For) -> bool:
-    return any(isinstance(node, ast.Call) and _called(node) in ("range", "trange") for node in ast.walk(loop.iter))
-
-
-def _called(call: ast.Call) -> str:
-    return _name(call.func)
+    return any(isinstance(node, ast.Call) and _name(node.func) in ("range", "trange") for node in ast.walk(loop.iter))
 
 
 def _name(node: ast.AST) -> str:

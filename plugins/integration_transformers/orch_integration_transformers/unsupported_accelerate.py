@@ -2,19 +2,17 @@
 
 import ast
 from collections.abc import Mapping, Sequence
+from itertools import cycle
 from typing import Any
 
 import torch
 
+from orch_adapters import readers
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 
 BACKWARD = (
     "accelerator.backward() was called outside a training loop that orch knows: take the batches from a loader that "
     "accelerator.prepare() has returned, in a loop in one of the script's own files, with the model in train() mode"
-)
-CYCLE = (
-    "itertools.cycle() repeats the batches of the first epoch, which orch cannot share out: write a generator with "
-    "`while True:` and, in it, `for batch in loader: yield batch`"
 )
 SHARES_OUT = {
     "deepspeed": "DEEPSPEED",
@@ -63,4 +61,13 @@ def check_data(loader: Any, *, per_worker_batches: bool) -> None:
         raise ConfigurationError(
             "skip_first_batches() cannot find the place in a stream, or with --per-worker-batches: continue the job "
             "with `orch run --resume`"
+        )
+
+
+def check_readers(iterator: object) -> None:
+    """Raise ConfigurationError if `itertools.cycle` reads the iterator: it would repeat the first epoch's batches."""
+    if any(isinstance(reader, cycle) for reader in readers(iterator)):
+        raise ConfigurationError(
+            "itertools.cycle() repeats the batches of the first epoch, which orch cannot share out: write a generator "
+            "with `while True:` and, in it, `for batch in loader: yield batch`"
         )

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset, get_wor
 from torchmetrics import MetricCollection
 from torchmetrics.classification import MulticlassAccuracy, MulticlassAUROC, MulticlassF1Score
 
-from orch_integration_lightning.trainer import adopt
+from orch_integration_lightning.plugin import adopt
 
 framework, *names = sys.argv[1:]
 L = importlib.import_module(framework)

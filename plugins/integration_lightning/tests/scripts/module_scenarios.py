@@ -12,7 +12,7 @@ from torch.utils.data import BatchSampler, DataLoader, SequentialSampler, Tensor
 from torchmetrics.classification import MulticlassF1Score
 from torchmetrics.regression import PearsonCorrCoef
 
-from orch_integration_lightning.trainer import adopt
+from orch_integration_lightning.plugin import adopt
 from tests.support import scenarios
 from tests.support.scenarios import note_size
 
