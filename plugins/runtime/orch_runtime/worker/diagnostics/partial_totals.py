@@ -20,7 +20,7 @@ from typing import Any
 from torch import nn
 
 from orch_core.contracts.errors import LoopError
-from orch_runtime.local.own_code import PACKAGES
+from orch_runtime.local.own_code import PACKAGES, is_orch_file
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.loop_body import _PARSING, Scope, _own, _pair, _path, _reading, _stored
 
@@ -218,7 +218,7 @@ def _script_files(frame: FrameType) -> set[str]:
     loaded = [vars(module).get("__file__") for module in [*sys.modules.values()] if type(module) is ModuleType]
     near = {file for file in loaded if isinstance(file, str) and file.startswith(folder) and file.endswith(".py")}
     others = {*near, *([frame.f_back.f_code.co_filename] if frame.f_back is not None else [])}
-    return {own, *(file for file in others if "-packages/" not in file and "/orch_core/" not in file)}
+    return {own, *(file for file in others if "-packages/" not in file and not is_orch_file(file))}
 
 
 def _merges(node: ast.AST) -> bool:

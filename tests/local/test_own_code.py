@@ -1,0 +1,27 @@
+"""Tests of which files count as orch's own."""
+
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from orch_runtime.local.own_code import PACKAGES, is_orch_file
+from orch_runtime.worker.diagnostics.partial_totals import _script_files
+
+
+@pytest.mark.parametrize("name", ["orch_core", "orch_runtime", "orch_adapters", "orch_testing"])
+def test_the_files_of_every_package_are_orchs(name):
+    assert is_orch_file(__import__(name).__file__)
+
+
+@pytest.mark.parametrize("name", sorted(PACKAGES))
+def test_a_script_in_a_folder_that_is_named_like_a_package_is_the_users(name):
+    assert not is_orch_file(f"/home/me/{name}/train.py")
+
+
+def test_a_script_beside_orchs_source_is_searched_for_merged_totals_without_that_source():
+    runtime = Path(sys.modules["orch_runtime"].__file__).parent
+    script = str(runtime.with_name("train.py"))
+    frame = SimpleNamespace(f_code=SimpleNamespace(co_filename=script), f_back=None)
+    assert {file for file in _script_files(frame) if Path(file).is_relative_to(runtime)} == set()
