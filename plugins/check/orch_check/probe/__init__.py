@@ -6,11 +6,13 @@ the script's, and the coordinators and the agent of a job stay small.
 
 import json
 import os
+import sys
 
-from orch_check.probe import control_randomness, disable_experiment_trackers, frameworks, orch_state_access
-from orch_check.probe.patching import after_import
+from orch_check.probe import control_randomness, disable_experiment_trackers, frameworks
+from orch_check.probe.patching import IMPORTS, after_import
 from orch_check.probe.recorder import Recorder, process_name
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions
+from orch_runtime.api import probe as runtime
 
 
 def install() -> None:
@@ -19,9 +21,10 @@ def install() -> None:
         return
     instructions = Instructions(**json.loads(os.environ[VARIABLE]))
     recorder = Recorder(instructions)
+    sys.meta_path.insert(0, IMPORTS)
     after_import("torch", recorder.attach)
     after_import("torch", control_randomness.disable_dropout)
-    orch_state_access.observe(recorder)
+    runtime.report_logged(IMPORTS, recorder.log)
     frameworks.observe(recorder)
     disable_experiment_trackers.disable()
     if process_name() == PLAIN and not instructions.workers:

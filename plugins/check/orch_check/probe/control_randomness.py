@@ -5,9 +5,9 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from orch_check.probe import orch_state_access
-from orch_check.probe.patching import after_import, wrap
+from orch_check.probe.patching import IMPORTS, after_import, wrap
 from orch_check.probe.recorder import Recorder
+from orch_runtime.api import probe as runtime
 
 DROPOUTS = ("dropout", "dropout1d", "dropout2d", "dropout3d", "alpha_dropout", "feature_alpha_dropout")
 
@@ -50,7 +50,7 @@ def vary(recorder: Recorder) -> None:
 
     Comparing it with a normal run shows how much difference randomness alone causes.
     """
-    orch_state_access.vary_seeds()
+    runtime.vary_seeds(IMPORTS)
     after_import("torch", _Reseeder(recorder).attach)
 
 
@@ -83,11 +83,7 @@ class _Reseeder:
         import torch
 
         trains = self._has_optimizer and torch.is_grad_enabled()
-        if (
-            self._state is None
-            and not orch_state_access.exists()
-            and (trains or torch.utils.data.get_worker_info() is not None)
-        ):
+        if self._state is None and not runtime.has_run() and (trains or torch.utils.data.get_worker_info() is not None):
             seed = (torch.initial_seed() + 0x9E3779B9) % 2**32
             torch.manual_seed(seed)
             random.seed(seed)

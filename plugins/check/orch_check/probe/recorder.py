@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from orch_check.probe import orch_state_access
 from orch_check.probe.patching import wrap
 from orch_check.trace_files import FIRST_PID, MAIN, PLAIN, Instructions, Position, Sketch
+from orch_runtime.api import probe as runtime
 
 
 class Recorder:
@@ -53,7 +53,7 @@ class Recorder:
     def _before_step(self, optimizer: Any, *_: Any) -> None:
         from orch_check.probe.tensor_sketch import sketch
 
-        if not process_name() or orch_state_access.in_pass():
+        if not process_name() or runtime.in_pass():
             return
         stop_at, position = self._instructions.stop_at, self._position()
         if position >= tuple(stop_at) if stop_at else self._steps >= self._instructions.steps:
@@ -66,11 +66,11 @@ class Recorder:
         """Record a step. Gradients are read only now, because a closure computes them within the step."""
         from orch_check.probe.tensor_sketch import sketch
 
-        if not process_name() or orch_state_access.in_pass():
+        if not process_name() or runtime.in_pass():
             return
-        parameters, position, names = _parameters(optimizer), self._position(), orch_state_access.parameter_names()
+        parameters, position, names = _parameters(optimizer), self._position(), runtime.parameter_names()
         self._note_precision(parameters)
-        if orch_state_access.has_batch_norm():
+        if any(name.endswith("running_mean") for name in runtime.buffer_names()):
             self.note("batch norm")
         self._write(
             position=position,
@@ -80,7 +80,7 @@ class Recorder:
             initial=self._initial[optimizer],
         )
         self.log("optimizer", {f"lr of group {at}": group.get("lr") for at, group in enumerate(optimizer.param_groups)})
-        self.log("run.log", orch_state_access.step_means())
+        self.log("run.log", runtime.step_means())
         self._steps += 1
         self._steps_at[position[0]] += 1
         if self._steps == self._instructions.kill_after and process_name() == MAIN:
@@ -95,7 +95,7 @@ class Recorder:
             self.note("tf32")  # cuDNN uses it by default
 
     def _position(self) -> Position:
-        made = orch_state_access.steps_made()
+        made = runtime.steps_made()
         return made, self._steps_at[made]
 
     def _write(self, **record: Any) -> None:
@@ -106,7 +106,7 @@ class Recorder:
 
 def process_name() -> str:
     """Return the name of this process's trace, or "" in a process that the script itself has started."""
-    if orch_state_access.is_worker():
+    if runtime.is_worker():
         return os.environ["ORCH_WORKER"]
     return PLAIN if os.environ.get(FIRST_PID) == str(os.getpid()) else ""
 

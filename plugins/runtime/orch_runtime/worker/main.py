@@ -16,6 +16,7 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 
 from orch_core import failpoints, plugins
 from orch_core.contracts.cluster_state import Failure
@@ -27,7 +28,8 @@ from orch_runtime.local.shared_memory import attach
 from orch_runtime.protocol.worker.member import is_failure
 from orch_runtime.worker import device_errors, journal, missing_init, script_errors
 from orch_runtime.worker.device_guard import DeviceGuard
-from orch_runtime.worker.internals import import_hooks
+from orch_runtime.worker.internals import split_by_rank
+from orch_runtime.worker.internals.import_hooks import ImportHooks
 from orch_runtime.worker.run import attach as attach_run
 from orch_runtime.worker.script_loader import program
 from orch_runtime.worker.session import Session
@@ -78,7 +80,7 @@ def main(argv: Sequence[str]) -> int:
         _set_rank_variables(setting, guard)
         attach_run(session)
         if setting.spec.integrations:
-            import_hooks.watch(session.seed_all)
+            _activate_integrations(session)
         code = _execute(setting, control, session, bridge, argv)
         if isinstance(control, ControlThread):
             control.update_exit_report()
@@ -86,6 +88,23 @@ def main(argv: Sequence[str]) -> int:
             ranks.await_exits()
         _end_soon(code)
     return code
+
+
+def _activate_integrations(session: Session) -> None:
+    """Call each installed integration plugin when the script imports the framework that it is named after.
+
+    So a script that does not use the framework loads nothing of the plugin, and one that does needs no change. A forked
+    worker may have the module already; then the plugin is called before the script starts.
+
+    The generators are seeded now. A framework script does not call ``orch.init()``, and its workers must build the same
+    model even if it sets no seed. A seed that it does set comes later, and wins.
+    """
+    imports, installed = ImportHooks(), plugins.installed()
+    session.seed_all()
+    for name in dict.fromkeys(plugin.name for plugin in installed.available() if plugin.kind == missing_init.KIND):
+        imports.after(name, partial(installed.integrate, name, imports.after))
+    split_by_rank.install(imports.after)
+    sys.meta_path.insert(0, imports)
 
 
 def _exporting(setting: WorkerSettings) -> AbstractContextManager[Callable[[], None]]:

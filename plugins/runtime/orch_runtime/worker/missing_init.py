@@ -24,9 +24,9 @@ from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_runtime.local.own_code import is_orch_module
 from orch_runtime.worker.internals.frame_variables import callers
-from orch_runtime.worker.internals.import_hooks import KIND
 from orch_runtime.worker.session import Session
 
+KIND = "integration"  # of the plugins that adapt frameworks
 PROBLEM = "the script trains without orch, so each worker would train a full copy of its own"
 USE_THE_API = (
     "call `run = orch.init()` and `run.prepare(model, optimizer)`, and loop over `run.epochs(n)` and "

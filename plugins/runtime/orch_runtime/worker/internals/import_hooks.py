@@ -1,9 +1,4 @@
-"""Import hooks that activate an integration plugin when the script imports the framework that it is named after.
-
-The plugin's hook runs before the import statement returns. So a script that does not use the framework loads nothing of
-the plugin, and one that does needs no change. A forked worker may have the module already; then the hook runs before
-the script starts.
-"""
+"""Import hooks that run a callback when the script imports a module, before the import statement returns."""
 
 import functools
 import importlib.util
@@ -11,11 +6,6 @@ import sys
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-
-from orch_core import plugins
-from orch_runtime.worker.internals import split_by_rank
-
-KIND = "integration"
 
 Act = Callable[[], object]
 
@@ -73,20 +63,3 @@ class ImportHooks:
 
 def _is_being_imported(module: ModuleType) -> bool:
     return bool(getattr(getattr(module, "__spec__", None), "_initializing", False))
-
-
-def watch(seed: Act) -> ImportHooks:
-    """Call each installed integration plugin when the script imports its framework.
-
-    `seed` is called now, before the script starts. A framework script does not call ``orch.init()``, and its workers
-    must build the same model even if it sets no seed. A seed that it does set comes later, and wins.
-
-    This also installs the patches of `split_by_rank.py`.
-    """
-    imports, installed = ImportHooks(), plugins.installed()
-    seed()
-    for name in dict.fromkeys(plugin.name for plugin in installed.available() if plugin.kind == KIND):
-        imports.after(name, functools.partial(installed.integrate, name, imports.after))
-    split_by_rank.install(imports.after)
-    sys.meta_path.insert(0, imports)
-    return imports
