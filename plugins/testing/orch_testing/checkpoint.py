@@ -13,6 +13,7 @@ Example::
 import json
 import threading
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import astuple
 from typing import Any
 
@@ -162,24 +163,17 @@ class CheckpointSuite:
 
     def test_one_of_several_racing_writers_wins(self, store: CheckpointStore) -> None:
         """Check `put_if_absent` with a real race, because some servers honour the condition only for older objects."""
-        for race in range(RACES):
-            won: list[int] = []
-            start = threading.Barrier(WRITERS)
+        start = threading.Barrier(WRITERS)
 
-            def write(
-                me: int, key: str = f"race-{race}", start: threading.Barrier = start, won: list[int] = won
-            ) -> None:
-                start.wait()
-                if store.put_if_absent(key, str(me).encode()):
-                    won.append(me)
+        def write(key: str, me: int) -> bool:
+            start.wait()
+            return store.put_if_absent(key, str(me).encode())
 
-            threads = [threading.Thread(target=write, args=(me,)) for me in range(WRITERS)]
-            for thread in threads:
-                thread.start()
-            for thread in threads:
-                thread.join()
-            assert len(won) == 1
-            assert store.get(f"race-{race}") == str(won[0]).encode()
+        with ThreadPoolExecutor(WRITERS) as pool:
+            for key in (f"race-{race}" for race in range(RACES)):
+                won = [*pool.map(write, [key] * WRITERS, range(WRITERS))]
+                assert sum(won) == 1
+                assert store.get(key) == str(won.index(True)).encode()
 
     def test_a_reader_never_sees_half_of_an_object(self, store: CheckpointStore) -> None:
         store.put("whole", b"0" * 1_000_000)

@@ -20,7 +20,7 @@ events; `PATIENCE_S` only bounds a hang.
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Any
 
@@ -108,6 +108,29 @@ class Replicas(ABC):
         return tasks[first], first.result()
 
 
+_Scenario = Callable[[Any, Replicas], Awaitable[None]]
+
+
+def _with_replicas(count: int) -> Callable[[_Scenario], Callable[..., None]]:
+    """Return a decorator that turns a coroutine into a test, which runs it with `count` started replicas."""
+
+    def decorate(scenario: _Scenario) -> Callable[..., None]:
+        async def run(suite: object, replicas: Replicas) -> None:
+            async with asyncio.timeout(PATIENCE_S):
+                try:
+                    await replicas.start()
+                    await scenario(suite, replicas)
+                finally:
+                    await replicas.close()
+
+        def test(self: object, make_replicas: Callable[[int], Replicas]) -> None:
+            asyncio.run(run(self, make_replicas(count)))
+
+        return test
+
+    return decorate
+
+
 class ConsensusConformance:
     """The pytest conformance suite for consensus backends, with tests for one replica and for three.
 
@@ -121,62 +144,48 @@ class ConsensusConformance:
 
     # ---- one replica -------------------------------------------------------------------------------------------------
 
-    def test_one_replica_leads_and_commits(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            _, leadership = await replicas.leader()
-            assert leadership.document is None
-            await leadership.commit(b"first")
-            assert (await _newest(replicas.alive[replicas.ids[0]])).document == b"first"
+    @_with_replicas(1)
+    async def test_one_replica_leads_and_commits(self, replicas: Replicas) -> None:
+        _, leadership = await replicas.leader()
+        assert leadership.document is None
+        await leadership.commit(b"first")
+        assert (await _newest(replicas.alive[replicas.ids[0]])).document == b"first"
 
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_a_restarted_replica_remembers_the_document_and_leads_a_later_term(self, replicas: Replicas) -> None:
+        me, before = await replicas.leader()
+        await before.commit(b"kept")
+        await replicas.end(me)
+        await replicas.start(me)
+        _, after = await replicas.leader()
+        assert after.document == b"kept"
+        assert after.term > before.term
 
-    def test_a_restarted_replica_remembers_the_document_and_leads_a_later_term(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            me, before = await replicas.leader()
-            await before.commit(b"kept")
-            await replicas.end(me)
-            await replicas.start(me)
-            _, after = await replicas.leader()
-            assert after.document == b"kept"
-            assert after.term > before.term
+    @_with_replicas(1)
+    async def test_lead_gives_the_leadership_again_while_it_lasts(self, replicas: Replicas) -> None:
+        me, first = await replicas.leader()
+        assert (await replicas.alive[me].lead()).term == first.term
 
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_large_and_empty_documents_survive(self, replicas: Replicas) -> None:
+        _, leadership = await replicas.leader()
+        for document in (b"", b"\0" * 3, bytes(range(256)) * 4096):
+            await leadership.commit(document)
+            assert (await _newest(replicas.alive[replicas.ids[0]])).document == document
 
-    def test_lead_gives_the_leadership_again_while_it_lasts(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            me, first = await replicas.leader()
-            assert (await replicas.alive[me].lead()).term == first.term
-
-        _run(make_replicas(1), scenario)
-
-    def test_large_and_empty_documents_survive(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            _, leadership = await replicas.leader()
-            for document in (b"", b"\0" * 3, bytes(range(256)) * 4096):
-                await leadership.commit(document)
-                assert (await _newest(replicas.alive[replicas.ids[0]])).document == document
-
-        _run(make_replicas(1), scenario)
-
-    def test_commits_asked_for_at_once_come_in_that_order(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            me, leadership = await replicas.leader()
-            documents = [b"%d" % number for number in range(20)]
-            await asyncio.gather(*(leadership.commit(document) for document in documents))
-            assert (await _newest(replicas.alive[me])).document == documents[-1]
-
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_commits_asked_for_at_once_come_in_that_order(self, replicas: Replicas) -> None:
+        me, leadership = await replicas.leader()
+        documents = [b"%d" % number for number in range(20)]
+        await asyncio.gather(*(leadership.commit(document) for document in documents))
+        assert (await _newest(replicas.alive[me])).document == documents[-1]
 
     # ---- the end -----------------------------------------------------------------------------------------------------
 
-    def test_closing_twice_is_closing(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            await replicas.alive[replicas.ids[0]].close()
-            await replicas.alive[replicas.ids[0]].close()
-
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_closing_twice_is_closing(self, replicas: Replicas) -> None:
+        await replicas.alive[replicas.ids[0]].close()
+        await replicas.alive[replicas.ids[0]].close()
 
     def test_closing_a_replica_that_was_never_started_is_allowed(
         self, make_replicas: Callable[[int], Replicas]
@@ -188,192 +197,152 @@ class ConsensusConformance:
 
         asyncio.run(scenario())
 
-    def test_a_close_ends_the_leadership_and_every_wait(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            me, leadership = await replicas.leader()
-            watching = asyncio.create_task(_collect(replicas.alive[me]))
-            await replicas.alive[me].close()
-            await leadership.lost()
-            with pytest.raises(LeadershipLost):
-                await leadership.commit(b"too late")
-            with pytest.raises(LeadershipLost):
-                await replicas.alive[me].lead()
-            await watching
+    @_with_replicas(1)
+    async def test_a_close_ends_the_leadership_and_every_wait(self, replicas: Replicas) -> None:
+        me, leadership = await replicas.leader()
+        watching = asyncio.create_task(_collect(replicas.alive[me]))
+        await replicas.alive[me].close()
+        await leadership.lost()
+        with pytest.raises(LeadershipLost):
+            await leadership.commit(b"too late")
+        with pytest.raises(LeadershipLost):
+            await replicas.alive[me].lead()
+        await watching
 
-        _run(make_replicas(1), scenario)
-
-    def test_a_cancelled_commit_leaves_a_working_leadership(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            me, leadership = await replicas.leader()
-            task = asyncio.create_task(leadership.commit(b"perhaps"))
-            await asyncio.sleep(0)
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-            await leadership.commit(b"surely")
-            assert (await _newest(replicas.alive[me])).document == b"surely"
-
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_a_cancelled_commit_leaves_a_working_leadership(self, replicas: Replicas) -> None:
+        me, leadership = await replicas.leader()
+        task = asyncio.create_task(leadership.commit(b"perhaps"))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await leadership.commit(b"surely")
+        assert (await _newest(replicas.alive[me])).document == b"surely"
 
     # ---- three replicas ----------------------------------------------------------------------------------------------
 
-    def test_every_replica_sees_what_the_leader_commits(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            _, leadership = await replicas.leader()
-            for number in range(10):
-                await leadership.commit(b"%d" % number)
-            for consensus in replicas.alive.values():
-                await _until(consensus, b"9")
+    @_with_replicas(3)
+    async def test_every_replica_sees_what_the_leader_commits(self, replicas: Replicas) -> None:
+        _, leadership = await replicas.leader()
+        for number in range(10):
+            await leadership.commit(b"%d" % number)
+        for consensus in replicas.alive.values():
+            await _until(consensus, b"9")
 
-        _run(make_replicas(3), scenario)
+    @_with_replicas(3)
+    async def test_watch_never_goes_back(self, replicas: Replicas) -> None:
+        _, leadership = await replicas.leader()
+        watching = [asyncio.create_task(_until(one, b"29")) for one in replicas.alive.values()]
+        for number in range(30):
+            await leadership.commit(b"%d" % number)
+        for seen in await asyncio.gather(*watching):
+            assert [one.index for one in seen] == sorted({one.index for one in seen})
+            assert [int(one.document) for one in seen] == sorted({int(one.document) for one in seen})
+            assert {one.term for one in seen} == {leadership.term}
 
-    def test_watch_never_goes_back(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            _, leadership = await replicas.leader()
-            watching = [asyncio.create_task(_until(one, b"29")) for one in replicas.alive.values()]
-            for number in range(30):
-                await leadership.commit(b"%d" % number)
-            for seen in await asyncio.gather(*watching):
-                assert [one.index for one in seen] == sorted({one.index for one in seen})
-                assert [int(one.document) for one in seen] == sorted({int(one.document) for one in seen})
-                assert {one.term for one in seen} == {leadership.term}
+    @_with_replicas(3)
+    async def test_status_names_the_leader_its_term_and_the_quorum(self, replicas: Replicas) -> None:
+        leader, leadership = await replicas.leader()
+        await leadership.commit(b"seen by all")
+        for me, consensus in replicas.alive.items():
+            await _until(consensus, b"seen by all")
+            status = consensus.status()
+            assert (status.id, status.leader, status.term) == (me, leader, leadership.term)
+            assert status.role == ("leader" if me == leader else "follower")
+            assert status.quorum
 
-        _run(make_replicas(3), scenario)
+    @_with_replicas(3)
+    async def test_the_death_of_the_leader_brings_another_with_the_same_document(self, replicas: Replicas) -> None:
+        dead, before = await replicas.leader()
+        await before.commit(b"survives")
+        await replicas.end(dead)
+        await before.lost()
+        _, after = await replicas.leader()
+        assert after.document == b"survives"
+        assert after.term > before.term
+        await after.commit(b"goes on")
+        for consensus in replicas.alive.values():
+            await _until(consensus, b"goes on")
 
-    def test_status_names_the_leader_its_term_and_the_quorum(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
+    @_with_replicas(3)
+    async def test_a_commit_under_way_when_its_leader_dies_raises(self, replicas: Replicas) -> None:
+        dead, leadership = await replicas.leader()
+        task = asyncio.create_task(_commit_for_ever(leadership))
+        await asyncio.sleep(0)
+        await replicas.end(dead)
+        with pytest.raises(LeadershipLost):
+            await task
+
+    @_with_replicas(3)
+    async def test_without_a_majority_nothing_is_committed_and_nobody_claims_a_quorum(self, replicas: Replicas) -> None:
+        leader, leadership = await replicas.leader()
+        for other in set(replicas.ids) - {leader}:
+            await replicas.end(other)
+        with pytest.raises(LeadershipLost):
+            await leadership.commit(b"alone")
+        await leadership.lost()
+        assert not replicas.alive[leader].status().quorum
+
+    @_with_replicas(3)
+    async def test_a_majority_that_comes_back_goes_on(self, replicas: Replicas) -> None:
+        leader, leadership = await replicas.leader()
+        await leadership.commit(b"old")
+        others = sorted(set(replicas.ids) - {leader})
+        for other in others:
+            await replicas.end(other)
+        await leadership.lost()
+        await replicas.start(others[0])
+        _, after = await replicas.leader()
+        assert after.document == b"old"
+        await after.commit(b"new")
+
+    @_with_replicas(3)
+    async def test_a_leader_that_resigns_is_followed_by_another_replica(self, replicas: Replicas) -> None:
+        resigned, before = await replicas.leader()
+        await before.commit(b"goes on")
+        await before.resign()
+        await before.lost()
+        _, after = await replicas.leader(me for me in replicas.ids if me != resigned)
+        assert (after.document, after.term > before.term) == (b"goes on", True)
+
+    @_with_replicas(3)
+    async def test_all_killed_and_restarted_know_the_last_commit(self, replicas: Replicas) -> None:
+        _, before = await replicas.leader()
+        for number in range(5):
+            await before.commit(b"%d" % number)
+        for me in replicas.ids:
+            await replicas.end(me)
+        await replicas.start()
+        _, after = await replicas.leader()
+        assert after.document == b"4"
+        assert after.term > before.term
+
+    @_with_replicas(3)
+    async def test_a_replica_that_was_away_catches_up(self, replicas: Replicas) -> None:
+        leader, leadership = await replicas.leader()
+        away = next(me for me in replicas.ids if me != leader)
+        await replicas.end(away)
+        for number in range(50):
+            await leadership.commit(b"%d" % number)
+        await replicas.start(away)
+        await _until(replicas.alive[away], b"49")
+        await leadership.commit(b"and on")
+        await _until(replicas.alive[away], b"and on")
+
+    @_with_replicas(3)
+    async def test_leaders_die_one_after_another_and_no_commit_is_lost(self, replicas: Replicas) -> None:
+        newest: bytes | None = None
+        terms = []
+        for number in range(6):
             leader, leadership = await replicas.leader()
-            await leadership.commit(b"seen by all")
-            for me, consensus in replicas.alive.items():
-                await _until(consensus, b"seen by all")
-                status = consensus.status()
-                assert (status.id, status.leader, status.term) == (me, leader, leadership.term)
-                assert status.role == ("leader" if me == leader else "follower")
-                assert status.quorum
-
-        _run(make_replicas(3), scenario)
-
-    def test_the_death_of_the_leader_brings_another_with_the_same_document(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            dead, before = await replicas.leader()
-            await before.commit(b"survives")
-            await replicas.end(dead)
-            await before.lost()
-            _, after = await replicas.leader()
-            assert after.document == b"survives"
-            assert after.term > before.term
-            await after.commit(b"goes on")
-            for consensus in replicas.alive.values():
-                await _until(consensus, b"goes on")
-
-        _run(make_replicas(3), scenario)
-
-    def test_a_commit_under_way_when_its_leader_dies_raises(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            dead, leadership = await replicas.leader()
-            task = asyncio.create_task(_commit_for_ever(leadership))
-            await asyncio.sleep(0)
-            await replicas.end(dead)
-            with pytest.raises(LeadershipLost):
-                await task
-
-        _run(make_replicas(3), scenario)
-
-    def test_without_a_majority_nothing_is_committed_and_nobody_claims_a_quorum(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, leadership = await replicas.leader()
-            for other in set(replicas.ids) - {leader}:
-                await replicas.end(other)
-            with pytest.raises(LeadershipLost):
-                await leadership.commit(b"alone")
+            assert leadership.document == newest
+            newest = b"%d" % number
+            await leadership.commit(newest)
+            terms.append(leadership.term)
+            await replicas.end(leader)
+            await replicas.start(leader)
             await leadership.lost()
-            assert not replicas.alive[leader].status().quorum
-
-        _run(make_replicas(3), scenario)
-
-    def test_a_majority_that_comes_back_goes_on(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, leadership = await replicas.leader()
-            await leadership.commit(b"old")
-            others = sorted(set(replicas.ids) - {leader})
-            for other in others:
-                await replicas.end(other)
-            await leadership.lost()
-            await replicas.start(others[0])
-            _, after = await replicas.leader()
-            assert after.document == b"old"
-            await after.commit(b"new")
-
-        _run(make_replicas(3), scenario)
-
-    def test_a_leader_that_resigns_is_followed_by_another_replica(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            resigned, before = await replicas.leader()
-            await before.commit(b"goes on")
-            await before.resign()
-            await before.lost()
-            others = [replicas.alive[me].lead() for me in replicas.ids if me != resigned]
-            first, *rest = [asyncio.create_task(lead) for lead in others]
-            done, late = await asyncio.wait([first, *rest], timeout=PATIENCE_S, return_when=asyncio.FIRST_COMPLETED)
-            for task in late:
-                task.cancel()
-            await asyncio.gather(*late, return_exceptions=True)
-            (after,) = [task.result() for task in done]
-            assert (after.document, after.term > before.term) == (b"goes on", True)
-
-        _run(make_replicas(3), scenario)
-
-    def test_all_killed_and_restarted_know_the_last_commit(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            _, before = await replicas.leader()
-            for number in range(5):
-                await before.commit(b"%d" % number)
-            for me in replicas.ids:
-                await replicas.end(me)
-            await replicas.start()
-            _, after = await replicas.leader()
-            assert after.document == b"4"
-            assert after.term > before.term
-
-        _run(make_replicas(3), scenario)
-
-    def test_a_replica_that_was_away_catches_up(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, leadership = await replicas.leader()
-            away = next(me for me in replicas.ids if me != leader)
-            await replicas.end(away)
-            for number in range(50):
-                await leadership.commit(b"%d" % number)
-            await replicas.start(away)
-            await _until(replicas.alive[away], b"49")
-            await leadership.commit(b"and on")
-            await _until(replicas.alive[away], b"and on")
-
-        _run(make_replicas(3), scenario)
-
-    def test_leaders_die_one_after_another_and_no_commit_is_lost(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            newest: bytes | None = None
-            terms = []
-            for number in range(6):
-                leader, leadership = await replicas.leader()
-                assert leadership.document == newest
-                newest = b"%d" % number
-                await leadership.commit(newest)
-                terms.append(leadership.term)
-                await replicas.end(leader)
-                await replicas.start(leader)
-                await leadership.lost()
-            assert terms == sorted(set(terms))
-
-        _run(make_replicas(3), scenario)
+        assert terms == sorted(set(terms))
 
 
 class MembershipConformance:
@@ -387,189 +356,159 @@ class MembershipConformance:
         """Return a function that takes a number of founders and returns that many unstarted :class:`Replicas`."""
         raise NotImplementedError("a conformance test defines the fixture make_replicas")
 
-    def test_a_joining_replica_waits_and_then_learns_without_counting(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            founder, leadership = await replicas.leader()
-            await leadership.commit(b"before")
-            address = replicas.reserve(_A)
-            await replicas.start(_A)
-            await leadership.commit(b"still alone")
-            status = replicas.alive[_A].status()
-            assert (status.role, status.quorum, status.voters) == ("joining", False, ())
-            await _membership(replicas, founder).add_learner(_A, address)
-            await _until(replicas.alive[_A], b"still alone")
-            status = replicas.alive[_A].status()
-            assert (status.role, status.leader) == ("learner", founder)
-            assert (status.voters, status.learners) == ((founder,), (_A,))
-            await replicas.end(_A)
-            await leadership.commit(b"needs no learner")
+    @_with_replicas(1)
+    async def test_a_joining_replica_waits_and_then_learns_without_counting(self, replicas: Replicas) -> None:
+        founder, leadership = await replicas.leader()
+        await leadership.commit(b"before")
+        address = replicas.reserve(_A)
+        await replicas.start(_A)
+        await leadership.commit(b"still alone")
+        status = replicas.alive[_A].status()
+        assert (status.role, status.quorum, status.voters) == ("joining", False, ())
+        await _membership(replicas, founder).add_learner(_A, address)
+        await _until(replicas.alive[_A], b"still alone")
+        status = replicas.alive[_A].status()
+        assert (status.role, status.leader) == ("learner", founder)
+        assert (status.voters, status.learners) == ((founder,), (_A,))
+        await replicas.end(_A)
+        await leadership.commit(b"needs no learner")
 
-        _run(make_replicas(1), scenario)
-
-    def test_a_learner_that_does_not_run_is_reported_and_not_promoted(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            founder, leadership = await replicas.leader()
-            membership = _membership(replicas, founder)
-            await membership.add_learner(_A, replicas.reserve(_A))
-            with pytest.raises(ConfigurationError):
-                await membership.promote(_A)
-            await _poll(lambda: replicas.alive[founder].status().unheard == (_A,))
-            await membership.remove(_A)
-            status = replicas.alive[founder].status()
-            assert (status.voters, status.learners, status.unheard) == ((founder,), (), ())
-            await leadership.commit(b"still leads")
-
-        _run(make_replicas(1), scenario)
-
-    def test_changes_can_be_repeated(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            founder, leadership = await replicas.leader()
-            membership = _membership(replicas, founder)
-            address = await _join(replicas, founder, _A)
+    @_with_replicas(1)
+    async def test_a_learner_that_does_not_run_is_reported_and_not_promoted(self, replicas: Replicas) -> None:
+        founder, leadership = await replicas.leader()
+        membership = _membership(replicas, founder)
+        await membership.add_learner(_A, replicas.reserve(_A))
+        with pytest.raises(ConfigurationError):
             await membership.promote(_A)
-            await membership.add_learner(_A, address)
-            await membership.transfer(founder)
-            status = replicas.alive[founder].status()
-            assert (set(status.voters), status.learners) == ({founder, _A}, ())
-            await membership.remove(_A)
-            await membership.remove(_A)
-            assert replicas.alive[founder].status().voters == (founder,)
-            await leadership.commit(b"still leads")
+        await _poll(lambda: replicas.alive[founder].status().unheard == (_A,))
+        await membership.remove(_A)
+        status = replicas.alive[founder].status()
+        assert (status.voters, status.learners, status.unheard) == ((founder,), (), ())
+        await leadership.commit(b"still leads")
 
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_changes_can_be_repeated(self, replicas: Replicas) -> None:
+        founder, leadership = await replicas.leader()
+        membership = _membership(replicas, founder)
+        address = await _join(replicas, founder, _A)
+        await membership.promote(_A)
+        await membership.add_learner(_A, address)
+        await membership.transfer(founder)
+        status = replicas.alive[founder].status()
+        assert (set(status.voters), status.learners) == ({founder, _A}, ())
+        await membership.remove(_A)
+        await membership.remove(_A)
+        assert replicas.alive[founder].status().voters == (founder,)
+        await leadership.commit(b"still leads")
 
-    def test_a_change_after_a_cancelled_one_succeeds(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, _ = await replicas.leader()
-            membership, first = _membership(replicas, leader), replicas.reserve(_A)
-            task = asyncio.create_task(membership.add_learner(_A, first))
-            await asyncio.sleep(0)
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-            await membership.add_learner(_B, replicas.reserve(_B))
-            await membership.add_learner(_A, first)
-            assert set(replicas.alive[leader].status().learners) == {_A, _B}
+    @_with_replicas(3)
+    async def test_a_change_after_a_cancelled_one_succeeds(self, replicas: Replicas) -> None:
+        leader, _ = await replicas.leader()
+        membership, first = _membership(replicas, leader), replicas.reserve(_A)
+        task = asyncio.create_task(membership.add_learner(_A, first))
+        await asyncio.sleep(0)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await membership.add_learner(_B, replicas.reserve(_B))
+        await membership.add_learner(_A, first)
+        assert set(replicas.alive[leader].status().learners) == {_A, _B}
 
-        _run(make_replicas(3), scenario)
+    @_with_replicas(3)
+    async def test_impossible_changes_are_refused(self, replicas: Replicas) -> None:
+        leader, leadership = await replicas.leader()
+        membership = _membership(replicas, leader)
+        alive, dead = (one for one in replicas.ids if one != leader)
+        await membership.add_learner(_A, replicas.reserve(_A))
+        await replicas.end(dead)
+        await _poll(lambda: dead in replicas.alive[leader].status().unheard)
+        for change in (
+            partial(membership.add_learner, _A, replicas.reserve(_B)),
+            partial(membership.promote, _B),
+            partial(membership.remove, leader),
+            partial(membership.remove, alive),
+            partial(membership.transfer, _A),
+        ):
+            with pytest.raises(ConfigurationError):
+                await change()
+        await membership.transfer(dead)
+        await membership.remove(dead)
+        await leadership.commit(b"still leads")
 
-    def test_impossible_changes_are_refused(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, leadership = await replicas.leader()
-            membership = _membership(replicas, leader)
-            alive, dead = (one for one in replicas.ids if one != leader)
-            await membership.add_learner(_A, replicas.reserve(_A))
-            await replicas.end(dead)
-            await _poll(lambda: dead in replicas.alive[leader].status().unheard)
-            for change in (
-                partial(membership.add_learner, _A, replicas.reserve(_B)),
-                partial(membership.promote, _B),
-                partial(membership.remove, leader),
-                partial(membership.remove, alive),
-                partial(membership.transfer, _A),
-            ):
-                with pytest.raises(ConfigurationError):
-                    await change()
-            await membership.transfer(dead)
-            await membership.remove(dead)
-            await leadership.commit(b"still leads")
-
-        _run(make_replicas(3), scenario)
-
-    def test_only_the_leader_changes_the_group(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, _ = await replicas.leader()
-            follower, other = (one for one in replicas.ids if one != leader)
-            membership = _membership(replicas, follower)
-            for change in (membership.promote, membership.remove, membership.transfer):
-                with pytest.raises(LeadershipLost):
-                    await change(other)
+    @_with_replicas(3)
+    async def test_only_the_leader_changes_the_group(self, replicas: Replicas) -> None:
+        leader, _ = await replicas.leader()
+        follower, other = (one for one in replicas.ids if one != leader)
+        membership = _membership(replicas, follower)
+        for change in (membership.promote, membership.remove, membership.transfer):
             with pytest.raises(LeadershipLost):
-                await membership.add_learner(_A, replicas.reserve(_A))
+                await change(other)
+        with pytest.raises(LeadershipLost):
+            await membership.add_learner(_A, replicas.reserve(_A))
 
-        _run(make_replicas(3), scenario)
+    @_with_replicas(1)
+    async def test_the_group_outlives_its_founder_and_restarts_from_its_logs(self, replicas: Replicas) -> None:
+        founder, leadership = await replicas.leader()
+        for joiner in (_A, _B):
+            await _join(replicas, founder, joiner)
+        await leadership.commit(b"from the founder")
+        await replicas.end(founder)
+        leader, leadership = await replicas.leader()
+        assert leadership.document == b"from the founder"
+        await _retry(lambda: _membership(replicas, leader).remove(founder))
+        await _join(replicas, leader, _C, at=founder)
+        await leadership.commit(b"without the founder")
+        for one in (_A, _B, _C):
+            await _until(replicas.alive[one], b"without the founder")
+        for one in (_A, _B, _C):
+            await replicas.end(one)
+        await replicas.start(_C, _A if leader == _B else _B)
+        leader, leadership = await replicas.leader()
+        assert leadership.document == b"without the founder"
+        assert set(replicas.alive[leader].status().voters) == {_A, _B, _C}
 
-    def test_the_group_outlives_its_founder_and_restarts_from_its_logs(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            founder, leadership = await replicas.leader()
-            for joiner in (_A, _B):
-                await _join(replicas, founder, joiner)
-            await leadership.commit(b"from the founder")
-            await replicas.end(founder)
-            leader, leadership = await replicas.leader()
-            assert leadership.document == b"from the founder"
-            await _retry(lambda: _membership(replicas, leader).remove(founder))
-            await _join(replicas, leader, _C, at=founder)
-            await leadership.commit(b"without the founder")
-            for one in (_A, _B, _C):
-                await _until(replicas.alive[one], b"without the founder")
-            for one in (_A, _B, _C):
-                await replicas.end(one)
-            await replicas.start(_C, _A if leader == _B else _B)
-            leader, leadership = await replicas.leader()
-            assert leadership.document == b"without the founder"
-            assert set(replicas.alive[leader].status().voters) == {_A, _B, _C}
+    @_with_replicas(3)
+    async def test_the_group_shrinks_to_a_successor_and_grows_again(self, replicas: Replicas) -> None:
+        founder, before = await replicas.leader()
+        await _join(replicas, founder, _A)
+        await before.commit(b"handed over")
+        await _membership(replicas, founder).transfer(_A)
+        await before.lost()
+        leader, after = await replicas.leader()
+        assert (leader, after.document) == (_A, b"handed over")
+        for one in replicas.ids:
+            await _retry(partial(_membership(replicas, _A).remove, one))
+            await replicas.end(one)
+        await after.commit(b"alone")
+        await _join(replicas, _A, _B)
+        await _until(replicas.alive[_B], b"alone")
 
-        _run(make_replicas(1), scenario)
+    @_with_replicas(3)
+    async def test_a_replica_votes_for_a_peer_that_its_log_does_not_name(self, replicas: Replicas) -> None:
+        leader, leadership = await replicas.leader()
+        away, other = (one for one in replicas.ids if one != leader)
+        await replicas.end(away)
+        await _join(replicas, leader, _A)
+        await _retry(lambda: _membership(replicas, leader).remove(other))
+        await leadership.commit(b"missed")
+        for one in (leader, other):
+            await replicas.end(one)
+        await replicas.start(away)
+        leader, _ = await replicas.leader()
+        assert leader == _A
+        await _until(replicas.alive[away], b"missed")
 
-    def test_the_group_shrinks_to_a_successor_and_grows_again(self, make_replicas: Callable[[int], Replicas]) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            founder, before = await replicas.leader()
-            await _join(replicas, founder, _A)
-            await before.commit(b"handed over")
-            await _membership(replicas, founder).transfer(_A)
-            await before.lost()
-            leader, after = await replicas.leader()
-            assert (leader, after.document) == (_A, b"handed over")
-            for one in replicas.ids:
-                await _retry(partial(_membership(replicas, _A).remove, one))
-                await replicas.end(one)
-            await after.commit(b"alone")
-            await _join(replicas, _A, _B)
-            await _until(replicas.alive[_B], b"alone")
-
-        _run(make_replicas(3), scenario)
-
-    def test_a_replica_votes_for_a_peer_that_its_log_does_not_name(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            leader, leadership = await replicas.leader()
-            away, other = (one for one in replicas.ids if one != leader)
-            await replicas.end(away)
-            await _join(replicas, leader, _A)
-            await _retry(lambda: _membership(replicas, leader).remove(other))
-            await leadership.commit(b"missed")
-            for one in (leader, other):
-                await replicas.end(one)
-            await replicas.start(away)
-            leader, _ = await replicas.leader()
-            assert leader == _A
-            await _until(replicas.alive[away], b"missed")
-
-        _run(make_replicas(3), scenario)
-
-    def test_a_removed_replica_that_restarts_does_not_depose_the_leader(
-        self, make_replicas: Callable[[int], Replicas]
-    ) -> None:
-        async def scenario(replicas: Replicas) -> None:
-            founder, before = await replicas.leader()
-            await _join(replicas, founder, _A)
-            await _join(replicas, founder, _B)
-            await replicas.end(founder)
-            leader, leadership = await replicas.leader()
-            await _retry(lambda: _membership(replicas, leader).remove(founder))
-            await replicas.start(founder)
-            await _poll(lambda: replicas.alive[founder].status().role == "removed")
-            await leadership.commit(b"undisturbed")
-            assert replicas.alive[leader].status().term == leadership.term > before.term
-
-        _run(make_replicas(1), scenario)
+    @_with_replicas(1)
+    async def test_a_removed_replica_that_restarts_does_not_depose_the_leader(self, replicas: Replicas) -> None:
+        founder, before = await replicas.leader()
+        await _join(replicas, founder, _A)
+        await _join(replicas, founder, _B)
+        await replicas.end(founder)
+        leader, leadership = await replicas.leader()
+        await _retry(lambda: _membership(replicas, leader).remove(founder))
+        await replicas.start(founder)
+        await _poll(lambda: replicas.alive[founder].status().role == "removed")
+        await leadership.commit(b"undisturbed")
+        assert replicas.alive[leader].status().term == leadership.term > before.term
 
 
 def _membership(replicas: Replicas, replica: CoordinatorId) -> ReplicaMembership:
@@ -600,23 +539,6 @@ async def _retry(change: Callable[[], Awaitable[None]]) -> None:
 async def _poll(condition: Callable[[], bool]) -> None:
     while not condition():  # noqa: ASYNC110 - the status has no event
         await asyncio.sleep(POLL_S)
-
-
-def _run(replicas: Replicas, scenario: Callable[[Replicas], Coroutine[Any, Any, None]]) -> None:
-    async def whole() -> None:
-        async with asyncio.timeout(PATIENCE_S), _started(replicas):
-            await scenario(replicas)
-
-    asyncio.run(whole())
-
-
-@contextlib.asynccontextmanager
-async def _started(replicas: Replicas) -> AsyncIterator[None]:
-    try:
-        await replicas.start()
-        yield
-    finally:
-        await replicas.close()
 
 
 async def _newest(consensus: Consensus) -> Committed:
