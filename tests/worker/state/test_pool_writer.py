@@ -353,11 +353,11 @@ def test_a_resumed_script_supplies_a_damaged_tensor_only_if_it_has_the_same_cont
     [name], expected = manifests.found(running.store), running.state()
     [row] = manifests.read(running.store, name)["parts"]
     damage(running.store, tensor_pool.references(running.store, row)["model/1.weight"].key)
-    stored = running.members[0].checkpoints.read([], running.prepared.model)
+    stored = running.members[0].checkpoints.reader.read([], running.prepared.model)
     torch.testing.assert_close([*stored.snapshot.state.tensors], expected, rtol=0, atol=0)
     running.model[1].weight.data[5, 5] += 1
-    assert running.members[0].checkpoints.read([], running.prepared.model) is None
-    assert "is damaged" in running.members[0].checkpoints.unread
+    assert running.members[0].checkpoints.reader.read([], running.prepared.model) is None
+    assert "is damaged" in running.members[0].checkpoints.reader.error
 
 
 def test_a_checkpoint_that_loses_its_references_while_it_is_written_is_not_completed(job):

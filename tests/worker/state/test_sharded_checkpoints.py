@@ -124,7 +124,7 @@ class Process:
         self.checkpoints.begin(step, lambda: self.snapshot(step), None)
 
     def read(self):
-        return self.checkpoints.read([], self.model(), lambda *_: self.like())
+        return self.checkpoints.reader.read([], self.model(), lambda *_: self.like())
 
     def like(self):
         return {f"model/{name}": value for name, value in self.parameters.items()}

@@ -538,7 +538,7 @@ def test_the_next_older_one_is_read_if_the_newest_is_damaged_and_another_model_i
         save(members, 10 + order, order)
         wait_until(lambda order=order: len(members[0].saved) == order)
     names, model = manifests.found(store), {"weight": TENSORS[0], "bias": TENSORS[1]}
-    read = members[0].checkpoints.read
+    read = members[0].checkpoints.reader.read
     assert {read(known, model).name for known in (names, names[:1], [NEWEST], [UNHEARD])} == {names[1]}
     store.objects[f"{names[1]}/part-0-of-1.safetensors"] = b"?"
     assert read(names, model).name == names[0]
@@ -560,7 +560,7 @@ def test_one_of_which_the_leader_has_not_heard_is_read_if_the_others_are_gone(jo
     member.save(12, 2)
     wait_until(lambda: manifests.found(store) not in ([], heard) and len(manifests.found(store)) == 1)
     model = {"weight": TENSORS[0], "bias": TENSORS[1]}
-    assert member.checkpoints.read(heard, model).snapshot.step == 12
+    assert member.checkpoints.reader.read(heard, model).snapshot.step == 12
 
 
 def test_a_slow_store_gets_fewer_checkpoints_and_a_broken_one_none(job):
@@ -613,7 +613,7 @@ def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_t
     assert [order for order, _ in member.unsaved] == [1], "one that was never ordered, so that the leader hears of it"
     assert "the last checkpoint is missing, and the older ones are good" in member.unsaved[0][1]
     store.go_on.set()
-    member.checkpoints._thread.join()
+    member.checkpoints._writer._thread.join()
     assert not member.saved
 
 
@@ -689,8 +689,8 @@ def test_training_that_has_gone_wrong_deletes_no_good_checkpoint(job):
     [warning] = member.warnings
     assert f"weight is not finite any more: checkpoint {good} of step 10 is the last good one" in warning
     model = {"weight": TENSORS[0], "bias": TENSORS[1]}
-    assert member.checkpoints.read([NEWEST], model).name == good, "somebody resumes the job"
-    assert member.checkpoints.read([good, newest], model).name == newest, "all workers have died"
+    assert member.checkpoints.reader.read([NEWEST], model).name == good, "somebody resumes the job"
+    assert member.checkpoints.reader.read([good, newest], model).name == newest, "all workers have died"
 
 
 def test_a_disk_that_hangs_does_not_hold_up_the_script(job):
@@ -820,7 +820,7 @@ def test_a_store_that_is_back_later_than_the_workers_is_waited_for_unless_others
     monkeypatch.setattr("orch_runtime.worker.checkpoint.reader.AGAIN_S", 0.001)
     late = CheckpointWriter(slow, RetentionPolicy(FACTS, Rule()), news=lambda: News(0, others))
     assert late.open() == 0
-    found = late.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})
+    found = late.reader.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})
     assert (found and found.name, len(tries)) == ((None, 2) if others else (name, 4))
     late.close()
 

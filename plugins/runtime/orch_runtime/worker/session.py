@@ -165,7 +165,7 @@ class Session:
     def _begins_with(self) -> GlobalStep:
         """Return the job's step before this worker has received any state, so that progress bars can start there."""
         names, step = self._agreed_start or self._read_start()
-        return self._checkpoints.first_step(names) if names else step
+        return self._checkpoints.reader.first_step(names) if names else step
 
     def _read_start(self) -> tuple[tuple[str, ...], GlobalStep]:
         """Return the checkpoints from which the job resumes, if any, and otherwise the step at which it stands."""

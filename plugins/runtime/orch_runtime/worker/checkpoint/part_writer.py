@@ -5,6 +5,7 @@ In a worker with several processes, each runs this for its own files. They meet 
 
 import itertools
 import logging
+import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import TypeVar
@@ -12,6 +13,7 @@ from typing import TypeVar
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.checkpoint.part_writers import News, are_gone, left_to, why_given_up
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
@@ -39,7 +41,10 @@ class Abandoned(Exception):
 
 
 class PartWriter:
-    """The store operations of the writer thread. `origins` returns the checkpoints that this job was resumed from."""
+    """The owner of the writer thread, which opens the checkpoint store and then works through a :class:`WriteQueue`.
+
+    `origins` returns the checkpoints that this job was resumed from.
+    """
 
     def __init__(
         self,
@@ -51,14 +56,52 @@ class PartWriter:
         news: Callable[[], News],
         origins: Callable[[], Sequence[str]],
         pool: PoolWriter,
+        before_part: Callable[[], None],
     ) -> None:
         self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
         self._policy, self._news, self._origins, self._pool = policy, news, origins, pool
+        self._before_part = before_part
+        self._thread: threading.Thread | None = None
         self._cleanup: CheckpointCleanup | None = None
         self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
         self._is_written = False  # this process's file of the current part
 
-    def write(self, queued: QueuedPart) -> None:
+    def start(self) -> None:
+        """Start the writer thread, unless that has been done."""
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="orch-checkpoints", daemon=True)
+            self._thread.start()
+
+    def close(self, at_most_s: float) -> None:
+        """Wait until the queue is written. Abandon it if the store stalls or `at_most_s` seconds have passed."""
+        if self._thread is None:
+            return
+        self._queue.close()
+        began = time.monotonic()
+        while self._thread.is_alive():
+            left_s = min(self._queue.stalls_at(began), began + at_most_s) - time.monotonic()
+            if left_s <= 0:
+                self._abandon()  # the script continues, and may change the tensors
+                return
+            self._thread.join(left_s)
+
+    def _abandon(self) -> None:
+        why = f"the store has not answered for {self._queue.patience_s:.0f} s"
+        self._queue.abandon(lambda part: self._reporter.failed(part, why))
+
+    def _run(self) -> None:
+        carry_data()
+        self._connection.open()
+        while (task := self._queue.next()) is not None:
+            if isinstance(task, Amendment):
+                self._amend(task)
+            else:
+                self._before_part()
+                self._write_queued(task)
+                del task  # it holds the memory of the copy
+                self._queue.part_done()
+
+    def _write_queued(self, queued: QueuedPart) -> None:
         """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
         (part, size, costs), self._is_written = queued, False
         try:
@@ -73,7 +116,7 @@ class PartWriter:
             costs.failed(cost_metrics.reason_of(error))
         costs.end()
 
-    def amend(self, amendment: Amendment) -> None:
+    def _amend(self, amendment: Amendment) -> None:
         """Add metric values to the manifest of an existing checkpoint. Errors are only logged."""
         assert self._cleanup is not None
         name, values = amendment

@@ -9,10 +9,10 @@ The script waits only while its part is copied. Frozen tensors that have not cha
 errors are reported to the leader, and training continues without the checkpoint. An `order` is the sequence number of a
 save request.
 
-The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `WriterThread` and
-`PartWriter` (writing), `CheckpointReader` (reading), `StoreConnection` and `CheckpointReporter`.
+The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `PartWriter` (the writer
+thread), `CheckpointReader` (reading, as the attribute `reader`), `StoreConnection` and `CheckpointReporter`.
 
-In a worker with several processes, all of them make the same calls. They meet in `open`, `start` and `read`.
+In a worker with several processes, all of them make the same calls. They meet in `open`, `start` and `reader.read`.
 """
 
 import logging
@@ -23,10 +23,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torch import Tensor
-
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.ids import GlobalStep, Step, ViewNumber, WorkerId
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_runtime.checkpoints import manifests
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.local import local_ranks
@@ -38,14 +36,13 @@ from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
 from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics
 from orch_runtime.worker.checkpoint.part_writer import POLL_S, PartWriter
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
-from orch_runtime.worker.checkpoint.reader import CheckpointReader, ScriptSharder
+from orch_runtime.worker.checkpoint.reader import CheckpointReader
 from orch_runtime.worker.checkpoint.reporter import CheckpointReporter, ReadUnwritten, UpdateStatus
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
-from orch_runtime.worker.checkpoint.storage_format import Part, Stored, part_of
+from orch_runtime.worker.checkpoint.storage_format import Part, part_of
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
 from orch_runtime.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
-from orch_runtime.worker.checkpoint.writer_thread import WriterThread
 from orch_runtime.worker.sharded.local_layout import LocalLayout
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
@@ -81,7 +78,6 @@ class CheckpointWriter:
         before_part: Callable[[], None] = lambda: None,
         read_unwritten: ReadUnwritten = lambda: None,
     ) -> None:
-        self._before_part = before_part
         self._ranks = local_ranks.current()
         self._layout: LocalLayout | None = None  # None with one process
         self._policy = policy = policy or RetentionPolicy({}, Rule())
@@ -94,7 +90,7 @@ class CheckpointWriter:
         self._memory = CopyMemory()
         self._schedule = SaveSchedule(policy)
         self._reporter = CheckpointReporter(tell, read_unwritten)
-        self._reader = CheckpointReader(self._connection, policy, news, self._ranks)
+        self.reader = CheckpointReader(self._connection, policy, news, self._ranks)
         self._pool = PoolWriter(self._reporter.warn)
         self._writer = PartWriter(
             self._connection,
@@ -105,8 +101,8 @@ class CheckpointWriter:
             news,
             lambda: self.origins,
             self._pool,
+            before_part,
         )
-        self._thread: WriterThread | None = None
         self._names: Sequence[str] = ()
         self._script: Mapping[str, Any] = {}
         self._has_observed = False
@@ -121,9 +117,7 @@ class CheckpointWriter:
         """Start the writer thread. Return an id that is equal for members with the same store, or 0 if none works."""
         if not self._connection.is_configured:
             return 0
-        if self._thread is None:
-            self._thread = WriterThread(self._connection, self._queue, self._writer, self._reporter, self._before_part)
-            self._thread.start()
+        self._writer.start()
         return self._connection.agreed_id(self._ranks)
 
     def start(self, names: Sequence[str], prepared: Prepared | None = None, **script: Any) -> None:
@@ -137,8 +131,7 @@ class CheckpointWriter:
 
     def close(self, at_most_s: float = math.inf) -> None:
         """Wait until all queued parts are written, unless the store stalls or `at_most_s` seconds pass."""
-        if self._thread is not None:
-            self._thread.close(at_most_s)
+        self._writer.close(at_most_s)
 
     # ---------------------------------------------------------------- agreeing on a checkpoint
 
@@ -378,31 +371,6 @@ class CheckpointWriter:
 
         self._queue.make_final_part = None if snapshot.owned else make_part  # sharded optimizer state may be lost, too
         return part, size
-
-    # ---------------------------------------------------------------- reading
-
-    @property
-    def unread(self) -> str:
-        """The reason why :meth:`read` found nothing although a checkpoint may exist, or an empty string."""
-        return self._reader.error
-
-    def read(
-        self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
-    ) -> Stored | None:
-        """Load the newest usable checkpoint, or return None. See :meth:`CheckpointReader.read`."""
-        return self._reader.read(names, model, sharder)
-
-    def first_step(self, names: Sequence[str]) -> GlobalStep:
-        """Return the global step at which a job that resumes from the checkpoints `names` starts."""
-        return self._reader.first_step(names)
-
-    def is_foreign(self, stored: Stored) -> bool:
-        """Return whether another run wrote the checkpoint, possibly with another script."""
-        return self._reader.is_foreign(stored)
-
-    def newer_than(self, steps: int, ended_in: ViewNumber) -> str:
-        """Return the name of a checkpoint of this run beyond global step `steps`, or "" if none is found."""
-        return self._reader.newer_than(steps, ended_in)
 
 
 def _stored(store: CheckpointStore, name: str) -> str:

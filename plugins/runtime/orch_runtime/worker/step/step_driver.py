@@ -639,7 +639,7 @@ class StepDriver:
             case SaveAlone():
                 self._save_alone()
             case LookBack():
-                look = partial(self._checkpoints.newer_than, self.global_step, self._stepper.ended_in)
+                look = partial(self._checkpoints.reader.newer_than, self.global_step, self._stepper.ended_in)
                 if name := self._ranks.decided("looking for a newer checkpoint", look):
                     self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:

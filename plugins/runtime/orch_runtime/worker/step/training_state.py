@@ -417,18 +417,18 @@ class TrainingState:
         """
         self._bridge.tell(doing="reading a checkpoint")
         sharder = partial(sharded_now, self._prepared) if self._prepared.is_sharded else None
-        stored = self._checkpoints.read(names, self._prepared.model, sharder)
+        stored = self._checkpoints.reader.read(names, self._prepared.model, sharder)
         if stored is None:
             with self._bridge as stepper:
                 nobody_trains = stepper.found_no_checkpoint()
             if nobody_trains:
-                self._bridge.tell_now(starts_anew=True, unread=self._checkpoints.unread)
+                self._bridge.tell_now(starts_anew=True, unread=self._checkpoints.reader.error)
             return
         if (count := stored.facts.get("per_worker_batches", 0)) != self._per_worker_batches:
             how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
             raise ConfigurationError(f"checkpoint {stored.name} has another global batch: resume it {how}")
         snapshot, resumed = stored.snapshot, None
-        if self._checkpoints.is_foreign(stored):  # another job wrote it, so request numbers start again
+        if self._checkpoints.reader.is_foreign(stored):  # another job wrote it, so request numbers start again
             resumed = fitted(self._prepared, stored)
             snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins, state=resumed.state)
             snapshot.history.iterations = 0
