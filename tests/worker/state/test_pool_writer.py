@@ -20,7 +20,7 @@ from orch_runtime.cli.resume import auto_resume
 from orch_runtime.cli.resume.find_checkpoints import find_in
 from orch_runtime.protocol.checkpoint.part_writers import alone
 from orch_runtime.protocol.keep_best import Metric
-from orch_runtime.worker.checkpoint import part_writer, pool_writer, storage_format
+from orch_runtime.worker.checkpoint import copy_memory, part_writer, pool_writer
 from orch_runtime.worker.checkpoint.cleanup import RESERVE
 from orch_runtime.worker.checkpoint.storage_format import load
 from orch_runtime.worker.state.capture import Start, capture
@@ -122,7 +122,7 @@ def job(monkeypatch):
 @pytest.fixture
 def copies(monkeypatch):
     """Return the list of the host buffers that checkpoints take, as their sizes and weak references."""
-    taken, empty_once = [], storage_format.empty_once
+    taken, empty_once = [], copy_memory.empty_once
 
     def counted(shape, dtype):
         made = empty_once(shape, dtype)
@@ -130,7 +130,7 @@ def copies(monkeypatch):
             taken.append((made.nbytes, weakref.ref(made.untyped_storage())))
         return made
 
-    monkeypatch.setattr(storage_format, "empty_once", counted)
+    monkeypatch.setattr(copy_memory, "empty_once", counted)
     return taken
 
 
