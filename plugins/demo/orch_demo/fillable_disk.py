@@ -5,7 +5,6 @@ import shutil
 import subprocess
 import tempfile
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 PIECE = 64 * 1024
@@ -46,9 +45,7 @@ class SmallDisk:
         self._keeper = subprocess.Popen([*KEEPER, str(self.path)], stdin=subprocess.PIPE, start_new_session=True)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.tidy()
         kept = self.path.with_name(f"{self.path.name}.kept")
         shutil.copytree(self.path, kept)

@@ -8,7 +8,6 @@ import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from orch_demo import step_log
@@ -61,11 +60,9 @@ class Job(LiveJob):
         self.diary.mkdir(parents=True)
         return super().__enter__()
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         """End the job and wait until none of its processes is left, even after Ctrl-C."""
-        super().__exit__(kind, error, traceback)
+        super().__exit__()
         kill_marked(self.marker)
 
     def status(self, timeout_s: float = 1.0) -> Status | None:

@@ -17,8 +17,7 @@ from orch_core import __version__
 from orch_core.filesystem import write_atomically
 from orch_demo.charts import Chart
 from orch_demo.claims import Claim
-from orch_demo.narration import width
-from orch_demo.scenario_context import Scenario, Stage
+from orch_demo.scenario_context import Scenario, Stage, width
 
 PAGE = Path(__file__).with_name("page.html")
 
@@ -70,7 +69,7 @@ def as_json(scenario: Scenario, stage: Stage, where: Mapping[str, Any], wall: fl
         "claims": [asdict(claim) for claim in stage.claims],
         "figures": stage.figures,
         "charts": [{"kind": type(chart).__name__.lower(), **asdict(chart)} for chart in stage.charts],
-        "story": [asdict(line) for line in stage.story.lines],
+        "story": [{"at_s": at_s, "text": text} for at_s, text in stage.story],
     }
 
 
@@ -85,9 +84,7 @@ def as_html(scenario: Scenario, stage: Stage, where: Mapping[str, Any]) -> str:
         verdict_class="" if fine else "failed",
         claims="\n".join(map(_row, stage.claims)),
         charts="\n".join(map(_section, stage.charts)),
-        story="\n".join(
-            f"<li><time>{line.at_s:.1f} s</time><span>{escape(line.text)}</span></li>" for line in stage.story.lines
-        ),
+        story="\n".join(f"<li><time>{at_s:.1f} s</time><span>{escape(text)}</span></li>" for at_s, text in stage.story),
         machine=escape(words),
     )
 

@@ -1,18 +1,23 @@
 """The `Scenario` description, and the `Stage` that collects a running scenario's messages, claims and charts."""
 
+import shutil
+import textwrap
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from orch_demo.charts import Chart, Mark
+import click
+
+from orch_demo.charts import Chart, Lines, Mark, Series
 from orch_demo.claims import Claim
 from orch_demo.job import SCRIPT, Job, alone
-from orch_demo.narration import Story
-from orch_demo.step_log import Entry
+from orch_demo.step_log import Entry, speeds
 
 SHORT = 0.25  # of the usual time
+WIDEST = 110  # columns of text
+WINDOW_S = 0.5  # for each point in a chart of the speed
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +34,19 @@ class Stage:
     folder: Path  # of the report
     dashboard: bool = False
     short: bool = False
-    story: Story = field(default_factory=Story)
+    began: float = field(default_factory=time.monotonic)
+    story: list[tuple[float, str]] = field(default_factory=list)  # the messages, with their times
     claims: list[Claim] = field(default_factory=list)
     charts: list[Chart] = field(default_factory=list)
     marks: list[Mark] = field(default_factory=list)  # what happened when, for charts over time
     figures: dict[str, Any] = field(default_factory=dict)  # of report.json
 
     def say(self, text: str) -> None:
-        self.story.say(text)
+        """Print a message with the seconds since the demo began, and keep it for the report."""
+        at_s = self.since(time.monotonic())
+        self.story.append((at_s, text))
+        margin = f"{at_s:7.1f} s  "
+        click.echo(textwrap.fill(text, width(), initial_indent=margin, subsequent_indent=" " * len(margin)))
 
     def claim(self, claim: Claim) -> None:
         self.claims.append(claim)
@@ -49,7 +59,7 @@ class Stage:
 
     def since(self, at: float) -> float:
         """Convert a monotonic time to seconds since the demo began."""
-        return at - self.story.began
+        return at - self.began
 
     def seconds(self, usual: float) -> float:
         return usual * SHORT if self.short else usual
@@ -76,6 +86,11 @@ class Stage:
     def chart(self, chart: Chart) -> None:
         self.charts.append(chart)
 
+    def chart_speed(self, about: str, steps: Sequence[Entry], name: str = "") -> None:
+        """Add a chart of the steps per second over time, with the recorded events."""
+        curve = [(self.since(at), value) for at, value in speeds(steps, WINDOW_S)]
+        self.chart(Lines("Steps per second", about, [Series(name, curve)], marks=self.marks))
+
     def compare(self, summary: dict[str, Any], *args: str) -> list[Entry]:
         """Repeat a job's training in one process, claim that the weights are equal, and return that process's steps."""
         steps = summary["steps"]
@@ -93,3 +108,7 @@ class Stage:
         self.say("The weights are the same, bit for bit." if same.holds else "The weights differ.")
         self.claim(same)
         return entries
+
+
+def width() -> int:
+    return max(40, min(WIDEST, shutil.get_terminal_size((WIDEST, 24)).columns))

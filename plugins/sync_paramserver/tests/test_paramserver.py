@@ -6,8 +6,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.sync import Keeper
 from orch_core.plugins import Plugins
 from orch_core.testing.sync import SyncSuite
-from orch_sync_paramserver.parameter_owners import assign_owners
-from orch_sync_paramserver.strategy import ParameterServer
+from orch_sync_paramserver.strategy import ParameterServer, assign_owners
 
 SIZES = st.lists(st.integers(1, 1000), min_size=1, max_size=40)
 

@@ -47,7 +47,7 @@ from orch_core import __version__, telemetry
 from orch_core.contracts.exporter import Exporter, ProcessResource
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.telemetry import PastSpan, Sender, sampling
-from orch_telemetry_otlp import gpu_metrics, random_isolation, sdk_exporters, system_metrics
+from orch_telemetry_otlp import gpu_metrics, sdk_exporters, system_metrics
 from orch_telemetry_otlp.bounded_queue import BoundedQueue
 from orch_telemetry_otlp.encoding import Ended
 from orch_telemetry_otlp.sdk_exporters import ExportErrorHandler, SdkExporters
@@ -73,7 +73,7 @@ class OtlpExporter(Exporter):
         self._loop: ExportLoop | None = None
         self._thread: threading.Thread | None = None
         sdk_exporters.preload(settings)
-        random_isolation.detach()
+        sdk_exporters.isolate_random()
 
     def start(self) -> None:
         settings = self._settings
@@ -87,7 +87,7 @@ class OtlpExporter(Exporter):
         )
         loop = ExportLoop(settings, connected, worker_metrics, errors, warns=self._process.role == "agent")
         loop.install(resource, self._process.role)
-        random_isolation.detach()
+        sdk_exporters.isolate_random()
         telemetry.listen(worker_metrics)
         self._loop = loop
         self._thread = threading.Thread(target=self._run, args=(loop,), name="orch-telemetry", daemon=True)

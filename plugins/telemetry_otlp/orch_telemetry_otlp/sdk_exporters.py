@@ -1,6 +1,8 @@
-"""Creation of the SDK's OTLP exporters for each signal and protocol, and capture of their error messages."""
+"""Creation of the SDK's OTLP exporters, and their isolation from the script's logging and random numbers."""
 
 import logging
+import random
+import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -22,6 +24,7 @@ RETRYABLE: Final = frozenset(
     {"CANCELLED", "DEADLINE_EXCEEDED", "ABORTED", "OUT_OF_RANGE", "UNAVAILABLE", "DATA_LOSS", 429, 502, 503, 504}
 )
 
+_SHARED_RANDOM = random.random.__self__  # type: ignore[attr-defined]  # the generator behind `random`'s functions
 _PACKAGES: Mapping[Protocol, str] = {"grpc": f"{LIBRARY}.proto.grpc", "http/protobuf": f"{LIBRARY}.proto.http"}
 _NAMES: Mapping[Signal, tuple[str, str]] = {  # module and class
     "metrics": ("metric_exporter", "OTLPMetricExporter"),
@@ -83,6 +86,21 @@ def preload(settings: Settings) -> None:
     """Import the SDK's exporter modules that :func:`connect` will need."""
     for signal, target in settings.targets.items():
         _module(signal, target.protocol)
+
+
+def isolate_random() -> None:
+    """Patch all loaded OpenTelemetry modules to use a private random generator. A later call patches newer modules.
+
+    Training is bit-for-bit reproducible, which includes the script's use of `random`. The SDK also draws from it, for
+    ids, retry jitter and exemplar sampling. It does so in another thread, and more often if the receiver is slow.
+    """
+    own = random.Random()
+    for module in [module for name, module in [*sys.modules.items()] if name.partition(".")[0] == "opentelemetry"]:
+        for attribute, value in list(vars(module).items()):
+            if value is random:
+                setattr(module, attribute, own)
+            elif getattr(value, "__self__", None) is _SHARED_RANDOM:
+                setattr(module, attribute, getattr(own, value.__name__))
 
 
 def connect(settings: Settings, resource_for: ResourceFor) -> SdkExporters:

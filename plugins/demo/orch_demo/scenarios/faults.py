@@ -5,11 +5,11 @@ import signal
 import time
 from typing import Any
 
-from orch_demo.charts import Bar, Bars, Lanes, Lines, Series
+from orch_demo.charts import Bar, Bars, Lanes
 from orch_demo.claims import Claim
 from orch_demo.job import Job
 from orch_demo.scenario_context import Scenario, Stage
-from orch_demo.step_log import longest_pause, speeds
+from orch_demo.step_log import longest_pause
 from orch_demo.worker_timelines import lives
 from orch_testing.live import members
 
@@ -18,7 +18,6 @@ CALM_S = 6.0
 AFTER_S = 1.0  # how long the leader's death is watched
 TIMEOUT_S = 2  # of --step-timeout
 SLACK_S = 1.0  # what a busy machine may add to a pause
-WINDOW_S = 0.5
 PARTS = {
     "detect_ms": "until it is noticed",
     "agree_ms": "until the coordinators agree on who is left",
@@ -44,14 +43,7 @@ def play(stage: Stage) -> None:
         summary, steps = job.end(), job.steps()
     stage.claim(Claim.equal("No step was lost or computed a second time", summary["lost_steps"], 0, "steps"))
     stage.figures["recoveries"] = summary["recoveries"]
-    stage.chart(
-        Lines(
-            "Steps per second",
-            "Three faults, and no restart of the job.",
-            [Series("steps/s", [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)])],
-            marks=stage.marks,
-        )
-    )
+    stage.chart_speed("Three faults, and no restart of the job.", steps, "steps/s")
     stage.chart(Lanes("Who trained when", "Each box is a process.", lives(job.diaries(), stage.since), stage.marks))
     bars = [_bar(recovery) for recovery in summary["recoveries"]]
     about = f"Where the time of each recovery went. That of the hang is without the {TIMEOUT_S} s of its timeout."

@@ -3,17 +3,15 @@
 import time
 from typing import Any
 
-from orch_demo.charts import Lanes, Lines, Series
+from orch_demo.charts import Lanes
 from orch_demo.claims import Claim
 from orch_demo.multi_host_job import HOSTS, Site, network
 from orch_demo.scenario_context import Scenario, Stage
-from orch_demo.step_log import speeds
 from orch_demo.worker_timelines import lives
 
 CALM_S, APART_S, AFTER_S = 5.0, 8.0, 4.0
 SETTLED_S = 1.0  # a step that was open when the network was cut may still end
 NOTICED_S, BACK_S = 10.0, 20.0  # with room for a busy machine
-WINDOW_S = 0.5
 
 
 def play(stage: Stage) -> None:
@@ -68,9 +66,7 @@ def play(stage: Stage) -> None:
         "steps_while_cut": during,
         "recoveries": summary["recoveries"],
     }
-    curve = [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)]
-    about = "While the network is cut, these are the majority's."
-    stage.chart(Lines("Steps per second", about, [Series("", curve)], marks=stage.marks))
+    stage.chart_speed("While the network is cut, these are the majority's.", steps)
     about = "Each box is a worker, from its first step to its last."
     stage.chart(Lanes("Who trained when", about, lives(diaries, stage.since), stage.marks))
     stage.compare(summary)

@@ -3,18 +3,17 @@
 import time
 from itertools import pairwise
 
-from orch_demo.charts import Lanes, Lines, Series
+from orch_demo.charts import Lanes
 from orch_demo.claims import Claim
 from orch_demo.job import Job
 from orch_demo.scenario_context import Scenario, Stage
-from orch_demo.step_log import longest_pause, speeds
+from orch_demo.step_log import longest_pause
 from orch_demo.worker_timelines import shares
 
 SIZES = (2, 4, 1, 3)
 SHARDS = 12
 BETWEEN_S = 5.0
 SLACK_S = 1.0  # what a busy machine may add to a pause
-WINDOW_S = 0.5
 
 
 def play(stage: Stage) -> None:
@@ -45,9 +44,7 @@ def play(stage: Stage) -> None:
     stage.figures |= {"calm_pause_s": calm, "pauses_s": dict(zip(map(str, SIZES[1:]), pauses, strict=True))}
     about = f"How many of each batch's {SHARDS} shards a worker computes. Together they always compute all of them."
     stage.chart(Lanes("Who computes how much", about, shares(job.seen, SHARDS, stage.since), stage.marks))
-    curve = [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)]
-    about = "It is one job, and it never restarts."
-    stage.chart(Lines("Steps per second", about, [Series("", curve)], marks=stage.marks))
+    stage.chart_speed("It is one job, and it never restarts.", steps)
     stage.compare(summary)
 
 

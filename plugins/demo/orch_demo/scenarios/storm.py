@@ -8,11 +8,11 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-from orch_demo.charts import Lanes, Lines, Series
+from orch_demo.charts import Lanes
 from orch_demo.claims import Claim
 from orch_demo.job import Job
 from orch_demo.scenario_context import Scenario, Stage
-from orch_demo.step_log import longest_pause, speed, speeds
+from orch_demo.step_log import longest_pause, speed
 from orch_demo.worker_timelines import lives
 from orch_testing.live import leader, members
 
@@ -21,7 +21,6 @@ CALM_S, STORM_S = 6.0, 15.0
 EVERY_S = 0.5
 COORDINATOR_EVERY = 3  # kills
 LEAST = 0.1  # of the calm speed
-WINDOW_S = 0.5
 LEADER = "leading coordinator"
 
 Victim = tuple[str, int]  # what it is, and its pid
@@ -55,9 +54,8 @@ def play(stage: Stage) -> None:
     stage.figures |= {"calm_steps_per_s": calm, "storm_steps_per_s": goodput, "goodput": goodput / calm}
     stage.figures |= {"killed": dict(killed), "all_back_s": back, "longest_pause_s": pause}
     stage.figures["recoveries"] = summary["recoveries"]
-    curve = [(stage.since(at), value) for at, value in speeds(steps, WINDOW_S)]
     about = "With fewer cores than workers, fewer workers are about as fast: there a storm may cost little."
-    stage.chart(Lines("Steps per second", about, [Series("", curve)], marks=stage.marks))
+    stage.chart_speed(about, steps)
     about = "Each box is a worker, from its first step to its last."
     stage.chart(Lanes("Who trained when", about, lives(job.diaries(), stage.since), stage.marks))
     stage.compare(summary)
