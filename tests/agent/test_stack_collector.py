@@ -1,5 +1,7 @@
 """Tests that a stuck worker is asked for its stacks once, and that the dump is read when it is complete."""
 
+from contextlib import closing
+
 import pytest
 
 from orch_core.contracts.cluster_state import Stuck
@@ -70,7 +72,7 @@ def test_no_answer_is_an_answer_after_a_while(asked):
 
 def test_its_note_says_where_it_really_is(asked, tmp_path):
     look, heard, _ = asked
-    with NoteWriter(tmp_path / "notes" / W) as notes:
+    with closing(NoteWriter(tmp_path / "notes" / W)) as notes:
         notes.write(Note(Step(5), Shard(2), (7,)))
         look(0.0)
         look(ANSWER_S)

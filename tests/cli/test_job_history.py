@@ -1,6 +1,7 @@
 """Tests of the job history that is reconstructed from the files of a job's runs."""
 
 import json
+from contextlib import closing
 
 import pytest
 
@@ -20,7 +21,7 @@ def run(tmp_path):
         folder.describe(JobSpec(name="mine", script="train.py", **spec), 1)
         rows = [{"at": at, "kind": kind, "text": text, "worker": text.split()[0]} for at, kind, text in events]
         (folder.path / "events.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
-        with NoteWriter(folder.path / "notes" / "w0.1") as notes:
+        with closing(NoteWriter(folder.path / "notes" / "w0.1")) as notes:
             notes.write(Note(step, 0))
         if summary is not None:
             (folder.path / "summary.json").write_text(json.dumps(summary))

@@ -1,6 +1,7 @@
 """Tests of what the subcommands report about an ended job, and which job they select without `--job`."""
 
 import json
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -25,7 +26,7 @@ def mine(tmp_path, monkeypatch):
         folder = folders.claim(tmp_path, name)
         folder.describe(JobSpec(name=name, script="train.py", **spec), 1, TYPED)
         (folder.path / "logs" / "w0.1.out").write_text("hello\n")
-        with NoteWriter(folder.path / "notes" / "w0.1") as notes:
+        with closing(NoteWriter(folder.path / "notes" / "w0.1")) as notes:
             notes.write(Note(41, 0))
             notes.write(None)
         if summary is not None:

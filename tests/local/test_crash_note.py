@@ -1,6 +1,7 @@
 import multiprocessing
 import os
 import signal
+from contextlib import closing
 
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.status import Note
@@ -8,7 +9,7 @@ from orch_runtime.local.crash_note import SAMPLES_KEPT, NoteWriter, read_note, r
 
 
 def test_the_newest_note_is_read(tmp_path):
-    with NoteWriter(tmp_path / "notes" / "w0.1") as writer:
+    with closing(NoteWriter(tmp_path / "notes" / "w0.1")) as writer:
         for step in range(5):
             writer.write(Note(Step(step), Shard(2), (7, 8)))
             assert read_note(tmp_path / "notes" / "w0.1") == Note(Step(step), Shard(2), (7, 8))
@@ -16,7 +17,7 @@ def test_the_newest_note_is_read(tmp_path):
 
 def test_no_file_no_note_and_no_pass_are_no_note(tmp_path):
     assert read_note(tmp_path / "none") is None
-    with NoteWriter(tmp_path / "w0.1") as writer:
+    with closing(NoteWriter(tmp_path / "w0.1")) as writer:
         assert read_note(tmp_path / "w0.1") is None
         writer.write(Note(Step(1), Shard(2)))
         writer.write(None)
@@ -25,7 +26,7 @@ def test_no_file_no_note_and_no_pass_are_no_note(tmp_path):
 
 def test_a_note_that_was_cut_in_half_leaves_the_one_before(tmp_path):
     path = tmp_path / "w0.1"
-    with NoteWriter(path) as writer:
+    with closing(NoteWriter(path)) as writer:
         writer.write(Note(Step(1), Shard(2)))
         writer.write(Note(Step(2), Shard(3)))
     data = bytearray(path.read_bytes())
@@ -35,7 +36,7 @@ def test_a_note_that_was_cut_in_half_leaves_the_one_before(tmp_path):
 
 
 def test_very_many_samples_are_cut(tmp_path):
-    with NoteWriter(tmp_path / "w0.1") as writer:
+    with closing(NoteWriter(tmp_path / "w0.1")) as writer:
         writer.write(Note(Step(1), Shard(2), tuple(range(10**7, 10**7 + 5000))))
     note = read_note(tmp_path / "w0.1")
     assert note is not None

@@ -2,6 +2,7 @@
 
 import errno
 import os
+from contextlib import closing
 
 import pytest
 
@@ -19,7 +20,7 @@ def refuse(*_):
 def shared(request, monkeypatch):
     if request.param == "/dev/shm":
         monkeypatch.setattr(shared_memory.syscalls, "memfd_create", refuse)
-    with SharedMemory("test", SIZE) as memory:
+    with closing(SharedMemory("test", SIZE)) as memory:
         yield memory
 
 

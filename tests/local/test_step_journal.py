@@ -4,6 +4,7 @@ import mmap
 import os
 import signal
 import time
+from contextlib import closing
 from time import perf_counter_ns
 
 import pytest
@@ -49,7 +50,7 @@ def assert_whole(told, step):
 
 @pytest.fixture
 def shared():
-    with SharedMemory("test", SIZE) as shared:
+    with closing(SharedMemory("test", SIZE)) as shared:
         yield shared
 
 

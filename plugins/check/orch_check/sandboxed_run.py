@@ -17,6 +17,7 @@ from orch_check import sandbox
 from orch_check.probe import disable_experiment_trackers
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions, Trace, TraceReader, slot_of
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.api.host import proc
 
 PLACES = {"w0", "w1"}
 POLL_S = 0.05
@@ -87,7 +88,7 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
     finally:
         process.kill()
         process.wait()
-        _kill_marked(f"{VARIABLE}={marker}".encode())
+        _kill_marked(f"{VARIABLE}={marker}")
         remove(folder)
     return Outcome(reader.traces, failure, "\n".join(lines[-SHOWN_LINES:]))
 
@@ -158,20 +159,13 @@ def _follow(
         time.sleep(POLL_S)
 
 
-def _kill_marked(marker: bytes) -> None:
+def _kill_marked(marker: str) -> None:
     """Kill every process with `marker` in its environment, and wait until all are gone.
 
     Killing a process group would not do: workers have their own sessions, and so may the script's subprocesses.
     """
-    while pids := [int(name) for name in os.listdir("/proc") if name.isdecimal() and _has(name, marker)]:
+    while pids := proc.marked(marker):
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(POLL_S)
-
-
-def _has(pid: str, marker: bytes) -> bool:
-    try:
-        return marker in Path("/proc", pid, "environ").read_bytes().split(b"\0")
-    except OSError:
-        return False

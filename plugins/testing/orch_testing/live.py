@@ -23,9 +23,9 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from orch_core.contracts.errors import OrchError
@@ -135,9 +135,7 @@ class LiveJob:
             )
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
@@ -354,8 +352,7 @@ class LiveJob:
 
 def marked(marker: str) -> list[int]:
     """Return the pids of all other live processes whose environment has MARKER set to `marker`."""
-    needle = f"{MARKER}={marker}".encode()
-    return [pid for pid in _pids() if pid != os.getpid() and needle in _environment(pid) and not _zombie(pid)]
+    return proc.marked(f"{MARKER}={marker}")
 
 
 def workers_of(marker: str) -> list[int]:
@@ -461,25 +458,8 @@ def plain_weights(script: Path, *, shards: int | str = DEFAULT_SHARDS, **env: st
 
 
 def _signal(pid: int, sig: int) -> None:
-    try:
+    with suppress(ProcessLookupError):
         os.kill(pid, sig)
-    except ProcessLookupError:
-        pass
-
-
-def _pids() -> list[int]:
-    return [int(name) for name in os.listdir("/proc") if name.isdigit()]
-
-
-def _environment(pid: int) -> bytes:
-    try:
-        return Path(f"/proc/{pid}/environ").read_bytes()
-    except OSError:
-        return b""
-
-
-def _zombie(pid: int) -> bool:
-    return proc.state(pid) in ("Z", "X", "")
 
 
 def _parent(pid: int) -> int | None:

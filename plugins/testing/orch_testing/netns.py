@@ -34,7 +34,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import permutations
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from orch_runtime.api.host import syscalls
@@ -72,7 +71,7 @@ def enter(path: str) -> None:
     """Move the calling thread into the network namespace at `path`. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        _check(_libc.setns(descriptor, _CLONE_NEWNET))
+        syscalls.checked(_libc.setns(descriptor, _CLONE_NEWNET))
     finally:
         os.close(descriptor)
 
@@ -143,9 +142,7 @@ class Hosts:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def cut(self, one: str, other: str) -> None:
@@ -198,7 +195,7 @@ class _Namespace:
     """An anonymous network namespace, kept alive by a descriptor. The constructor raises OSError on failure."""
 
     def __init__(self) -> None:
-        self._descriptor = _in_thread(lambda: _check(_libc.unshare(_CLONE_NEWNET)), _this)
+        self._descriptor = _in_thread(lambda: syscalls.checked(_libc.unshare(_CLONE_NEWNET)), _this)
         self._closed = False
 
     @property
@@ -206,7 +203,7 @@ class _Namespace:
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
     def call(self, function: Callable[[], T]) -> T:
-        return _in_thread(lambda: _check(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
+        return _in_thread(lambda: syscalls.checked(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
 
     def pids(self) -> list[int]:
         own = os.fstat(self._descriptor).st_ino
@@ -285,7 +282,7 @@ def _start_ip(namespace: _Namespace, lines: list[str]) -> subprocess.Popen[str]:
     return ip
 
 
-def _in_thread(enter: Callable[[], None], function: Callable[[], T]) -> T:
+def _in_thread(enter: Callable[[], object], function: Callable[[], T]) -> T:
     """Call `enter` and then `function` in a temporary thread, and return the result of `function`.
 
     A namespace is a property of a thread, so the caller never has to switch back.
@@ -301,12 +298,6 @@ def _in_thread(enter: Callable[[], None], function: Callable[[], T]) -> T:
 
 def _this() -> int:
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
-
-
-def _check(result: int) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
 
 
 def _inode(process: Path) -> int | None:

@@ -16,6 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from traceback import walk_tb
 from types import FrameType, TracebackType
 from typing import Any, cast
 
@@ -358,9 +359,5 @@ def _is_of(frame: FrameType, author: str) -> bool:
 
 def raised_in(trace: TracebackType | None, author: str) -> Line | None:
     """Return the innermost line of the package `author` in a traceback, or None if there is none."""
-    found = None
-    while trace is not None:
-        if _is_of(trace.tb_frame, author):
-            found = Line(trace.tb_frame.f_code.co_filename, trace.tb_lineno)
-        trace = trace.tb_next
-    return found
+    lines = [Line(frame.f_code.co_filename, number) for frame, number in walk_tb(trace) if _is_of(frame, author)]
+    return lines[-1] if lines else None

@@ -11,7 +11,6 @@ import os
 import zlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Self
 
 from orch_core.contracts.codec import decode, encode
 from orch_core.contracts.errors import MalformedMessage
@@ -46,12 +45,6 @@ class NoteWriter:
 
     def close(self) -> None:
         self._memory.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def read_note(path: Path) -> Note | None:

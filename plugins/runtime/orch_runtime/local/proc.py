@@ -1,5 +1,6 @@
-"""Readers for /proc (proc(5)): a process's state, threads, open files and signal handlers."""
+"""Readers for /proc (proc(5)): a process's state, threads, environment, open files and signal handlers."""
 
+import contextlib
 import os
 import zlib
 from collections.abc import Iterator
@@ -53,6 +54,16 @@ def threads(pid: int) -> Iterator[int]:
 def wants_cpu(pid: int) -> bool:
     """Return whether a thread of a process, or of a descendant, is running or waiting for a CPU or a disk."""
     return any(state(thread) in ("R", "D") for thread in threads(pid))
+
+
+def marked(text: str) -> list[int]:
+    """Return the ids of all other live processes whose environment contains `text`, such as "NAME=value"."""
+    found = []
+    for pid in (int(name) for name in os.listdir("/proc") if name.isdecimal()):
+        with contextlib.suppress(OSError):  # it has ended, or belongs to another user
+            if os.fsencode(text) in Path(f"/proc/{pid}/environ").read_bytes() and state(pid) not in ("Z", "X", ""):
+                found.append(pid)
+    return [pid for pid in found if pid != os.getpid()]
 
 
 def is_ours() -> bool:

@@ -3,7 +3,6 @@
 import fcntl
 import mmap
 import os
-from typing import Self
 
 from orch_runtime.local import syscalls
 
@@ -39,12 +38,6 @@ class SharedMemory:
             os.close(self._file)
             self._file = -1
             self.memory.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 def memory_file(name: str) -> int:

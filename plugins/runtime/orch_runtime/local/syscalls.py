@@ -19,24 +19,25 @@ _memfd_create = getattr(_libc, "memfd_create", None)  # glibc has it since 2.27
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor of a process that becomes readable when the process ends. Raises OSError."""
-    return _checked(_libc.syscall(ctypes.c_long(_PIDFD_OPEN), ctypes.c_int(pid), ctypes.c_uint(0)))
+    return checked(_libc.syscall(ctypes.c_long(_PIDFD_OPEN), ctypes.c_int(pid), ctypes.c_uint(0)))
 
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
     """Send signal `number` to the process that `pidfd` refers to. Raises OSError."""
     none = ctypes.c_void_p()
     call = ctypes.c_long(_PIDFD_SEND_SIGNAL)
-    _checked(_libc.syscall(call, ctypes.c_int(pidfd), ctypes.c_int(number), none, ctypes.c_uint(0)))
+    checked(_libc.syscall(call, ctypes.c_int(pidfd), ctypes.c_int(number), none, ctypes.c_uint(0)))
 
 
 def memfd_create(name: str) -> int:
     """Return a descriptor of a new in-memory file that supports sealing. Raises OSError."""
     if _memfd_create is None:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    return _checked(_memfd_create(name.encode(), ctypes.c_uint(_MFD_CLOEXEC | _MFD_ALLOW_SEALING)))
+    return checked(_memfd_create(name.encode(), ctypes.c_uint(_MFD_CLOEXEC | _MFD_ALLOW_SEALING)))
 
 
-def _checked(result: int) -> int:
+def checked(result: int) -> int:
+    """Return the result of a call of the C library, or raise OSError for its errno if the result is negative."""
     if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
