@@ -1,5 +1,6 @@
 """A wrapper around the kubectl program, which handles the user's clusters and credentials."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -13,6 +14,11 @@ OPENING = re.compile(r"^(error|Error from server( \(\w+\))?): ")
 NO_CLUSTER = re.compile(r"[Uu]nable to connect|connection to the server|[Tt]imeout|timed out|deadline exceeded")
 NO_USER = re.compile(r"Unauthorized|must be logged in")
 NO_OBJECT = "Error from server (NotFound): "
+NEEDED = (  # the API group, resource and verbs with which a pod's service account starts and stops agents
+    ("batch", "jobs", ("list", "create", "patch", "delete")),
+    ("", "secrets", ("patch",)),
+    ("", "pods", ("list", "patch")),
+)
 
 
 class NotFound(ConfigurationError):
@@ -60,6 +66,31 @@ class Kubectl:
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             start_new_session=True,
+        )
+
+
+def check_permissions(kubectl: Kubectl, namespace: str) -> None:
+    """Raise ConfigurationError if the user of `kubectl` lacks a permission in `namespace` that a launcher needs."""
+    wanted = [
+        {"namespace": namespace, "group": group, "resource": resource, "verb": verb}
+        for group, resource, verbs in NEEDED
+        for verb in verbs
+    ]
+    review = {"apiVersion": "authorization.k8s.io/v1", "kind": "SelfSubjectAccessReview"}
+    items = [{**review, "spec": {"resourceAttributes": one}} for one in wanted]
+    text = json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
+    answers = kubectl.run(
+        "create", "--validate=false", "-f-", "--output=jsonpath={.status.allowed} ", text=text
+    ).split()
+    if len(answers) != len(wanted):
+        raise ConfigurationError(f"kubectl has not reported this pod's permissions: it printed {answers}")
+    lacking = [
+        f"{one['verb']} {one['resource']}" for one, answer in zip(wanted, answers, strict=True) if answer != "true"
+    ]
+    if lacking:
+        raise ConfigurationError(
+            f"this pod may not {', '.join(lacking)}: use --on-opt service-account=NAME with the role in the README of "
+            f"orch-launch-kubernetes"
         )
 
 

@@ -19,10 +19,10 @@ from urllib.parse import urlsplit
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_kubernetes import manifests, permission_check, pod_status
-from orch_launch_kubernetes.agent_log_files import LAST_WORDS_S, Outputs
-from orch_launch_kubernetes.kubectl import Kubectl, NotFound
+from orch_launch_kubernetes import manifests, pod_status
+from orch_launch_kubernetes.kubectl import Kubectl, NotFound, check_permissions
 from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
+from orch_launch_kubernetes.outputs import LAST_WORDS_S, Outputs
 from orch_launch_kubernetes.pod_status import Agent
 
 ASK_S, NEVER = 3.0, float("-inf")
@@ -84,7 +84,7 @@ class Kubernetes(Launcher):
                 f"this pod cannot read the job's Secret, so it needs --on-opt service-account=NAME with the role in "
                 f"the README of orch-launch-kubernetes: {error}"
             ) from error
-        permission_check.check(kubectl, secret["metadata"]["namespace"])
+        check_permissions(kubectl, secret["metadata"]["namespace"])
         values = {key: base64.b64decode(value).decode() for key, value in secret["data"].items()}
         self._pod = json.loads(values[POD])
         environment = {name: value for name, value in values.items() if name not in (TOKEN, JOIN, POD)}

@@ -23,7 +23,7 @@ import ray
 from ray.exceptions import RayError
 
 from orch_launch_ray.helper_client import HEAD
-from orch_launch_ray.shared_state_actor import ENDED, NAME, READ_SIZE
+from orch_launch_ray.store_actor import ENDED, NAME, READ_SIZE
 
 PATIENCE_S = 60.0  # without a running agent, the actor exits if the store fails for this long
 ANSWER_S = 5.0

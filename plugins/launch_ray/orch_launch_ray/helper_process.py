@@ -22,8 +22,8 @@ from ray._private.state import available_resources_per_node
 from ray.exceptions import ActorUnavailableError, AuthenticationError, GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from orch_launch_ray import agent_actor, placement, shared_state_actor
-from orch_launch_ray.shared_state_actor import ENDED, LOST, RUNNING
+from orch_launch_ray import agent_actor, placement, store_actor
+from orch_launch_ray.store_actor import ENDED, LOST, RUNNING
 
 PENDING = "pending"  # like RUNNING, a value of AgentState
 ON_HEAD = "node:__internal_head__"  # a resource that only the head has
@@ -61,7 +61,7 @@ class Cluster:
             raise Refused(
                 "this host is in no Ray cluster: type the command on one that is, or let this one join with `ray start`"
             ) from error
-        for module in (agent_actor, shared_state_actor):  # nodes need not have this plugin installed
+        for module in (agent_actor, store_actor):  # nodes need not have this plugin installed
             ray.cloudpickle.register_pickle_by_value(module)
 
     def neighbour(self) -> str:
@@ -79,7 +79,7 @@ class Cluster:
         self._job, self._outputs, self._copies_all = job, Path(outputs), copies_all
         self._actors.clear()
         self._addresses.clear()
-        return shared_state_actor.NAME in self._list()
+        return store_actor.NAME in self._list()
 
     def has_room(self, reserved: Mapping[str, float]) -> bool:
         """Return whether some live node would have the `reserved` resources if nothing else ran on it."""
@@ -94,11 +94,11 @@ class Cluster:
         """
         lasting = {"namespace": self._job, "lifetime": "detached"}
         on_head = {"num_cpus": 0, "resources": {ON_HEAD: 0.001}}
-        made = ray.remote(shared_state_actor.Store).options(
-            name=shared_state_actor.NAME, get_if_exists=True, max_restarts=-1, max_task_retries=-1, **on_head, **lasting
+        made = ray.remote(store_actor.Store).options(
+            name=store_actor.NAME, get_if_exists=True, max_restarts=-1, max_task_retries=-1, **on_head, **lasting
         )
-        self._actors[shared_state_actor.NAME] = made.remote(f"{self._job}-{secrets.token_hex(8)}")
-        configured = self._actors[shared_state_actor.NAME].configure.remote(*settings)
+        self._actors[store_actor.NAME] = made.remote(f"{self._job}-{secrets.token_hex(8)}")
+        configured = self._actors[store_actor.NAME].configure.remote(*settings)
         options = {word: reserved[resource] for resource, word in RESOURCE_OPTIONS.items()}
         others = {resource: number for resource, number in reserved.items() if resource not in RESOURCE_OPTIONS}
         nodes = _nodes()
@@ -112,13 +112,13 @@ class Cluster:
 
     def configure(self, settings: Sequence[Any]) -> None:
         """Call `Store.configure`, unless no agent has been started yet."""
-        if shared_state_actor.NAME in self._list():
+        if store_actor.NAME in self._list():
             self._call("configure", *settings)
 
     def look(self) -> Mapping[str, str]:
         """Copy the agents' new output to their files, and return each agent's state. Lost agents are left out."""
         alive = self._list()
-        if shared_state_actor.NAME not in alive:
+        if store_actor.NAME not in alive:
             return dict.fromkeys(alive, PENDING)
         known = self._call("agents")
         running = {name for name, (state, _, _) in known.items() if state == RUNNING}
@@ -127,9 +127,7 @@ class Cluster:
                 self._report_death(name)
             known = self._call("agents")
         self._copy(known)
-        states = dict.fromkeys(alive - {shared_state_actor.NAME}, PENDING) | {
-            name: one[0] for name, one in known.items()
-        }
+        states = dict.fromkeys(alive - {store_actor.NAME}, PENDING) | {name: one[0] for name, one in known.items()}
         addresses = self._addresses | {name: one[1] for name, one in known.items()}
         self._addresses = {name: at for name, at in addresses.items() if states.get(name) in (PENDING, RUNNING)}
         self._actors = {name: actor for name, actor in self._actors.items() if name in alive or name not in known}
@@ -137,13 +135,13 @@ class Cluster:
 
     def collect(self) -> bool:
         """Copy the agents' new output to their files, and return whether more is waiting."""
-        return shared_state_actor.NAME in self._list() and self._copy(self._call("agents"))
+        return store_actor.NAME in self._list() and self._copy(self._call("agents"))
 
     def stop(self, names: Collection[str]) -> Sequence[str]:
         """Cancel pending agents among `names`, ask the others to shut down, and return those that do not answer."""
         alive, asked = self._list(), {}
         for name in alive & {*names}:
-            if shared_state_actor.NAME in alive and self._call("cancel", name):
+            if store_actor.NAME in alive and self._call("cancel", name):
                 ray.kill(self._actors[name])
             else:
                 asked[name] = self._actors[name].stop.remote()
@@ -153,29 +151,29 @@ class Cluster:
 
     def close(self) -> None:
         """Stop all agents, copy their last output, and delete the store. Actors that answer exit by themselves."""
-        for name in self.stop(self._list() - {shared_state_actor.NAME}):
+        for name in self.stop(self._list() - {store_actor.NAME}):
             ray.kill(self._actors[name])
         deadline = time.monotonic() + ANSWER_S
-        while self._list() - {shared_state_actor.NAME} and time.monotonic() < deadline:
+        while self._list() - {store_actor.NAME} and time.monotonic() < deadline:
             time.sleep(agent_actor.LOOK_S)
-        if shared_state_actor.NAME in self._list():
+        if store_actor.NAME in self._list():
             self.collect()
             self._call("delete")
-            ray.kill(self._actors.pop(shared_state_actor.NAME))
+            ray.kill(self._actors.pop(store_actor.NAME))
 
     def _list(self) -> set[str]:
         """Return the names of the job's pending and running actors, whoever created them, and keep their handles."""
         everywhere = ray.util.list_named_actors(all_namespaces=True)
         names = {found["name"] for found in everywhere if found["namespace"] == self._job}
-        if shared_state_actor.NAME not in names:
-            self._actors.pop(shared_state_actor.NAME, None)
+        if store_actor.NAME not in names:
+            self._actors.pop(store_actor.NAME, None)
         for name in names - self._actors.keys():
             with suppress(ValueError):  # it has just exited
                 self._actors[name] = ray.get_actor(name, namespace=self._job)
         return names & self._actors.keys()
 
     def _call(self, method: str, *arguments: object) -> Any:
-        return ray.get(getattr(self._actors[shared_state_actor.NAME], method).remote(*arguments), timeout=STORE_S)
+        return ray.get(getattr(self._actors[store_actor.NAME], method).remote(*arguments), timeout=STORE_S)
 
     def _place(self, name: str, nodes: Sequence[placement.Node], reserved: Mapping[str, float]) -> object:
         """Return a scheduling strategy that prefers a node without an agent, and accepts any node that has room."""

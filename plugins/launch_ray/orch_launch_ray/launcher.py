@@ -1,7 +1,7 @@
 """The Ray launcher, which runs each agent in a named, detached actor.
 
 The actors outlive the launcher that started them, and any other launcher finds them in the job's Ray namespace. One
-more actor, :mod:`orch_launch_ray.shared_state_actor`, keeps their output.
+more actor, :mod:`orch_launch_ray.store_actor`, keeps their output.
 """
 
 import hashlib

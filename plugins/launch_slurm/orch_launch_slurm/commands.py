@@ -1,4 +1,4 @@
-"""Slurm's command-line programs, and the environment in which they run.
+"""Slurm's command-line programs, the environment in which they run, and the user's jobs as squeue lists them.
 
 sbatch passes its environment on to the job, and all programs read options from it. The environment of a process inside
 an allocation describes that allocation, so it must not reach the next job.
@@ -8,9 +8,11 @@ import functools
 import re
 import subprocess
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
+from orch_core.contracts.launch import AgentState
 
 ANSWER_S = 30.0
 #: Variables that would hide jobs or nodes from orch, or change what a submission is.
@@ -22,6 +24,10 @@ OF_ALLOCATION = (
 )
 #: Variables that tell the programs how to reach the cluster.
 OF_CLUSTER = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS", "SLURM_JWT")
+#: The states of a job, as short codes of squeue(1).
+WAITING = {"PD", "CF", "RD", "RF", "RH", "RQ"}
+ENDING = {"CG", "SO"}  # the job's processes may still be running
+ENDED = {"BF", "CA", "CD", "DL", "F", "NF", "OOM", "PR", "RV", "TO"}
 
 
 class Commands:
@@ -74,3 +80,29 @@ class Commands:
             return self.run("scontrol", "show", "config")
         except OrchError:
             return ""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A Slurm job. `state` is one of the short codes of squeue(1), and `node` is "" until the job has started."""
+
+    state: str
+    node: str
+    reason: str
+    name: str
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state in ENDED
+
+    @property
+    def agent_state(self) -> AgentState | None:
+        """The state of the job's agent, or None if the job is ending or has ended. A suspended job may resume."""
+        if self.state in ENDING | ENDED:
+            return None
+        return AgentState.PENDING if self.state in WAITING else AgentState.RUNNING
+
+
+def list_jobs(commands: Commands) -> Mapping[str, Job]:
+    """Return all of the user's jobs by number, including those that ended in the last few minutes (MinJobAge)."""
+    return {number: Job(*rest) for number, *rest in commands.table("squeue", "--me", "--states=all", fields="itNrj")}

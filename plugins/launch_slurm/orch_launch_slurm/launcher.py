@@ -20,10 +20,9 @@ from collections.abc import Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_slurm.commands import OF_CLUSTER, Commands
+from orch_launch_slurm.commands import OF_CLUSTER, Commands, Job, list_jobs
 from orch_launch_slurm.options import MARGIN_S, WARNING_S, checked, gpus, warning_s
 from orch_launch_slurm.placement import Placement
-from orch_launch_slurm.squeue_listing import Job, list_jobs
 
 PREFIX = "slurm-"  # of an agent's name; the job's number follows
 KILL_WAIT_S = 30  # Slurm's default time from SIGTERM to SIGKILL

@@ -12,8 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from orch_launch_slurm.commands import Commands
-from orch_launch_slurm.squeue_listing import Job
+from orch_launch_slurm.commands import Commands, Job
 
 SLURMD_PORT = 6818
 CONNECT_S = 1.0

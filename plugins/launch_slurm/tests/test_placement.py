@@ -12,9 +12,8 @@ import pytest
 from cluster import Cluster
 from orch_core.contracts.launch import AgentCommand
 from orch_launch_slurm import launcher
-from orch_launch_slurm.commands import Commands
+from orch_launch_slurm.commands import Commands, list_jobs
 from orch_launch_slurm.plugin import orch_make_launcher
-from orch_launch_slurm.squeue_listing import list_jobs
 from orch_testing.live import HANG_S
 from orch_testing.netns import Hosts, why_not
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_ssh.agent_shell_scripts import HostState, Scripts
-from orch_launch_ssh.forwarded_environment import Variables
-from orch_launch_ssh.host_polling_thread import Watcher
 from orch_launch_ssh.output import OutputCopy
+from orch_launch_ssh.scripts import HostState, Scripts
+from orch_launch_ssh.variables import Variables
+from orch_launch_ssh.watcher import Watcher
 
 OPTIONS = {"BatchMode": "yes", "ConnectTimeout": "5", "ServerAliveInterval": "3", "ServerAliveCountMax": "3"}
 GLANCE_S = 1.0  # how long a silent host may delay a decision that can be made without it

@@ -5,8 +5,8 @@ from collections.abc import Mapping
 
 from orch_core.contracts.launch import AgentCommand
 from orch_core.hookspecs import hookimpl
-from orch_launch_ssh.forwarded_environment import Variables
 from orch_launch_ssh.launcher import Ssh
+from orch_launch_ssh.variables import Variables
 
 ENV = "env"  # the only option that is not passed to ssh
 

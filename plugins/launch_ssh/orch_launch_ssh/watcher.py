@@ -10,9 +10,9 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 
-from orch_launch_ssh.agent_shell_scripts import HostState, Scripts, parse_report
 from orch_launch_ssh.output import OutputCopy
-from orch_launch_ssh.remote_shell_session import Shell
+from orch_launch_ssh.scripts import HostState, Scripts, parse_report
+from orch_launch_ssh.shell import Shell
 
 RUNNING_POLL_S, IDLE_POLL_S = 0.25, 1.0
 FIRST_RETRY_S, LONGEST_RETRY_S = 1.0, 30.0  # the backoff after failed connections
