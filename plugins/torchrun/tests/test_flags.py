@@ -19,7 +19,7 @@ def parse(tmp_path, monkeypatch):
     monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
     (tmp_path / "train.py").touch()
     monkeypatch.setattr(module.run, "execute", lambda options: (options, None))
-    monkeypatch.setattr(rendezvous, "execute", lambda options, meeting: (options, meeting))
+    monkeypatch.setattr(rendezvous, "execute", lambda options, at, *_, founds, **__: (options, (at, founds)))
     return lambda line: module.command.main(shlex.split(line), standalone_mode=False)
 
 
@@ -53,7 +53,7 @@ def test_m_is_a_switch_and_pet_variables_are_defaults(parse, monkeypatch):
 )
 def test_several_hosts_meet_where_torchruns_would(parse, flags, endpoint, founds):
     _, meeting = parse(f"--nnodes 2 {flags} train.py")
-    assert (meeting.endpoint, meeting.founds) == (endpoint, founds)
+    assert meeting == (endpoint, founds)
 
 
 def test_with_on_each_host_gets_its_processes(parse):

@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_torchrun.leader import generations, placement
-from orch_torchrun.leader.decision_draft import Presence
+from orch_torchrun.leader.draft import Presence
 from orch_torchrun.settings import Settings
 from simulated_job import Job, started
 

@@ -11,7 +11,7 @@ from orch_runtime.protocol.leader import log_recovery
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.agent.cut_off import CutOff
-from orch_torchrun.leader.decision_draft import Draft
+from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import Exit, HostReport, RankReport
 from simulated_job import started
 

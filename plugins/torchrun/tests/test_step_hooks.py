@@ -11,7 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from orch_torchrun import step_counters as counters
 from orch_torchrun.agent.weight_history import WeightHistory
 from orch_torchrun.leader.repeated_steps import first_step
-from orch_torchrun.process.start_instructions import RankOrder
+from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.step_hooks import StepHooks
 
 

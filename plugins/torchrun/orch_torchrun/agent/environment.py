@@ -10,7 +10,7 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.api.agent import COLD_START, World, orphan_guardian
 from orch_runtime.api.host import script_location
 from orch_torchrun import preloading
-from orch_torchrun.process.start_instructions import VARIABLE, Order
+from orch_torchrun.process.orders import VARIABLE, Order
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member
 

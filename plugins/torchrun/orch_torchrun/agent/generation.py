@@ -14,7 +14,7 @@ from orch_torchrun.agent.descendants import Descendants
 from orch_torchrun.agent.log_files import ERROR_FILE, LogFolder
 from orch_torchrun.agent.rank import Rank
 from orch_torchrun.agent.weight_history import WeightHistory
-from orch_torchrun.process.start_instructions import Order, RankOrder
+from orch_torchrun.process.orders import Order, RankOrder
 from orch_torchrun.reports import RankReport, StartEvidence
 from orch_torchrun.state import Generation, Member
 

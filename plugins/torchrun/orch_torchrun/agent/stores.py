@@ -13,7 +13,7 @@ from orch_core.contracts.ids import WorkerId
 from orch_runtime.api.agent import Child, ForkClient, Host, ProcessGroup
 from orch_runtime.api.host import ExitReport
 from orch_torchrun.agent import environment
-from orch_torchrun.process.start_instructions import Order, StoreOrder
+from orch_torchrun.process.orders import Order, StoreOrder
 
 NAME = "store"
 POLL_S = 0.02

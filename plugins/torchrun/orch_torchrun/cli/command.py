@@ -26,7 +26,7 @@ from orch_runtime.api.cli import (
     run,
     script_to_run,
 )
-from orch_torchrun.cli import flag_value_parsers, flags
+from orch_torchrun.cli import flag_values, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
 
 GRACE_S, JOIN_TIMEOUT_S, LAST_CALL_S = 30.0, 600.0, 30.0  # torchrun's defaults
@@ -64,7 +64,7 @@ class TorchrunCommand(click.Command):
         given: dict[str, Any] = ctx.params
         flags.refuse_unsupported(given)
         os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported
-        conf = flag_value_parsers.rendezvous_options(given["rdzv_conf"])
+        conf = flag_values.rendezvous_options(given["rdzv_conf"])
         settings = _settings(given, conf)
         if given["on"] or settings.max_hosts == 1:
             return run.execute(_options(ctx, _without_rendezvous(given, settings)))
@@ -76,19 +76,19 @@ class TorchrunCommand(click.Command):
             refuse(f"--node-rank {node_rank} is too high for --nnodes {given['nnodes']}: they count from 0")
         settings = replace(settings, node_rank=node_rank, join_timeout_s=conf.get("join_timeout", JOIN_TIMEOUT_S))
         founds = node_rank == 0 if is_static else bool(conf["is_host"]) if "is_host" in conf else None
-        secret = rendezvous.read_token(given["token_file"])
-        meeting = rendezvous.Meeting(_endpoint(given), founds, secret, given["insecure"], given["local_addr"])
+        secret, endpoint, insecure = rendezvous.read_token(given["token_file"]), _endpoint(given), given["insecure"]
         given["insecure"] = False  # it is not the flag of --on here
-        return rendezvous.execute(_options(ctx, settings), meeting)
+        options = _options(ctx, settings)
+        return rendezvous.execute(options, endpoint, secret, given["local_addr"], founds=founds, insecure=insecure)
 
 
 def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
-    low, high = flag_value_parsers.hosts(given["nnodes"] or "1")
+    low, high = flag_values.hosts(given["nnodes"] or "1")
     if given["standalone"] and (low > 1 or given["on"]):
         refuse("--standalone runs on this host only: leave it out for several hosts")
     if given["no_python"] and given["module"]:
         refuse("--no-python and --module exclude each other: give one of them")
-    count = flag_value_parsers.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
+    count = flag_values.processes(given["nproc_per_node"] or "1", is_remote=bool(given["on"]))
     return Settings(
         processes=count,
         min_hosts=low,
@@ -98,11 +98,11 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
         role=given["role"] or "default",
         no_python=given["no_python"] and not given["run_path"],
         virtual_local_rank=given["virtual_local_rank"],
-        log_dir=flag_value_parsers.log_dir(given["log_dir"]),
-        redirects=flag_value_parsers.streams("--redirects", given["redirects"], count),
-        tee=flag_value_parsers.streams("--tee", given["tee"], count),
-        shown_ranks=flag_value_parsers.shown_ranks(given["local_ranks_filter"]),
-        signals=flag_value_parsers.signals(given["signals_to_handle"] or SIGNALS),
+        log_dir=flag_values.log_dir(given["log_dir"]),
+        redirects=flag_values.streams("--redirects", given["redirects"], count),
+        tee=flag_values.streams("--tee", given["tee"], count),
+        shown_ranks=flag_values.shown_ranks(given["local_ranks_filter"]),
+        signals=flag_values.signals(given["signals_to_handle"] or SIGNALS),
         last_call_s=conf.get("last_call_timeout", LAST_CALL_S),
         patience_s=given["hang_patience"],
     )
@@ -117,12 +117,12 @@ def _is_static(given: dict[str, Any]) -> bool:
 def _endpoint(given: dict[str, Any]) -> str:
     """Return the address at which the commands of a job on several hosts meet."""
     if given["rdzv_endpoint"]:
-        return flag_value_parsers.endpoint(
+        return flag_values.endpoint(
             "--rdzv-endpoint", given["rdzv_endpoint"], STATIC_PORT if _is_static(given) else C10D_PORT
         )
     if not _is_static(given):
-        return flag_value_parsers.endpoint("--rdzv-endpoint", "localhost", C10D_PORT)
-    return flag_value_parsers.endpoint(
+        return flag_values.endpoint("--rdzv-endpoint", "localhost", C10D_PORT)
+    return flag_values.endpoint(
         "--master-addr", given["master_addr"] or "127.0.0.1", given["master_port"] or STATIC_PORT
     )
 

@@ -5,7 +5,6 @@ This file maps torchrun's flags to a `PeerHost`, which founds or joins the job.
 
 import contextlib
 import os
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -19,17 +18,6 @@ from orch_runtime.api.cluster import PeerHost
 from orch_torchrun.settings import MODE, settings_of
 
 
-@dataclass(frozen=True, slots=True)
-class Meeting:
-    """The flags that say where and how the commands of one job meet."""
-
-    endpoint: str
-    founds: bool | None  # whether this command founds the job; None: if it is the first on the endpoint's host
-    secret: str
-    insecure: bool
-    local_address: str | None
-
-
 def read_token(file: Path | None) -> str:
     """Return the job's token. Raises ConfigurationError, which says how to make one."""
     if (file is None and not os.environ.get(TOKEN)) or (file is not None and not file.exists()):
@@ -41,39 +29,42 @@ def read_token(file: Path | None) -> str:
     return token(file, make=False)
 
 
-def execute(options: RunOptions, meeting: Meeting) -> int:
-    """Found or join the job, run this host's agent until the job ends or the host leaves, and return the exit code."""
-    spec = options.spec(options.job or f"torchrun-{split(meeting.endpoint)[1]}")
+def execute(
+    options: RunOptions, endpoint: str, secret: str, local_address: str | None, *, founds: bool | None, insecure: bool
+) -> int:
+    """Found or join the job, run this host's agent until the job ends or the host leaves, and return the exit code.
+
+    `founds` is whether this command founds the job. If it is None, the first command on the endpoint's host does.
+    """
+    spec = options.spec(options.job or f"torchrun-{split(endpoint)[1]}")
     settings = settings_of(spec)
     with contextlib.ExitStack() as stack:
-        has_endpoint = _claim_endpoint(meeting, stack)
-        host = PeerHost(spec, settings.processes, meeting.endpoint, has_endpoint, meeting.secret, meeting.insecure)
-        address = partial(_own_address, meeting, has_endpoint=has_endpoint)
+        has_endpoint = _claim_endpoint(endpoint, stack, founds=founds)
+        host = PeerHost(spec, settings.processes, endpoint, has_endpoint, secret, insecure)
+        address = partial(_own_address, endpoint, local_address, has_endpoint=has_endpoint)
         return host.run(options, settings.join_timeout_s or 0.0, partial(_check_fit, own=spec), address)
 
 
-def _claim_endpoint(meeting: Meeting, stack: contextlib.ExitStack) -> bool:
+def _claim_endpoint(endpoint: str, stack: contextlib.ExitStack, *, founds: bool | None) -> bool:
     """Return whether this command owns the endpoint. Raises ConfigurationError if it should, but cannot."""
     lock = None
     with contextlib.suppress(ConfigurationError):  # the name of a host that is still starting may be unknown
-        lock = None if meeting.founds is False else links.claim(meeting.endpoint)
+        lock = None if founds is False else links.claim(endpoint)
     if lock is not None:
         stack.enter_context(lock)
-    elif meeting.founds:
+    elif founds:
         raise ConfigurationError(
-            f"this command is the job's first host, but {meeting.endpoint} is not an address of this host, or another "
+            f"this command is the job's first host, but {endpoint} is not an address of this host, or another "
             "command uses it: give each host its own --node-rank, and each job its own port"
         )
     return lock is not None
 
 
-def _own_address(meeting: Meeting, *, has_endpoint: bool) -> str:
-    if meeting.local_address:
-        return meeting.local_address
+def _own_address(endpoint: str, given: str | None, *, has_endpoint: bool) -> str:
     try:
-        return host_of(meeting.endpoint) if has_endpoint else own_address(*split(meeting.endpoint))
+        return given or (host_of(endpoint) if has_endpoint else own_address(*split(endpoint)))
     except OSError as error:
-        raise ConfigurationError(f"there is no route to {meeting.endpoint}: give --local-addr") from error
+        raise ConfigurationError(f"there is no route to {endpoint}: give --local-addr") from error
 
 
 def _check_fit(running: JobSpec, own: JobSpec) -> None:

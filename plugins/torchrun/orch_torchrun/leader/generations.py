@@ -23,7 +23,7 @@ from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_runtime.api.rules import STALE_S, NextClusterState, Observed, dashboard_placement, fleet_placement
 from orch_torchrun.leader import commands, first_failure, hangs, placement, progress, repeated_steps, restart_limit
-from orch_torchrun.leader.decision_draft import Draft, Presence
+from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Interruption, Member
 
 SETTLE_S = 1.0  # after follow-up errors only, the process that has caused them gets this long to exit by itself

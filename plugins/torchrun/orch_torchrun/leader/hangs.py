@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from orch_core.contracts.cluster_state import Failure
-from orch_torchrun.leader.decision_draft import Draft
+from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport
 
 REPORTED_AFTER, ENDED_AFTER = 6, 60  # in units of `Settings.patience_s`

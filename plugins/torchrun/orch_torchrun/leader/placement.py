@@ -13,7 +13,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.cluster_state import Assignment, Cause, Failure, View, ViewMember
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
-from orch_torchrun.leader.decision_draft import Draft, Presence
+from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Generation, Member
 
 

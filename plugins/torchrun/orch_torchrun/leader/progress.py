@@ -7,7 +7,7 @@ from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Sl
 from orch_core.contracts.ids import GlobalStep, SlotId
 from orch_core.contracts.status import Progress, WorkerProgress
 from orch_runtime.api.rules import Observed, heard_agents, how_it_ended
-from orch_torchrun.leader.decision_draft import Draft
+from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport
 
 

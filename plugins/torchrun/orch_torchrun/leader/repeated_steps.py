@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Recovery
 from orch_core.contracts.ids import GlobalStep, ViewNumber
-from orch_torchrun.leader.decision_draft import Draft
+from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport, StartEvidence
 
 COMMIT_EVERY_S = 10.0  # a new leader that hears none of the hosts may count too few repeated steps by this much

@@ -11,7 +11,7 @@
 from dataclasses import replace
 
 from orch_runtime.api.rules import FIRST_DELAY_S, FORGIVING_STEPS, LONGEST_DELAY_S, WINDOW_S
-from orch_torchrun.leader.decision_draft import Draft
+from orch_torchrun.leader.draft import Draft
 from orch_torchrun.leader.first_failure import FirstFailure
 from orch_torchrun.state import Failures
 

@@ -19,7 +19,7 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.api.host import script_location, stack_dumps
 from orch_runtime.api.process import import_hooks, script_loader
 from orch_torchrun import error_file, inherited_mark, preloading
-from orch_torchrun.process.start_instructions import VARIABLE, Order, RankOrder
+from orch_torchrun.process.orders import VARIABLE, Order, RankOrder
 
 SHUTDOWN_S = 10  # for the interpreter to end after an exception, once the script's exit handlers have run
 CANNOT_EXECUTE = 127  # as in a shell

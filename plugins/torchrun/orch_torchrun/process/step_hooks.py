@@ -22,7 +22,7 @@ from orch_runtime.api.host import attach
 from orch_runtime.api.host import step_journal as timing
 from orch_torchrun import preloading
 from orch_torchrun import step_counters as counters
-from orch_torchrun.process.start_instructions import RankOrder
+from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
 
 PASSES_KEPT = 8  # the reported time is the median of so many steps, computed once in so many

@@ -11,7 +11,7 @@ from torch.distributed import TCPStore
 
 from orch_core.network import links
 from orch_core.network.hosts import to_listen_on
-from orch_torchrun.process.start_instructions import StoreOrder
+from orch_torchrun.process.orders import StoreOrder
 
 BACKLOG = 4096  # all ranks connect at once
 
