@@ -75,9 +75,9 @@ def test_who_watches_connects_anew_only_where_a_job_has_other_coordinators(monke
         return Mock(Inspect=Mock(future=lambda *_, **__: Mock(result=lambda: Mock(status=b'{"version": 1}'))))
 
     monkeypatch.setattr(client, "_stub", stub)
-    with client.Watcher() as watcher:
+    with client.Inspector() as inspector:
         for address in ("127.0.0.1:1", "127.0.0.1:1", "127.0.0.1:2"):
-            watcher.inspect([address], "token")
+            inspector.inspect_at([address], "token")
     assert connected == ["127.0.0.1:1", "127.0.0.1:2"]
 
 
@@ -127,9 +127,9 @@ def test_a_command_finds_the_leader_and_is_committed_when_it_returns() -> None:
             cluster_state = plane.coordinators["c2"].board.cluster_state
             assert cluster_state is not None
             assert cluster_state.stop == "stopped"
-            assert done.revision <= cluster_state.revision
+            assert done <= cluster_state.revision
             again = await asyncio.to_thread(client.command, plane.addresses, plane.token, "stop", {})
-            assert again.revision == cluster_state.revision  # nothing to change, nothing to commit
+            assert again == cluster_state.revision  # nothing to change, nothing to commit
 
     asyncio.run(scenario())
 

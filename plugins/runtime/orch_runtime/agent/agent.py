@@ -14,6 +14,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from orch_core import plugins, telemetry
@@ -251,11 +252,12 @@ class Agent:
             if self._is_over(now):
                 self._report(now)
                 return
-            try:
-                async with asyncio.timeout(max(0.0, min(looks) - now)):
-                    await self._wakeup.wait()
-            except TimeoutError:
-                pass
+            await self._wait(min(looks) - now)
+
+    async def _wait(self, timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, timeout_s)):
+                await self._wakeup.wait()
 
     def _is_over(self, now: float) -> bool:
         return self._closing.is_over(self._leader_connection.cluster_state, now, busy=self._workers.busy)
@@ -321,11 +323,7 @@ class Agent:
         until = time.monotonic() + COORDINATORS_S
         while self._coordinators.alive and time.monotonic() < until and not self._closing.is_killed:
             self._wakeup.clear()
-            try:
-                async with asyncio.timeout(max(0.0, until - time.monotonic())):
-                    await self._wakeup.wait()
-            except TimeoutError:
-                break
+            await self._wait(until - time.monotonic())
 
     def _clean_up(self) -> None:
         self._coordinators.signal(signal.SIGKILL)

@@ -29,7 +29,7 @@ from orch_runtime.local import proc
 
 LOCK, COLLECTING = "lock", "collecting.lock"
 CHECKPOINTS = "checkpoints"  # default subfolder for checkpoints
-IDENTITY_BYTES, NAMESPACE_BYTES = 8, 8  # sizes of the two fields in the lock file
+IDENTITY_BYTES = 8  # of the first field in the lock file; the PID namespace follows
 LOGS = "logs"
 SUBFOLDERS = (LOGS, "failures", "notes")
 OUTPUTS, TOKEN = "agents", "token"  # used only by jobs started with --on
@@ -63,11 +63,6 @@ class JobFolder:
     def outputs(self) -> Path:
         """The directory with one output file for each remote agent that this folder's agent has launched."""
         return self.path / OUTPUTS
-
-    @property
-    def token(self) -> Path:
-        """The path of the file with the job's token, for launcher backends, which must not pass it as an argument."""
-        return self.path / TOKEN
 
     def identity(self) -> str:
         """Return the folder's random ID, which is the same for every agent that ever locks the folder."""
@@ -112,11 +107,9 @@ class JobFolder:
             on=on,
             founder="c0" if spec.coordinators_move else "",
         )
-        try:
+        with _using(self.path):
             for one in described.coordinators:
                 self.coordinator(one.id).mkdir()
-        except OSError as error:
-            raise _unusable(self.path, error) from error
         self.write(described)
         return described
 
@@ -134,10 +127,8 @@ class JobFolder:
 
     def write(self, described: JobFile) -> None:
         """Write the job's description to ``job.json`` atomically. Raises ConfigurationError."""
-        try:
+        with _using(self.path):
             write_atomically(self.description_path, codec.encode(described), mode=0o600)
-        except OSError as error:
-            raise _unusable(self.path, error) from error
 
     def close(self) -> None:
         """Release the reserved ports and the folder's lock. Idempotent."""
@@ -200,15 +191,13 @@ def claim(root: Path, name: JobName) -> JobFolder:
     Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable.
     """
     path = root / name
-    lock = -1
-    try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    with _using(path), contextlib.ExitStack() as on_error:
+        lock = _open_lock(path, on_error)
         if not _try_lock(lock):
             raise InUse(
                 f"a job called {name!r} is running (in {path}): choose another --job name, or end it: orch stop --job"
                 f" {name}",
-                os.pread(lock, NAMESPACE_BYTES, IDENTITY_BYTES).decode("ascii", "replace"),
+                _holder(path),
             )
         _sign(lock)
         empty_folders = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
@@ -217,13 +206,7 @@ def claim(root: Path, name: JobName) -> JobFolder:
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)
         _check_space(path)
-    except ConfigurationError:
-        os.close(lock)
-        raise
-    except OSError as error:
-        if lock >= 0:
-            os.close(lock)
-        raise _unusable(path, error) from error
+        on_error.pop_all()
     return JobFolder(path, lock, before)
 
 
@@ -245,23 +228,11 @@ def held(path: Path) -> Iterator[None]:
     Existing files are kept, because the coordinator recovers from its log. Raises ConfigurationError if the folder is
     unusable or its coordinator is already running.
     """
-    lock = -1
-    try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        if not _try_lock(lock):
-            raise ConfigurationError(f"this coordinator is running already, in {path}")
-    except OSError as error:
-        if lock >= 0:
-            os.close(lock)
-        raise _unusable(path, error) from error
-    except ConfigurationError:
-        os.close(lock)
-        raise
-    try:
+    with contextlib.ExitStack() as stack:
+        with _using(path):
+            if not _try_lock(_open_lock(path, stack)):
+                raise ConfigurationError(f"this coordinator is running already, in {path}")
         yield
-    finally:
-        os.close(lock)
 
 
 def is_living(path: Path) -> bool:
@@ -309,7 +280,7 @@ def submitting_folder(path: Path) -> Path:
 def is_held_here(path: Path) -> bool:
     """Return whether the folder's agent runs in this PID namespace, so that this process can send it a signal."""
     with contextlib.suppress(OSError):
-        return is_living(path) and (path / LOCK).read_bytes()[IDENTITY_BYTES:].decode("latin-1") == proc.namespace()
+        return is_living(path) and _holder(path) == proc.namespace()
     return False
 
 
@@ -428,6 +399,18 @@ def _has_logs(path: Path) -> bool:
     return (path / "logs").is_dir()
 
 
+def _open_lock(path: Path, stack: contextlib.ExitStack) -> int:
+    """Create a job folder if it is missing, and open its lock file until `stack` is closed."""
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    stack.callback(os.close, lock)
+    return lock
+
+
+def _holder(path: Path) -> str:
+    return (path / LOCK).read_bytes()[IDENTITY_BYTES:].decode("latin-1")
+
+
 def _sign(lock: int) -> None:
     """Write the folder's random ID and this process's PID namespace into the lock file. An existing ID is kept."""
     identity = os.pread(lock, IDENTITY_BYTES, 0) or secrets.token_hex(IDENTITY_BYTES // 2).encode()
@@ -467,21 +450,13 @@ def _check_space(path: Path) -> None:
 
 def newest_first(root: Path) -> Sequence[Path]:
     """Return all job folders in `root`, the most recently started first."""
-
-    def jobs() -> Iterator[tuple[float, Path]]:
-        try:
-            entries = list(root.iterdir())
-        except OSError:
-            return
-        for entry in entries:
-            try:
-                started = json.loads((entry / DESCRIPTION).read_bytes())["started_at"]
-            except (OSError, ValueError, KeyError, TypeError):
-                continue
-            if isinstance(started, int | float):
-                yield float(started), entry
-
-    return [path for _, path in sorted(jobs(), reverse=True)]
+    jobs = []
+    with contextlib.suppress(OSError):
+        for entry in root.iterdir():
+            with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+                if isinstance(started := json.loads((entry / DESCRIPTION).read_bytes())["started_at"], int | float):
+                    jobs.append((started, entry))
+    return [path for _, path in sorted(jobs, reverse=True)]
 
 
 def _others(root: Path) -> str:
@@ -489,8 +464,11 @@ def _others(root: Path) -> str:
     return f" (the newest there: {', '.join(known)})" if known else ""
 
 
-def _unusable(path: Path, error: OSError) -> ConfigurationError:
-    return ConfigurationError(
-        f"the job folder {path} cannot be used: {error.strerror or error}; set ORCH_HOME to a folder that can be"
-        " written to"
-    )
+@contextlib.contextmanager
+def _using(path: Path) -> Iterator[None]:
+    """Turn an OSError in a `with` block into a ConfigurationError about the job folder `path`."""
+    try:
+        yield
+    except OSError as error:
+        why = f"{error.strerror or error}; set ORCH_HOME to a folder that can be written to"
+        raise ConfigurationError(f"the job folder {path} cannot be used: {why}") from error

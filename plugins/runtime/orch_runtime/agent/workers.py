@@ -184,16 +184,13 @@ class Workers:
                         self._groups[process.worker].signal(number)
                         self._change(process, asked_at=now)
                 case Kill(pid):
-                    self._kill(pid)
+                    for process in self._living(pid):
+                        self._groups[process.worker].kill()
                 case _:
                     assert_never(action)
 
     def _living(self, pid: int) -> list[Process]:
         return [process for process in self.processes if process.pid == pid and process.alive]
-
-    def _kill(self, pid: int) -> None:
-        for process in self._living(pid):
-            self._groups[process.worker].kill()
 
     def close(self) -> None:
         """Kill all workers and the fork server, and cancel pending forks."""

@@ -4,10 +4,10 @@ import contextlib
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 from orch_core import plugins
-from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
+from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN, DashboardOptions
 
 if TYPE_CHECKING:
     from orch_core.contracts.exporter import Dashboard
@@ -18,19 +18,6 @@ OTLP, SIGNALS = "OTEL_EXPORTER_OTLP_", ("METRICS", "TRACES", "LOGS")  # standard
 ENDPOINT, PROTOCOL, TIMEOUT = f"{OTLP}ENDPOINT", f"{OTLP}PROTOCOL", f"{OTLP}TIMEOUT"
 HISTOGRAMS, EXPONENTIAL = f"{OTLP}METRICS_DEFAULT_HISTOGRAM_AGGREGATION", "base2_exponential_bucket_histogram"
 PATIENCE_MS = "10000"  # the dashboard has a lower priority than training, so it may respond slowly
-
-
-class DashboardOptions(Protocol):
-    """The values of `--dashboard-port` (None without `--dashboard`), `--dashboard-host` and `--dashboard-url`."""
-
-    @property
-    def dashboard_port(self) -> int | None: ...
-
-    @property
-    def dashboard_host(self) -> str: ...
-
-    @property
-    def dashboard_url(self) -> str: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,8 +6,7 @@ from pathlib import Path
 
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import ClusterSpec, JobFile
+from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent.folder import OUTPUTS, TOKEN, read_description
@@ -24,7 +23,6 @@ def inherited_variables() -> dict[str, str]:
 
 def of_job(folder: Path, job: JobFile, environment: Mapping[str, str]) -> Launcher:
     """Create the launcher of the job in `folder`, with the files that it needs there. Raises ConfigurationError."""
-    assert job.spec.cluster is not None
 
     def addresses() -> list[str]:
         return [one.address for one in read_description(folder).coordinators]
@@ -35,30 +33,22 @@ def of_job(folder: Path, job: JobFile, environment: Mapping[str, str]) -> Launch
             write_atomically(folder / TOKEN, f"{job.token}\n".encode(), mode=0o600)
     except OSError as error:
         raise ConfigurationError(f"the job folder {folder} cannot be used: {error.strerror or error}") from error
-    return make(
-        job.spec.cluster,
-        job.job,
-        folder,
-        environment,
-        addresses,
-        insecure=job.insecure,
-        procs_per_worker=job.spec.procs_per_worker,
-    )
+    return make(job.spec, folder, environment, addresses, insecure=job.insecure)
 
 
 def make(
-    cluster: ClusterSpec,
-    job: JobName,
+    spec: JobSpec,
     folder: Path,
     environment: Mapping[str, str],
     addresses: Callable[[], Sequence[str]],
     *,
     insecure: bool,
-    procs_per_worker: int = 1,
 ) -> Launcher:
     """Create a launcher whose agents join the coordinators at `addresses()`. Raises ConfigurationError."""
+    cluster = spec.cluster
+    assert cluster is not None
     command = AgentCommand(
-        job,
+        spec.name,
         cluster.python,
         ("--join", ",".join(addresses()), *(["--insecure"] if insecure else [])),
         cluster.directory,
@@ -70,7 +60,7 @@ def make(
         job_folder=Path(cluster.folder),
         sends_script=bool(cluster.code),
         coordinators=addresses,
-        procs_per_worker=procs_per_worker,
+        procs_per_worker=spec.procs_per_worker,
     )
     return plugins.installed().make_launcher(cluster.backend, cluster.target, cluster.options, command)
 

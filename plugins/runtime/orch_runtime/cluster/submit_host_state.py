@@ -21,7 +21,7 @@ from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_runtime.agent.report import curve_keeper
 from orch_runtime.agent.report.reporter import write_summary
-from orch_runtime.cli.options.shared import DASHBOARD_HOST
+from orch_runtime.cli.options.shared import DashboardOptions
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.coordinator.status_document import unheard
@@ -33,14 +33,11 @@ MERGED_FILES = 16  # of curves, by one command, so that it does not wait for the
 
 
 @dataclass(frozen=True, slots=True)
-class Submission:
+class Submission(DashboardOptions):
     """The settings with which the submitting host's agent is started, and started again."""
 
     ports: tuple[str, str] | None = None  # for its coordinator, if the coordinators move
     summary: str = ""  # `--summary`
-    dashboard_port: int | None = None
-    dashboard_host: str = DASHBOARD_HOST
-    dashboard_url: str = ""
 
 
 def read(path: Path) -> Submission:

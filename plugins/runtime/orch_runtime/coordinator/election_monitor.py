@@ -1,15 +1,20 @@
-"""Monitoring of consensus: election timing, Raft metrics, and log lines for leader changes and partitions."""
+"""Monitoring of consensus: election timing, Raft metrics, and log lines for leader changes and partitions.
+
+It also explains to the user why a coordinator cannot vote yet.
+"""
 
 import asyncio
 import logging
+import sys
 import time
+from pathlib import Path
 
 from orch_core import telemetry
-from orch_core.contracts.consensus import Consensus
-from orch_runtime.coordinator.voting_messages import Obstacles
+from orch_core.contracts.consensus import Consensus, ConsensusStatus
 from orch_runtime.rpc.leader_outage import Absence, Back, Missed
 
 LOOK_S = 0.1  # this also limits the precision of an election's span
+PATIENCE_S = 1.0  # replicas that start together need less than this to connect
 
 logger = logging.getLogger(__name__)
 
@@ -17,7 +22,7 @@ logger = logging.getLogger(__name__)
 class ElectionMonitor:
     """A monitor that polls the consensus status, because backends have no hook that reports a leader change."""
 
-    def __init__(self, consensus: Consensus, obstacles: Obstacles | None = None) -> None:
+    def __init__(self, consensus: Consensus, obstacles: "Obstacles | None" = None) -> None:
         self._consensus = consensus
         self._obstacles = obstacles
         self._absence = Absence()  # tracks the loss of a quorum
@@ -55,3 +60,53 @@ class ElectionMonitor:
                 logger.warning("event=partition text='in touch with no majority, so this replica can commit nothing'")
             case Back(took_s):
                 logger.warning("event=healed text='in touch with a majority again' took_s=%.3f", took_s)
+
+
+def obstacle(status: ConsensusStatus, folder: Path) -> str:
+    """Return a message that explains why this replica cannot vote and what to do, or "" if nothing is wrong."""
+    me = status.id
+    if me in status.refused:
+        known = f"{me} has no vote: it started without its log, but the other coordinators remember that it had one"
+        if status.leader is None:
+            return (
+                f"{known}. There is no leader, because electing one takes a majority of coordinators with their logs:"
+                f" start the others, too. To begin a new job instead, empty the folders of all coordinators"
+            )
+        return (
+            f"{known}. If you can restore {folder} exactly as it was (a backup is too old), stop {me}, restore the"
+            f" folder and start {me} again. If the folder is lost for good, leave {me} running and type"
+            f" `orch evict {me} --dead` on a host with an agent"
+        )
+    if status.missing:
+        return (
+            f"{me} waits for {', '.join(status.missing)}: a job starts when all its coordinators run; after that a"
+            f" majority is enough"
+        )
+    return ""
+
+
+class Obstacles:
+    """A reporter of lasting problems that keep a replica from voting, and of their end, in the log and the terminal."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._text, self._since, self._told = "", 0.0, ""
+
+    def look(self, status: ConsensusStatus, now: float) -> None:
+        """Report a problem in `status` once it has lasted PATIENCE_S, or its end.
+
+        `now` is monotonic time in seconds.
+        """
+        text = obstacle(status, self._folder)
+        if text != self._text:
+            self._text, self._since = text, now
+        if text == self._told or (text and now - self._since < PATIENCE_S):
+            return
+        self._told = text
+        say(text or f"{status.id} has a vote now")
+
+
+def say(text: str) -> None:
+    """Write a warning to the log and to the terminal."""
+    logger.warning("event=obstacle text=%r", text)
+    print(f"orch: {text}", file=sys.stderr, flush=True)

@@ -177,6 +177,12 @@ class _LeaderLoop:
         self._showed_at = self._showed_workers_at = self._measured_at = float("-inf")
         self._news = True  # something was received or committed since progress was last published
 
+    @property
+    def _state(self) -> ClusterState:
+        """The newest committed cluster state, which exists once `begin` has returned."""
+        assert self._leader_state.cluster_state is not None
+        return self._leader_state.cluster_state
+
     # ---------------------------------------------------------------------------------------- what others call
 
     def post(self, status: Status) -> None:
@@ -246,8 +252,7 @@ class _LeaderLoop:
 
     def _should_resign(self) -> bool:
         """Return whether the job is training but no status has arrived for `patience_s`."""
-        assert self._leader_state.cluster_state is not None
-        trains = self._leader_state.cluster_state.view is not None and self._leader_state.cluster_state.finished is None
+        trains = self._state.view is not None and self._state.finished is None
         since = max(self._leader_state.heard_at, self._leader_state.observed.leading_since)
         return trains and not self.resigned and self._leader_state.now - since > self.patience_s
 
@@ -277,7 +282,6 @@ class _LeaderLoop:
 
     async def _execute_commands(self) -> None:
         """Execute the queued commands in order, with at most one new cluster state each."""
-        assert self._leader_state.cluster_state is not None
         while self._commands:
             command = self._commands[0]
             try:
@@ -292,11 +296,10 @@ class _LeaderLoop:
 
     async def _execute(self, name: str, args: Mapping[str, str]) -> int:
         """Execute one command and return the revision that includes it. Raises ConfigurationError if it is invalid."""
-        assert self._leader_state.cluster_state is not None
-        cluster_state = self.rules.command(self._leader_state.cluster_state, name, args, self._wall())
+        cluster_state = self.rules.command(self._state, name, args, self._wall())
         if name == "evict" and "coordinator" in args:
             await self._leadership.replace(CoordinatorId(args["coordinator"]))
-        if cluster_state.revision != self._leader_state.cluster_state.revision:
+        if cluster_state.revision != self._state.revision:
             await self._publish(cluster_state)
         logger.info("event=command name=%s args=%r", name, dict(args))
         return cluster_state.revision
@@ -304,11 +307,8 @@ class _LeaderLoop:
     async def _move_coordinators(self) -> None:
         """Make the next change to the group of coordinators, if they move and one is due."""
         leader_state = self._leader_state
-        assert leader_state.cluster_state is not None
-        if self.membership is not None and not leader_state.cluster_state.status.final:
-            new = await self.membership.step(
-                leader_state.cluster_state, leader_state.observed, leader_state.now, self._wall()
-            )
+        if self.membership is not None and not self._state.status.final:
+            new = await self.membership.step(self._state, leader_state.observed, leader_state.now, self._wall())
             if new is not None:
                 await self._publish(new)
 
@@ -349,21 +349,16 @@ class _LeaderLoop:
         """Publish the job's progress and update the metrics, if enough time has passed since the last time."""
         now = self._clock()
         since = now - self._showed_at
-        assert self._leader_state.cluster_state is not None
-        if since < (
-            PROGRESS_S if self._news and not self._leader_state.cluster_state.is_large else HEARTBEAT_INTERVAL_S
-        ):
+        if since < (PROGRESS_S if self._news and not self._state.is_large else HEARTBEAT_INTERVAL_S):
             return
         self._showed_at, self._news = now, False
-        interval_s = LARGE_JOB_HEARTBEAT_S if self._leader_state.cluster_state.is_large else HEARTBEAT_INTERVAL_S
+        interval_s = LARGE_JOB_HEARTBEAT_S if self._state.is_large else HEARTBEAT_INTERVAL_S
         to_workers = now - self._showed_workers_at >= interval_s
         if to_workers:
             self._showed_workers_at = now
-        progress = self.rules.progress(
-            self._leader_state.cluster_state, self._leader_state.observed, self._leader_state.now
-        )
+        progress = self.rules.progress(self._state, self._leader_state.observed, self._leader_state.now)
         self._board.show(progress, to_workers=to_workers)
-        self._measure(self._leader_state.cluster_state, now)
+        self._measure(self._state, now)
 
     def _measure(self, cluster_state: ClusterState, now: float) -> None:
         if now - self._measured_at >= MEASURED_S:
@@ -381,19 +376,17 @@ class _LeaderLoop:
             telemetry.HEARTBEAT_AGE.set(
                 self._leader_state.now - self._leader_state.workers[worker].at, {"orch.worker": worker}
             )
-        living = {*cluster_state.living_members}
-        for report, agent in self._leader_state.observed.reports() if cluster_state.job.mode else ():
+        job, living = cluster_state.job, {*cluster_state.living_members}
+        for report, agent in self._leader_state.observed.reports() if job.mode else ():
             if report.worker in living:  # only its agent reports for such a worker
                 telemetry.HEARTBEAT_AGE.set(self._leader_state.now - agent.at, {"orch.worker": report.worker})
-        if cluster_state.job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
+        if job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:
             # Before the first checkpoint, the age counts from the first step: that much training would be lost.
             telemetry.CHECKPOINT_AGE.set(
                 max(0.0, self._wall() - (saved_at(cluster_state) or cluster_state.first_step_at))
             )
             speed = max((heard.status.steps_per_s for heard in self._leader_state.workers.values()), default=0.0)
-            if every_s := cluster_state.job.checkpoint_every_s or (
-                speed and cluster_state.job.checkpoint_every_steps / speed
-            ):
+            if every_s := job.checkpoint_every_s or (speed and job.checkpoint_every_steps / speed):
                 telemetry.CHECKPOINT_INTERVAL.set(every_s)
 
 
@@ -414,10 +407,8 @@ def _log_changes(before: ClusterState | None, cluster_state: ClusterState, took_
     for event in cluster_state.events[-new:] if new > 0 else ():
         logger.info("event=%s text=%r revision=%d", event.kind, event.text, cluster_state.revision)
     view = cluster_state.view
-    if view is None or (before is not None and before.view is not None and before.view.number == view.number):
-        return
-    if before is None:
-        return  # an earlier leader has recorded this view's span
+    if view is None or before is None or (before.view is not None and before.view.number == view.number):
+        return  # without `before`, an earlier leader has recorded this view's span
     end, trace = time.time_ns(), None
     if view.cause.is_failure:
         trace = telemetry.trace_of(telemetry.RECOVERY, cluster_state.job.name, cluster_state.started_at, view.number)

@@ -16,22 +16,22 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from orch_core import failpoints, plugins
 from orch_core.contracts import codec
 from orch_core.contracts.address import joined, split
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.consensus import Consensus, ReplicaSpec
+from orch_core.contracts.consensus import ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
 from orch_core.network import calls, links
 from orch_core.network.hosts import leaves_host, to_listen_on
-from orch_runtime.coordinator.election_monitor import ElectionMonitor
+from orch_runtime.coordinator.election_monitor import ElectionMonitor, Obstacles
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
-from orch_runtime.coordinator.voting_messages import Obstacles
 from orch_runtime.local.folder_archive import ARCHIVE
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.local.resource_limits import raise_file_limit
@@ -42,6 +42,8 @@ PARENT_CHECK_S = 0.25
 LINGER_S = 5.0
 GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED, WRONG_USE = 1, 2
+
+T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +57,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     try:
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), options.id)
-        job = read_job(options.job_file)
+        job = _read(JobFile, options.job_file, "the job file")
         folder = options.folder or options.job_file.parent / f"coordinator-{options.id}"
         logger.info("event=starting pid=%d priority=%s", os.getpid(), raise_priority(inherit=True))
         asyncio.run(serve(job, CoordinatorId(options.id), folder))
@@ -65,14 +67,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         return _report_error(error)
     logger.info("event=ended")
     return 0
-
-
-def read_job(path: Path) -> JobFile:
-    """Read and decode a ``job.json``. Raises ConfigurationError if it is missing or malformed."""
-    try:
-        return codec.decode(JobFile, path.read_bytes())
-    except (OSError, OrchError) as error:
-        raise ConfigurationError(f"the job file {path} cannot be read: {error}") from error
 
 
 async def run_replica(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState | None:
@@ -108,7 +102,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             )
         board = Publisher()
         elections = ElectionMonitor(consensus, Obstacles(folder))
-        moves = job.spec.coordinators_move
+        moves, is_founder = job.spec.coordinators_move, me == job.founder
         rules = plugins.installed().call_mode(job.spec.mode, "orch_make_leader_rules") if job.spec.mode else None
         leader = Leader(
             consensus,
@@ -117,12 +111,13 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             elections,
             started_at=job.started_at,
             replaces_lost_replicas=job.agent_pid != 0 and not moves,
-            alone=me == job.founder if moves else len(job.coordinators) == 1,
+            alone=is_founder if moves else len(job.coordinators) == 1,
             rules=rules,
-            first=_saved_state(folder.parent / SAVED_STATE) if me == job.founder else None,
+            first=_read(ClusterState, folder.parent / SAVED_STATE, "the cluster state in") if is_founder else None,
         )
         service = Service(job, consensus, board, leader, folder.parent / ARCHIVE)
-        await _start(consensus, stack)
+        stack.push_async_callback(consensus.close)  # also if the start fails halfway
+        await consensus.start()
         await start_server(service, _listening(row.address), stack, job.tls_token)
         gc.freeze()  # later collections, which stop consensus, skip all that has been imported
         logger.info("event=serving address=%s peers=%s", row.address, row.peer_address)
@@ -131,10 +126,12 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
                 group.create_task(leader.run(), name="leader"),
                 group.create_task(service.follow(), name="follow"),
                 group.create_task(elections.watch(), name="elections"),
-                group.create_task(_watch_parent(job.agent_pid, stop), name="watch-parent"),
-                group.create_task(_watch_end(job.agent_pid, service, stop), name="watch-end"),
-                group.create_task(_check_others(job, me), name="check-others"),
             ]
+            if job.agent_pid:
+                tasks.append(group.create_task(_watch_parent(job.agent_pid, stop), name="watch-parent"))
+            else:
+                tasks.append(group.create_task(_watch_end(service, stop), name="watch-end"))
+                tasks.append(group.create_task(_check_others(job, me), name="check-others"))
             await stop.wait()
             logger.info("event=ending")
             for task in tasks:
@@ -155,31 +152,20 @@ async def start_server(service: Service, address: str, stack: contextlib.AsyncEx
     stack.push_async_callback(server.stop, GRACE_S)
 
 
-async def _start(consensus: Consensus, stack: contextlib.AsyncExitStack) -> None:
-    stack.push_async_callback(consensus.close)  # also if the start fails halfway
-    await consensus.start()
-
-
 async def _watch_parent(agent_pid: int, stop: asyncio.Event) -> None:
-    """Set `stop` when the parent agent dies, because nothing else would end this process. Do nothing if `agent_pid` is
-    0.
-    """
-    while agent_pid and os.getppid() == agent_pid:  # noqa: ASYNC110 - there is no event for it
+    """Set `stop` when the parent agent dies, because nothing else would end this process."""
+    while os.getppid() == agent_pid:  # noqa: ASYNC110 - there is no event for it
         await asyncio.sleep(PARENT_CHECK_S)
-    if agent_pid:
-        logger.warning("event=orphaned agent_pid=%d", agent_pid)
-        stop.set()
+    logger.warning("event=orphaned agent_pid=%d", agent_pid)
+    stop.set()
 
 
-async def _watch_end(agent_pid: int, service: Service, stop: asyncio.Event) -> None:
+async def _watch_end(service: Service, stop: asyncio.Event) -> None:
     """Stop a coordinator without an agent once the job has ended and the other processes have had time to notice."""
-    while not agent_pid:
-        cluster_state = service.cluster_state
-        if cluster_state is not None and cluster_state.status.final:
-            await asyncio.sleep(LINGER_S)
-            stop.set()
-            return
+    while (cluster_state := service.cluster_state) is None or not cluster_state.status.final:  # noqa: ASYNC110
         await asyncio.sleep(PARENT_CHECK_S)
+    await asyncio.sleep(LINGER_S)
+    stop.set()
 
 
 async def _check_others(job: JobFile, me: CoordinatorId) -> None:
@@ -187,9 +173,7 @@ async def _check_others(job: JobFile, me: CoordinatorId) -> None:
 
     Call this after the server has started, so that of any two coordinators at least one finds the other.
     """
-    if not job.agent_pid:
-        others = [row.address for row in job.coordinators if row.id != me]
-        await check_tls_mode(others, job.token, job.tls_token, me)
+    await check_tls_mode([row.address for row in job.coordinators if row.id != me], job.token, job.tls_token, me)
 
 
 def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.socket) -> ReplicaSpec:
@@ -200,12 +184,12 @@ def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.soc
     )
 
 
-def _saved_state(path: Path) -> ClusterState:
-    """Read the cluster state that the agent has saved for the founder of a group. Raises ConfigurationError."""
+def _read(kind: type[T], path: Path, what: str) -> T:
+    """Decode a file that the agent has written. Raises ConfigurationError if it is missing or malformed."""
     try:
-        return codec.decode(ClusterState, path.read_bytes())
+        return codec.decode(kind, path.read_bytes())
     except (OSError, OrchError) as error:
-        raise ConfigurationError(f"the cluster state in {path} cannot be read: {error}") from error
+        raise ConfigurationError(f"{what} {path} cannot be read: {error}") from error
 
 
 def _row(job: JobFile, me: CoordinatorId) -> CoordinatorAddress:

@@ -22,10 +22,10 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost, Malfo
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_runtime.coordinator.election_monitor import say
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
 from orch_runtime.coordinator.status_document import coordinators, status_json
-from orch_runtime.coordinator.voting_messages import say
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import send_archive
 from orch_runtime.rpc.tls_mismatch import difference

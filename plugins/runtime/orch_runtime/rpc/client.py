@@ -4,7 +4,6 @@ import json
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass
 from typing import Any, Self
 
 import grpc
@@ -23,13 +22,6 @@ WHO = "cli"
 StatusJson = dict[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class CommandDone:
-    """The result of a successful command: the revision of the committed cluster state that includes it."""
-
-    revision: int
-
-
 class Inspector:
     """A client that queries one job's status repeatedly and keeps its connections, which halves the cost.
 
@@ -37,9 +29,9 @@ class Inspector:
     channel that is interrupted may wait forever for a call that was never started.
     """
 
-    def __init__(self, addresses: Sequence[str], token: str, tls_token: str = "") -> None:
+    def __init__(self, addresses: Sequence[str] = (), token: str = "", tls_token: str = "") -> None:
         """Prepare to query the coordinators at `addresses`. For `token` and `tls_token`, see `JobFile`."""
-        self._addresses, self._token, self._tls_token = addresses, token, tls_token
+        self._addresses, self._token, self._tls_token = self._given = addresses, token, tls_token
         self._connections: dict[str, tuple[ExitStack, Any]] = {}
         self._thread: ThreadPoolExecutor | None = None
 
@@ -60,6 +52,13 @@ class Inspector:
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, thread_name_prefix="orch-inspector")
         return self._thread.submit(self._inspect, timeout_s).result()
+
+    def inspect_at(self, addresses: Sequence[str], token: str, tls_token: str = "") -> StatusJson:
+        """Return the status like :meth:`inspect`, and connect anew only if the addresses or tokens have changed."""
+        if (addresses, token, tls_token) != self._given:
+            self.close()
+            self._addresses, self._token, self._tls_token = self._given = addresses, token, tls_token
+        return self.inspect()
 
     def _inspect(self, timeout_s: float) -> StatusJson:
         answers, refusals = self._ask(self._addresses, timeout_s)
@@ -106,31 +105,6 @@ class Inspector:
             self._hang_up(address)
 
 
-class Watcher:
-    """A client for repeated status queries that keeps its connections until the addresses or tokens change."""
-
-    def __init__(self) -> None:
-        self._asked: tuple[Sequence[str], str, str] | None = None
-        self._inspector: Inspector | None = None
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        if self._inspector is not None:
-            self._inspector.close()
-
-    def inspect(self, addresses: Sequence[str], token: str, tls_token: str = "") -> StatusJson:
-        asked = addresses, token, tls_token
-        if self._inspector is None or self._asked != asked:
-            self.close()
-            self._asked, self._inspector = asked, Inspector(*asked)
-        return self._inspector.inspect()
-
-
 def inspect(addresses: Sequence[str], token: str, tls_token: str = "", *, timeout_s: float = INSPECT_S) -> StatusJson:
     """Return the job's status as `orch status --json` prints it.
 
@@ -165,34 +139,27 @@ def command(
     args: Mapping[str, str],
     timeout_s: float = COMMAND_S,
     tls_token: str = "",
-) -> CommandDone:
-    """Send a command to the leader and wait until its effect on the cluster state is committed.
+) -> int:
+    """Send a command to the leader, and return the revision of the committed cluster state that includes its effect.
 
     Redirects and elections cause retries for up to `timeout_s`, so a command may be executed twice; all but
     "checkpoint" are idempotent. Raises Unreachable if no leader is found, and ConfigurationError if the command or the
     token is refused.
     """
     request = pb.CommandRequest(version=wire.VERSION, name=name, args=json.dumps(dict(args)).encode())
-    with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # see Inspector for the reason
-        for attempt in _retry_policy(timeout_s):
-            with attempt:
-                return thread.submit(_ask_leader, addresses, token, tls_token, request, timeout_s).result()
-    raise AssertionError("unreachable: the last attempt raises")
-
-
-def _retry_policy(timeout_s: float) -> Retrying:
-    """Return a policy that retries on Unreachable every 50 to 100 ms, for up to `timeout_s`."""
-    return Retrying(
+    retrying = Retrying(
         retry=retry_if_exception_type(Unreachable),
         wait=wait_fixed(0.05) + wait_random(0, 0.05),
         stop=stop_after_delay(timeout_s),
         reraise=True,
     )
+    with ThreadPoolExecutor(1, thread_name_prefix="orch-command") as thread:  # see Inspector for the reason
+        return retrying(lambda: thread.submit(_ask_leader, addresses, token, tls_token, request, timeout_s).result())
 
 
 def _ask_leader(
     addresses: Sequence[str], token: str, tls_token: str, request: pb.CommandRequest, timeout_s: float
-) -> CommandDone:
+) -> int:
     """Try each coordinator once, following redirects, until the leader executes or refuses the request."""
     todo, asked, refusals = list(addresses), set[str](), 0
     with ExitStack() as stack:
@@ -211,7 +178,7 @@ def _ask_leader(
             if reply.error:
                 raise ConfigurationError(reply.error)
             if not reply.redirect:
-                return CommandDone(reply.revision)
+                return int(reply.revision)
             if reply.leader:
                 todo.insert(0, reply.leader)
     raise _no_answer_error(addresses, refusals, leads=True)

@@ -8,9 +8,9 @@ worker has one watcher thread, which costs nothing while it waits.
 
 import asyncio
 import logging
-import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 
 from orch_runtime.agent.spawn.process import Child
 from orch_runtime.local.lifeline import Lifeline, killed_by
@@ -49,18 +49,10 @@ class DeathWatch:
         self._thread.join(JOIN_S)
 
     def _run(self) -> None:
-        with self._lifeline:
-            try:
-                stat = os.open(f"/proc/{self._child.pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
-            except OSError:
-                return  # reaped already
-            try:
-                if self._await() and (number := killed_by(os.pread(stat, STAT_SIZE, 0))) is not None:
+        with self._lifeline, suppress(OSError, RuntimeError):  # the child has been reaped, or the loop has ended
+            with open(f"/proc/{self._child.pid}/stat", "rb", buffering=0) as stat:
+                if self._await() and (number := killed_by(stat.read(STAT_SIZE))) is not None:
                     self._loop.call_soon_threadsafe(self._notify, number)
-            except (OSError, RuntimeError):
-                pass  # reaped meanwhile, or the loop has ended
-            finally:
-                os.close(stat)
 
     def _await(self) -> bool:
         """Wait until the worker has taken and released its lifeline. Return False if the watch is closed first."""

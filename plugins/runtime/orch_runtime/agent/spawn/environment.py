@@ -34,7 +34,8 @@ COLD_START = "ORCH_COLD_START"  # if set, no worker is forked; for measuring, an
 
 
 def worker_program(spec: JobSpec) -> Sequence[str]:
-    script = ["-m", spec.script] if spec.module else [_as_path(spec.script)]
+    path = f"./{spec.script}" if spec.script.startswith("-") else spec.script
+    script = ["-m", spec.script] if spec.module else [path]
     return [sys.executable, "-P", "-m", "orch_runtime.worker.main", *script, *spec.args]
 
 
@@ -50,10 +51,6 @@ def fork_server_program(spec: JobSpec, agent: int, control: int) -> Sequence[str
 def fork_server_environment(shared: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
     """Return a worker environment for the fork server, with a placeholder ID that any worker's ID can overwrite."""
     return worker_environment(shared, spec, FORK_SERVER)
-
-
-def _as_path(script: str) -> str:
-    return f"./{script}" if script.startswith("-") else script
 
 
 def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dict[str, str]:

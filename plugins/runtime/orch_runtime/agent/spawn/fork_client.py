@@ -18,7 +18,7 @@ import select
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
@@ -110,12 +110,14 @@ class ForkClient:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setblocking(False)
         try:
-            with (
-                theirs,
-                _request_file(program, self._spawner.marked(environment)) as request,
-                _working_directory() as folder,
-            ):
-                socket.send_fds(self._control, [b"order"], [request, output, folder, theirs.fileno()])
+            # The request is in a file, because an environment can exceed the size limit of a socket message.
+            with theirs, open(memory_file("order"), "wb") as request, contextlib.ExitStack() as stack:
+                order = {"program": list(program), "environment": self._spawner.marked(environment)}
+                request.write(json.dumps(order).encode())
+                request.flush()
+                folder = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)  # works even if it has been deleted
+                stack.callback(os.close, folder)
+                socket.send_fds(self._control, [b"order"], [request.fileno(), output, folder, theirs.fileno()])
         except OSError as error:
             ours.close()
             self._warn(f"the fork server cannot be asked: {error.strerror}")
@@ -249,7 +251,7 @@ class PendingFork:
 
     def cancel(self) -> None:
         """Abort the request without calling `on_forked`."""
-        self._on_forked = _ignore
+        self._on_forked = lambda _: None
         self._fail("")
 
     def _check_progress(self) -> None:
@@ -333,32 +335,3 @@ def _close_read(channel: socket.socket) -> None:
         channel.shutdown(socket.SHUT_RD)  # no more can come
         while channel.recv(MESSAGE_SIZE):
             pass
-
-
-def _ignore(_: Child | None) -> None:
-    """Do nothing. This replaces `on_forked` when a fork request is cancelled."""
-
-
-@contextlib.contextmanager
-def _request_file(program: Sequence[str], environment: Mapping[str, str]) -> Iterator[int]:
-    """Yield the descriptor of an in-memory file that holds a worker's command line and environment.
-
-    A file is needed because an environment can exceed the size limit of a socket message.
-    """
-    fd = memory_file("order")
-    try:
-        with open(fd, "wb", closefd=False) as file:
-            file.write(json.dumps({"program": list(program), "environment": dict(environment)}).encode())
-        yield fd
-    finally:
-        os.close(fd)
-
-
-@contextlib.contextmanager
-def _working_directory() -> Iterator[int]:
-    """Yield a descriptor for the working directory, which works even if the directory has been deleted."""
-    fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)

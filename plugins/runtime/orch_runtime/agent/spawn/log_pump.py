@@ -221,7 +221,7 @@ class LogPump:
         busy = set()
         for key, _ in self._selector.select(TICK_S):
             if key.fd == self._wake_read:
-                _empty(self._wake_read)
+                os.read(self._wake_read, READ_SIZE)
                 continue
             source = sources[key.fd]
             try:
@@ -270,11 +270,3 @@ class LogPump:
                 self._warned = True
                 why = "the disk is full" if error.errno == errno.ENOSPC else (error.strerror or str(error))
                 self._warn(f"the log of {source.worker} cannot be written ({why}); training continues without it")
-
-
-def _empty(pipe: int) -> None:
-    try:
-        while os.read(pipe, 4096):
-            pass
-    except BlockingIOError:
-        pass

@@ -50,7 +50,7 @@ class Child:
 
         def reap() -> None:
             if kills_group:
-                self._end_group()
+                self.signal_group(signal.SIGKILL)  # this is safe only until the child is reaped
             self.exit_code = self._wait()
             done(self)
 
@@ -77,21 +77,13 @@ class Child:
 
     def kill(self) -> None:
         """Send SIGKILL to the child and its whole process group."""
-        if self.alive:
-            self._end_group()
-            self.signal(signal.SIGKILL)
+        self.signal_group(signal.SIGKILL)
+        self.signal(signal.SIGKILL)
 
     @property
     def stopped(self) -> bool:
         """Whether the process is stopped by a signal or frozen by its cgroup, which it cannot report itself."""
         return proc.state(self.pid) in ("T", "t") or cgroups.is_frozen(self.pid)
-
-    def _end_group(self) -> None:
-        """Send SIGKILL to the child's process group. This is safe only until the child is reaped."""
-        try:
-            os.killpg(self.pid, signal.SIGKILL)
-        except OSError:
-            pass
 
 
 def _call_at_end(pid: int, ended: Callable[[], None]) -> None:

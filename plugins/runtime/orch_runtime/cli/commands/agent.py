@@ -1,5 +1,150 @@
-"""The `orch agent` subcommand."""
+"""The `orch agent` and `orch worker` subcommands, which run this host's workers of a multi-host job.
 
-from orch_runtime.cluster.commands import join
+The agent fetches the job's description from the coordinators. It then uses the same classes and exit codes as `orch
+run` does on a single host. The leader assigns slots to its workers, unless `--places` names them.
 
-command = join.agent
+`orch worker` is for schedulers that start one task per slot. It is an agent that offers one worker, not the training
+process itself. It can therefore distinguish a dead worker from an unresponsive one, restart the worker, and store its
+output and failures as any agent does. Any number of these commands can run on one host and in one directory.
+"""
+
+import os
+import re
+import socket
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.contracts.address import listed, split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import SlotId
+from orch_core.contracts.status import Offer
+from orch_core.network.hosts import own_address, read_list
+from orch_runtime.cli.options.network_options import option, token, token_options
+from orch_runtime.cli.options.run_checks import at_least, default_workers, seconds
+
+LOOPBACK = "127.0.0.1"
+
+
+def _run_agent(workers: int | None, places: str | None, name: str | None, **given: Any) -> int:
+    offer = _offer(workers, places)
+    return _join(name or socket.gethostname(), offer, given, fills_host=workers is None and places is None)
+
+
+def _run_worker(place: str | None, **given: Any) -> int:
+    named = () if place is None else (_parse_slot("--place", place),)
+    return _join(f"{socket.gethostname()}-{named[0] if named else os.getpid()}", Offer(1, named), given)
+
+
+def _join(name: str, offer: Offer, given: dict[str, Any], *, fills_host: bool = False) -> int:
+    """Validate the `given` values of `_shared_options`, join the job, and return the exit code."""
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+    from orch_runtime.cluster.join.join_job import Joining, run
+
+    whereabouts = os.path.abspath(given["join"]) if os.path.isfile(given["join"]) else ""
+    addresses = read_list(whereabouts) if whereabouts else _addresses(given["join"])
+    secret = token(given["token_file"], make=False)
+    grace_s = None if given["grace"] is None else seconds("--grace", given["grace"])
+    host, script, summary = given["host"] or _own_address(addresses), given["script"], given["summary"]
+    wanted = Joining(addresses, secret, given["insecure"], name, offer, host, script, summary, grace_s, whereabouts)
+    return run(wanted, fills_host=fills_host)
+
+
+def _offer(workers: int | None, places: str | None) -> Offer:
+    if places is None:
+        return Offer(default_workers() if workers is None else at_least("--workers", workers, 1))
+    if workers is not None:
+        raise ConfigurationError("--workers and --places exclude each other: give one of them")
+    names = [_parse_slot("--places", name.strip()) for name in places.split(",") if name.strip()]
+    if not names:
+        raise ConfigurationError("--places is empty: name workers, such as w0,w1, or use --workers N")
+    return Offer(len(set(names)), tuple(dict.fromkeys(names)))
+
+
+def _addresses(join: str) -> tuple[str, ...]:
+    """Parse the value of `--join` as a comma-separated list of addresses. Raises ConfigurationError."""
+    try:
+        return listed(join)
+    except ConfigurationError as error:
+        raise ConfigurationError(f"{error}, and there is no file of that name with addresses") from error
+
+
+def _own_address(coordinators: Sequence[str]) -> str:
+    """Return this host's address on the route to the first coordinator, or loopback if there is no such route.
+
+    Raises ConfigurationError if the coordinator's address is invalid.
+    """
+    try:
+        return own_address(*split(coordinators[0])) if coordinators else LOOPBACK
+    except OSError:  # there is no route at the moment, or only through a proxy
+        return LOOPBACK
+
+
+def _parse_slot(option_name: str, text: str) -> SlotId:
+    """Validate a slot name such as `w2` that was given for an option. Raises ConfigurationError."""
+    if re.fullmatch(r"w(0|[1-9]\d{0,5})", text) is None:
+        raise ConfigurationError(f"{option_name} {text} is wrong: workers are called w0, w1 and so on")
+    return SlotId(text)
+
+
+def _shared_options() -> list[click.Parameter]:
+    return [
+        option(
+            "--join",
+            required=True,
+            metavar="HOST:PORT,...",
+            help="Address of one or more of the job's coordinators, or a file with them. The file is read again when "
+            "none of them answers.",
+        ),
+        option(
+            "--host",
+            metavar="ADDRESS",
+            help="Address at which other hosts reach this one. Default: the one that it has on the way to the first "
+            "coordinator.",
+        ),
+        *token_options(),
+        option(
+            "--summary",
+            metavar="FILE",
+            type=click.Path(path_type=Path),
+            help="Write a summary of the job to FILE, as JSON.",
+        ),
+        option(
+            "--grace",
+            metavar="SECONDS",
+            type=float,
+            help="Time from SIGTERM until this host is killed. Default: that of the job.",
+        ),
+        click.Argument(["script"], required=False),
+    ]
+
+
+command = click.Command(
+    "agent",
+    callback=_run_agent,
+    params=[
+        option(
+            "--workers",
+            metavar="N",
+            type=int,
+            help="Number of workers on this host. Default: as many as the GPUs can hold; without GPUs, as the "
+            "cores can, up to 4.",
+        ),
+        option("--places", metavar="w0,w1,...", help="Run the workers with these names, and no others."),
+        option("--name", metavar="NAME", help="This host's name in logs and events. Default: its hostname."),
+        *_shared_options(),
+    ],
+    help="Run workers of a multi-host job on this host. SCRIPT: path of the script on this host, if the coordinators "
+    "were started with another one.",
+    context_settings={"help_option_names": ["-h", "--help"]},
+)
+worker = click.Command(
+    "worker",
+    callback=_run_worker,
+    params=[option("--place", metavar="w0", help="Run the worker with this name, and no other."), *_shared_options()],
+    help="Run a single worker of a multi-host job. SCRIPT: path of the script on this host, if the coordinators were "
+    "started with another one.",
+    context_settings={"help_option_names": ["-h", "--help"]},
+)

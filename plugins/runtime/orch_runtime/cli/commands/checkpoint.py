@@ -18,7 +18,7 @@ from orch_runtime.checkpoints import exports, manifests, tensor_pool, tensors
 from orch_runtime.checkpoints.tensors import Stored
 from orch_runtime.cli.job_client import running, send_command
 from orch_runtime.cli.options.shared import job_option, json_option, location_of, location_option
-from orch_runtime.cli.output.read_progress import ReadProgress, sized
+from orch_runtime.cli.output.read_progress import read_progress, sized
 from orch_runtime.cli.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
 from orch_runtime.cli.resume.find_checkpoints import locations, store_in, store_of
 
@@ -97,7 +97,7 @@ def verify(name: str | None, job: str | None, location: str | None) -> int:
     chosen = choose(store, name)
     try:
         manifest = manifests.read(store, chosen)
-        with ReadProgress(chosen, manifests.total_bytes(manifest)) as progress:
+        with read_progress(chosen, manifests.total_bytes(manifest)) as progress:
             tensors.check(store, manifest, progress)
     except MalformedMessage as error:
         click.echo(f"{chosen}: {error}")
@@ -124,7 +124,7 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     store = _store(job, location)
     chosen = choose(store, name)
     manifest = manifests.read(store, chosen)
-    with ReadProgress(f"{chosen} to {path}", manifests.total_bytes(manifest)) as progress:
+    with read_progress(f"{chosen} to {path}", manifests.total_bytes(manifest)) as progress:
         try:
             missing = write(store, manifest, path, progress)
         except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
@@ -169,7 +169,7 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
     chosen = choose(store, name)
     manifest = manifests.read(store, chosen)
     target = store_of(Path(), JobSpec(manifest["job"], checkpoint=location_of(destination)))
-    with ReadProgress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
+    with read_progress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
         try:
             exports.copy(store, chosen, target, progress)
         except OSError as error:

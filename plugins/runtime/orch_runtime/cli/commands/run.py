@@ -63,7 +63,6 @@ def _check_location(options: RunOptions) -> list[str]:
 
     Returns a warning if the store is unreachable. Raises ConfigurationError if it rejects the write.
     """
-    words = []
     location = options.asked.checkpoint
     if options.asked.shares_place:
         store = plugins.installed().make_checkpoint_store(location)
@@ -71,13 +70,13 @@ def _check_location(options: RunOptions) -> list[str]:
             store.put(TRIAL, b"")
             store.delete(TRIAL)
         except Unreachable as error:
-            words.append(f"training begins without checkpoints: {error}")
+            return [f"training begins without checkpoints: {error}"]
         except OSError as error:
             raise ConfigurationError(
                 f"checkpoints cannot be written to {location}: {error.strerror or error}; choose another folder or "
                 f"bucket with --checkpoint"
             ) from error
-    return words
+    return []
 
 
 def _claim(options: RunOptions) -> "JobFolder":

@@ -50,9 +50,9 @@ def command(as_json: bool, watch: bool, everything: bool, host: str | None, job:
     runs = job is not None or folder.is_living(path)
     continued = [str(run) for run in job_history.continued(path)]
     before = [one.json() for one in job_history.before(path)]
-    with client.Watcher() as watcher:
+    with client.Inspector() as inspector:
         while True:
-            status = read(path, watcher.inspect if watch else None)
+            status = read(path, inspector.inspect_at if watch else None)
             runs = runs or status["status"] not in FINAL  # on other hosts
             if continued:
                 status = {"story": before, **status, "continues": continued}

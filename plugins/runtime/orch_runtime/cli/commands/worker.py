@@ -1,5 +1,5 @@
 """The `orch worker` subcommand."""
 
-from orch_runtime.cluster.commands import join
+from orch_runtime.cli.commands import agent
 
-command = join.worker
+command = agent.worker

@@ -258,9 +258,12 @@ def _step_timeout(option: str, value: str) -> float:
 
 
 def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:
+    """Return a click callback for `check`, which gets the flag or the variable with which the user set the value."""
+
     def callback(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
         is_nothing = value in (None, "") and is_default(ctx, param.name)
-        return value if is_nothing else check(as_given(ctx, param), value)
+        is_variable = ctx.get_parameter_source(param.name or "") is click.core.ParameterSource.ENVIRONMENT
+        return value if is_nothing else check(str(param.envvar) if is_variable else param.opts[0], value)
 
     return callback
 
@@ -268,10 +271,3 @@ def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any],
 def is_default(ctx: click.Context, name: str | None) -> bool:
     """Return whether an option has its default value because the user did not set it."""
     return name is not None and ctx.get_parameter_source(name) is click.core.ParameterSource.DEFAULT
-
-
-def as_given(ctx: click.Context, param: click.Parameter) -> str:
-    """Return the name under which the user set a parameter: its flag or its environment variable."""
-    assert param.name is not None
-    is_variable = ctx.get_parameter_source(param.name) is click.core.ParameterSource.ENVIRONMENT
-    return str(param.envvar) if is_variable else param.opts[0]

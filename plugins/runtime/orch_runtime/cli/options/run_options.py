@@ -23,7 +23,13 @@ from orch_runtime.cli.options import run_checks as checks
 from orch_runtime.cli.options.launcher_options import On
 from orch_runtime.cli.options.launcher_options import read as read_on
 from orch_runtime.cli.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
-from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, location_of
+from orch_runtime.cli.options.shared import (
+    DASHBOARD_HOST,
+    DASHBOARD_PLUGIN,
+    DASHBOARD_PORT,
+    DashboardOptions,
+    location_of,
+)
 
 if TYPE_CHECKING:
     from orch_runtime.cli.resume.find_checkpoints import Resumed
@@ -50,7 +56,7 @@ DASHBOARD_TELEMETRY = "otlp"  # the telemetry plugin that the dashboard needs
 
 
 @dataclass(frozen=True, slots=True)
-class RunOptions:
+class RunOptions(DashboardOptions):
     """A validated `orch run` command line, with defaults filled in."""
 
     asked: JobSpec  # the job's spec, except for its name
@@ -58,9 +64,6 @@ class RunOptions:
     coordinators: int = COORDINATORS
     job: str | None = None  # None generates a name
     summary: Path | None = None  # absolute
-    dashboard_port: int | None = None  # None: no dashboard
-    dashboard_host: str = DASHBOARD_HOST
-    dashboard_url: str = ""  # the dashboard's URL behind a reverse proxy
     resumed: "Resumed | None" = None  # the job to resume, if any
     auto_resume: bool = False  # start a new job if there is nothing to resume
     on: On | None = None  # where the workers run; None means on this host

@@ -1,5 +1,7 @@
 """Options and defaults that several subcommands share."""
 
+from dataclasses import dataclass
+
 import click
 
 DASHBOARD_PLUGIN = "panel"
@@ -20,6 +22,15 @@ location_option = click.option(
     default=None,
     help="Where the checkpoints are, if the job's folder is gone: the value of `orch run --checkpoint`.",
 )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DashboardOptions:
+    """The values of `--dashboard-port`, `--dashboard-host` and `--dashboard-url`."""
+
+    dashboard_port: int | None = None  # None: no dashboard
+    dashboard_host: str = DASHBOARD_HOST
+    dashboard_url: str = ""  # the dashboard's URL behind a reverse proxy
 
 
 def location_of(given: str) -> str:

@@ -7,9 +7,10 @@ consecutive events of the same kind are merged into one entry.
 import json
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
@@ -103,10 +104,7 @@ def _begun_at(path: Path, resume: Sequence[str]) -> int | None:
     """
     if (step := manifests.step_of(resume[-1]) if resume else 0) is not None:
         return step
-    with suppress(OSError, ValueError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
-        views = (json.loads(line) for line in lines if (kind := _KIND.search(line)) and kind[1] == "view")
-        return next((view.get("step") for view in views), None)
-    return None
+    return next((view.get("step") for view in _logged(path, {"view"})), None)
 
 
 def _beginning(step: int | None, earlier: End | None) -> str:
@@ -127,31 +125,27 @@ def _last(ended: End) -> HistoryEntry:
 def _events(path: Path) -> Iterator[HistoryEntry]:
     """Yield the noteworthy events from the event log of the run in the folder `path`."""
     hung = None
+    for event in _logged(path, SHOWN_KINDS):
+        with suppress(ValueError, LookupError, TypeError):
+            if event["kind"] == "stuck":
+                hung = event["worker"]
+            elif event["kind"] == "died" and event["worker"] == hung:
+                continue  # it was killed because it hung
+            yield HistoryEntry(float(event["at"]), event["kind"], _short(str(event["text"])))
+
+
+def _logged(path: Path, kinds: Collection[str]) -> Iterator[dict[str, Any]]:
     with suppress(OSError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
-            if (kind := _KIND.search(line)) is None or kind[1] not in SHOWN_KINDS:
-                continue
-            with suppress(ValueError, LookupError, TypeError):  # the last line may be truncated
-                event = json.loads(line)
-                if kind[1] == "stuck":
-                    hung = event["worker"]
-                elif kind[1] == "died" and event["worker"] == hung:
-                    continue  # it was killed because it hung
-                yield HistoryEntry(float(event["at"]), kind[1], _short(str(event["text"])))
+            if (kind := _KIND.search(line)) and kind[1] in kinds:
+                with suppress(ValueError):  # the last line may be truncated
+                    yield json.loads(line)
 
 
 def _merged(entries: Iterable[HistoryEntry]) -> Iterator[HistoryEntry]:
     """Merge consecutive history entries of the same kind into one entry with a count."""
-    open_one = None
-    for one in entries:
-        if open_one is not None and _merge_key(open_one) == _merge_key(one):
-            open_one = replace(open_one, more=open_one.more + 1, until=one.at)
-            continue
-        if open_one is not None:
-            yield open_one
-        open_one = one
-    if open_one is not None:
-        yield open_one
+    for _, (first, *others) in groupby(entries, _merge_key):
+        yield replace(first, more=len(others), until=others[-1].at) if others else first
 
 
 def _merge_key(one: HistoryEntry) -> tuple[str, bool]:

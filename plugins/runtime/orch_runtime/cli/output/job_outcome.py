@@ -112,7 +112,8 @@ def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
 def describe(path: Path) -> list[str]:
     """Return lines that describe an ended job's outcome and how to resume it, for `orch logs` and `orch dashboard`."""
     end = read(path)
-    return [f"job {folder.job_of(path)}: {end.how}" + _after(end.step), *because(end), *end.words()]
+    step = "" if end.step is None else f", step {end.step}"
+    return [f"job {folder.job_of(path)}: {end.how}{step}", *because(end), *end.words()]
 
 
 def because(end: End) -> list[str]:
@@ -149,10 +150,6 @@ def last_events(path: Path, count: int, kind: str = "") -> list[dict[str, Any]]:
         with suppress(ValueError):  # the last line may be truncated
             found.append(json.loads(line))
     return found
-
-
-def _after(step: int | None) -> str:
-    return "" if step is None else f", step {step}"
 
 
 def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> tuple[str, str]:

@@ -3,46 +3,35 @@
 import os
 import sys
 import time
-from types import TracebackType
-from typing import Self
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 QUIET_S = 1.0
 REFRESH_S = 0.25
 CLEAR = "\r\x1b[2K"
 
 
-class ReadProgress:
-    """A context manager that shows a progress line. Call it with the number of bytes read since the previous call."""
+@contextmanager
+def read_progress(what: str, whole: int) -> Iterator[Callable[[int], None]]:
+    """Show a progress line during a `with` block. Yields a function that takes the bytes read since its last call."""
+    is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+    began, done, is_shown = time.monotonic(), 0, False
+    due_at = began + QUIET_S
 
-    def __init__(self, what: str, whole: int) -> None:
-        self._what, self._whole = what, whole
-        self._done = 0
-        self._began = time.monotonic()
-        self._shown_at = self._began + QUIET_S - REFRESH_S
-        self._is_shown = False
-        self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if self._is_shown:
-            self._write(CLEAR)
-
-    def __call__(self, size: int) -> None:
-        self._done += size
-        now = time.monotonic()
-        if self._is_terminal and now - self._shown_at >= REFRESH_S:
-            self._shown_at, self._is_shown = now, True
-            speed = self._done / (now - self._began)
+    def count(size: int) -> None:
+        nonlocal done, due_at, is_shown
+        done += size
+        if is_terminal and (now := time.monotonic()) >= due_at:
+            due_at, is_shown = now + REFRESH_S, True
             # Bytes are counted when read, before they are written and flushed, so 100 % may be shown for a while.
-            share = self._done / max(1, self._whole)
-            self._write(f"{CLEAR}\x1b[2m{self._what}: {share:.0%} of {sized(self._whole)}, {sized(speed)}/s\x1b[0m")
+            text = f"{what}: {done / max(1, whole):.0%} of {sized(whole)}, {sized(done / (now - began))}/s"
+            print(f"{CLEAR}\x1b[2m{text}\x1b[0m", end="", file=sys.stderr, flush=True)
 
-    def _write(self, text: str) -> None:
-        print(text, end="", file=sys.stderr, flush=True)
+    try:
+        yield count
+    finally:
+        if is_shown:
+            print(CLEAR, end="", file=sys.stderr, flush=True)
 
 
 def sized(size: float) -> str:

@@ -81,18 +81,13 @@ def _is_of(stored: StoredRuns, script: str, args: tuple[str, ...]) -> bool:
 
 
 def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
-    if location is not None and location.rstrip("/") not in _names(resumed):
+    there = resumed.checkpoint.rstrip("/")  # ``--checkpoint`` may give it without or with the job's name
+    if location is not None and location.rstrip("/") not in (there, f"{there}/{resumed.job}"):
         raise ConfigurationError(
             f"job {resumed.job} has reached step {resumed.step}, but its checkpoints are not in {location}: continue it"
             f" without --checkpoint, or choose another --job"
         )
     return resumed
-
-
-def _names(resumed: Resumed) -> tuple[str, str]:
-    """Return the two ``--checkpoint`` values that denote a resumed job's location: without and with the job's name."""
-    there = resumed.checkpoint.rstrip("/")
-    return there, f"{there}/{resumed.job}"
 
 
 def _has_saved(path: Path) -> bool:

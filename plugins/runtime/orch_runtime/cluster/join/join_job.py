@@ -121,24 +121,21 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
                 return run_agent(claimed, job, summary, part=part, make_agent=make_agent, run=runner.run)
 
 
+def describe_host(spec: JobSpec, cluster_state: ClusterState, secret: str, *, insecure: bool) -> JobFile:
+    """Return the job.json of this command's agent, without coordinators. Repeating the command joins again."""
+    again = resume_command.as_typed()
+    return JobFile(spec.name, os.getpid(), (), secret, spec, cluster_state.started_at, insecure, again, os.getcwd())
+
+
 def _description(wanted: Joining, cluster_state: ClusterState) -> JobFile:
     """Return the content of this agent's job.json."""
     spec = (
         cluster_state.job if wanted.script is None else replace(cluster_state.job, script=wanted.script, module=False)
     )
     spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
-    job = JobFile(
-        spec.name,
-        os.getpid(),
-        folder.coordinators_at(wanted.addresses),
-        wanted.secret,
-        spec,
-        cluster_state.started_at,
-        wanted.insecure,
-        resume_command.as_typed(),
-        os.getcwd(),
-        whereabouts="" if cluster_state.coordinators else wanted.whereabouts,
-    )
+    whereabouts = "" if cluster_state.coordinators else wanted.whereabouts
+    job = describe_host(spec, cluster_state, wanted.secret, insecure=wanted.insecure)
+    job = replace(job, coordinators=folder.coordinators_at(wanted.addresses), whereabouts=whereabouts)
     return saved_states.moved(job, cluster_state.coordinators, cluster_state.revision)
 
 
@@ -146,7 +143,7 @@ async def _job(wanted: Joining) -> JobSpec:
     async with LeaderStream(
         wanted.addresses, wanted.secret, wanted.name, wanted.tls_token, wanted.whereabouts
     ) as stream:
-        return (await _first(_cluster_states(stream), wanted)).job
+        return (await _first(cluster_states(stream), wanted)).job
 
 
 async def _register(
@@ -159,7 +156,7 @@ async def _register(
     """
     look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
-        states = _cluster_states(stream)
+        states = cluster_states(stream)
         first = await _first(states, wanted, revive)
         if wanted.offer.places:
             await _claim(stream, states, agent, wanted)
@@ -219,7 +216,7 @@ async def _send_offers(stream: LeaderStream, agent: AgentId, wanted: Joining) ->
         await asyncio.sleep(HEARTBEAT_S)
 
 
-async def _cluster_states(stream: LeaderStream) -> AsyncIterator[ClusterState]:
+async def cluster_states(stream: LeaderStream) -> AsyncIterator[ClusterState]:
     async for update in stream.updates():
         if update.cluster_state is not None:
             yield codec.decode(ClusterState, update.cluster_state)

@@ -17,7 +17,6 @@ from itertools import count
 
 import click
 
-from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.errors import ConfigurationError
@@ -32,9 +31,9 @@ from orch_runtime.cli.job_dashboard import show_dashboard
 from orch_runtime.cli.options.network_options import check_addresses
 from orch_runtime.cli.options.run_checks import visible_processes
 from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.output import resume_command
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import send_to_dashboard
+from orch_runtime.cluster.join.join_job import LOOK_S, cluster_states, describe_host
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.launcher_factory import RECEIVER
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
@@ -43,7 +42,6 @@ from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
 FOUNDER = CoordinatorId("c0")
 REJOIN_S = 5.0  # how long the endpoint's host looks for a job that has continued without it
-LOOK_S = 1.0  # while no leader answers, how often to check whether it disagrees about --insecure
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,30 +134,16 @@ class PeerHost:
         spec = replace(
             self.spec, cluster=theirs.cluster, consensus=theirs.consensus, step_timeout_s=theirs.step_timeout_s
         )
-        job = JobFile(
-            spec.name,
-            os.getpid(),
-            (),
-            self.secret,
-            spec,
-            state.started_at,
-            self.insecure,
-            resume_command.as_typed(),
-            os.getcwd(),
-            founder=FOUNDER if founds else "",
-        )
-        return saved_states.moved(job, state.coordinators, state.revision)
+        job = describe_host(spec, state, self.secret, insecure=self.insecure)
+        return saved_states.moved(replace(job, founder=FOUNDER if founds else ""), state.coordinators, state.revision)
 
 
 async def _first_open_state(addresses: Sequence[str], secret: str, tls_token: str) -> ClusterState:
     """Wait for a job that is not ending. In a script with several commands, the previous job may still answer."""
     while True:
         async with LeaderStream(addresses, secret, socket.gethostname(), tls_token) as stream:
-            async for update in stream.updates():
-                if update.cluster_state is not None:
-                    if not (state := codec.decode(ClusterState, update.cluster_state)).is_ending:
-                        return state
-                    break
+            if (state := await anext(cluster_states(stream), None)) is not None and not state.is_ending:
+                return state
         await asyncio.sleep(LOOK_S)
 
 

@@ -89,7 +89,7 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
         python=sys.executable,
         code="not packed yet" if on.sends_folder else "",
     )
-    launcher = _launcher(cluster, on, path, "HOST", spec.procs_per_worker)
+    launcher = _launcher(replace(spec, cluster=cluster), on, path, "HOST")
     try:
         cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
         grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
@@ -108,7 +108,7 @@ def _can_move(consensus: str, path: Path) -> bool:
 def _preview(options: RunOptions, on: On, path: Path) -> str:
     spec, host = _plan(options, on, path)
     assert spec.cluster is not None
-    return _launcher(spec.cluster, on, path, host, spec.procs_per_worker).preview(_agents(spec), spec.cluster.per_host)
+    return _launcher(spec, on, path, host).preview(_agents(spec), spec.cluster.per_host)
 
 
 def _agents(spec: JobSpec) -> int:
@@ -137,18 +137,10 @@ def _describe_new_job(claimed: JobFolder, options: RunOptions, on: On, spec: Job
     return claimed.describe(spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
 
 
-def _launcher(cluster: ClusterSpec, on: On, path: Path, host: str, processes: int) -> Launcher:
+def _launcher(spec: JobSpec, on: On, path: Path, host: str) -> Launcher:
     """Create a launcher that only answers questions, because the job has no ports yet. Raises ConfigurationError."""
     variables = launcher_factory.inherited_variables()
-    return launcher_factory.make(
-        cluster,
-        JobName(path.name),
-        path,
-        variables,
-        lambda: [f"{host}:PORT"],
-        insecure=on.insecure,
-        procs_per_worker=processes,
-    )
+    return launcher_factory.make(spec, path, variables, lambda: [f"{host}:PORT"], insecure=on.insecure)
 
 
 def _own_host(launcher: Launcher) -> str:

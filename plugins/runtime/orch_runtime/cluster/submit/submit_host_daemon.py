@@ -11,7 +11,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 
@@ -26,6 +26,7 @@ from orch_runtime.agent.folder import JobFolder
 from orch_runtime.cli.agent_runner import log_to, supervise
 from orch_runtime.cli.job_dashboard import ENDPOINT, show_dashboard
 from orch_runtime.cli.options.run_options import RunOptions
+from orch_runtime.cli.options.shared import DashboardOptions
 from orch_runtime.cluster import launcher_factory, submit_host_state
 from orch_runtime.cluster.submit_host_state import MESSAGES, Submission
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
@@ -62,9 +63,8 @@ def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
         replica = Replica(first.id, SUBMITTER, socket.gethostname(), *ports)
         cluster_state = initial_cluster_state(job.spec, job.started_at)
         saved_states.save(claimed.path, replace(cluster_state, coordinators=(replica,), coordinators_total=1))
-    summary = str(options.summary or "")
-    own = Submission(ports, summary, options.dashboard_port, options.dashboard_host, options.dashboard_url)
-    submit_host_state.write(claimed.path, own)
+    page = {field.name: getattr(options, field.name) for field in fields(DashboardOptions)}
+    submit_host_state.write(claimed.path, Submission(ports, str(options.summary or ""), **page))
 
 
 def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, Term
-from orch_runtime.coordinator.voting_messages import PATIENCE_S, Obstacles, obstacle
+from orch_runtime.coordinator.election_monitor import PATIENCE_S, Obstacles, obstacle
 
 C0, C1, C2 = (CoordinatorId(f"c{number}") for number in range(3))
 VOTES = ConsensusStatus(C1, "follower", Term(3), C0, quorum=True)

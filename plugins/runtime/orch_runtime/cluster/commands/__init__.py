@@ -1,1 +1,0 @@
-"""The subcommands `orch attach`, `agent`, `worker` and `coordinator`."""
