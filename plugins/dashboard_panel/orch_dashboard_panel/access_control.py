@@ -20,7 +20,7 @@ is sent in the same ways. It is needed on loopback too, where a forwarder can ma
 import hashlib
 import hmac
 import ipaddress
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from http.cookies import CookieError, SimpleCookie
 from pathlib import Path
 from typing import Final
@@ -100,9 +100,8 @@ class Guard:
         host = headers.get("host", "")
         is_here = self._is_open and _name(host) in self._names
         is_write = scope["type"] == "websocket" or scope["method"] not in SAFE_METHODS
-        if is_write and not _same_origin(
-            headers.get("origin"), (host, urlsplit(self._url).netloc, *_forwarded(headers))
-        ):
+        forwarded = map(str.strip, headers.get("x-forwarded-host", "").split(","))
+        if is_write and not _same_origin(headers.get("origin"), (host, urlsplit(self._url).netloc, *forwarded)):
             return _refused(403, "requests of other sites are refused")
         if given := self._given_in_address(scope, headers):
             return given
@@ -184,11 +183,6 @@ def _as_otlp_error(scope: Scope, answer: Response) -> Response:
     if not scope["path"].startswith(OTLP_PREFIX) or answer.status_code < 400:
         return answer
     return refusal(answer.status_code, orjson.loads(answer.body)["detail"], kind_of(Headers(scope=scope)))
-
-
-def _forwarded(headers: Headers) -> Sequence[str]:
-    """Return the host names, with ports, in the X-Forwarded-Host header."""
-    return [host.strip() for host in headers.get("x-forwarded-host", "").split(",")]
 
 
 def _same_origin(origin: str | None, hosts: Collection[str]) -> bool:

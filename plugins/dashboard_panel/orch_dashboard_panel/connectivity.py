@@ -137,7 +137,7 @@ class _Links:
     def look_at_workers(self) -> None:
         for worker, row in self.workers.items():
             if worker in self._members:
-                self._member(worker, row)
+                self.cut |= {(worker, to): "it reports that it cannot connect" for to in row.get("unreachable") or ()}
             else:
                 self._waiting(worker, row)
         for one, other in self._pairs():
@@ -155,9 +155,6 @@ class _Links:
                 self.unknown.add(down)
             elif views[worker] < self.view.get("number", 0):
                 self.cut[down] = f"it still uses the old view {views[worker]:.0f}"
-
-    def _member(self, worker: str, row: Mapping[str, Any]) -> None:
-        self.cut |= {(worker, peer): "it reports that it cannot connect" for peer in row.get("unreachable") or ()}
 
     def _waiting(self, worker: str, row: Mapping[str, Any]) -> None:
         """Record the links of a worker that is not a member.

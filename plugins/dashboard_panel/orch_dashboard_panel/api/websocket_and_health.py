@@ -1,7 +1,6 @@
 """API routes for the WebSocket stream, the Prometheus endpoint /metrics and the health check /healthz."""
 
 import asyncio
-import contextlib
 from collections.abc import Sequence
 
 import orjson
@@ -40,7 +39,9 @@ def router(board: Board) -> APIRouter:
         try:
             async with asyncio.TaskGroup() as tasks:
                 sending = tasks.create_task(_send(socket, viewer))
-                await _listen(socket, board, viewer, [topic for topic in topics.split(",") if topic])
+                _subscribe(board, viewer, [topic for topic in topics.split(",") if topic])
+                async for text in socket.iter_text():  # until the viewer disconnects
+                    _handle_message(text, board, viewer)
                 sending.cancel()
         except* (WebSocketDisconnect, OSError, RuntimeError):
             pass  # a viewer may leave at any moment
@@ -53,14 +54,6 @@ def router(board: Board) -> APIRouter:
 async def _send(socket: WebSocket, viewer: Viewer) -> None:
     while True:
         await socket.send_text((await viewer.next()).decode())
-
-
-async def _listen(socket: WebSocket, board: Board, viewer: Viewer, topics: Sequence[str]) -> None:
-    """Subscribe the viewer to `topics`, then handle its subscribe messages until it disconnects."""
-    _subscribe(board, viewer, topics)
-    with contextlib.suppress(WebSocketDisconnect):
-        while True:
-            _handle_message(await socket.receive_text(), board, viewer)
 
 
 def _handle_message(text: str, board: Board, viewer: Viewer) -> None:

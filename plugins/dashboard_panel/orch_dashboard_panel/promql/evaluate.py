@@ -158,7 +158,21 @@ class _Evaluation:
             others = [self.scalar(argument) for argument in arguments[1:]]
             compute = functions.VALUES[name]
             return [row.renamed(compute(row.values, *others)) for row in self.vector(arguments[0])]
-        return _SPECIAL[name](self, arguments)
+        match name, arguments:
+            case "absent", [operand]:
+                return self.absent(operand, self.vector(operand))
+            case "absent_over_time", [Selector() as selector]:
+                return self.absent(selector, [Row(s.labels, w.grid, w.counts > 0) for s, w in self.windows(selector)])
+            case "timestamp", [operand]:
+                return self.timestamp(operand)
+            case "scalar", [operand]:
+                return self.to_scalar(self.vector(operand))
+            case "vector", [operand]:
+                return [Row((), self.scalar(operand), np.ones(len(self.times), bool))]
+            case "histogram_quantile", [q, buckets]:
+                return self.histogram_quantile(self.scalar(q), self.vector(buckets))
+        assert name == "time", "the parser has checked names and kinds"
+        return self.times
 
     def _range_call(self, name: str, arguments: Sequence[Expression]) -> list[Row]:
         selector = next(argument for argument in arguments if isinstance(argument, Selector))
@@ -178,11 +192,6 @@ class _Evaluation:
         labels = tuple(sorted((m.label, m.value) for m in matchers if m.operator == "=" and m.label != "__name__"))
         return [Row(labels, np.ones(len(self.times)), ~anything)]
 
-    def absent_over_time(self, expression: Expression) -> list[Row]:
-        assert isinstance(expression, Selector), "the parser has checked kinds"
-        found = [Row(s.labels, w.grid, w.counts > 0) for s, w in self.windows(expression)]
-        return self.absent(expression, found)
-
     def timestamp(self, expression: Expression) -> list[Row]:
         """Evaluate PromQL's `timestamp()`: the sample times for a selector, else the evaluation times."""
         if isinstance(expression, Selector):
@@ -196,9 +205,6 @@ class _Evaluation:
         present = np.array([row.present for row in rows])
         values = np.where(present, [row.values for row in rows], 0.0).sum(0)
         return np.where(present.sum(0) == 1, values, np.nan)
-
-    def to_vector(self, values: Floats) -> list[Row]:
-        return [Row((), values, np.ones(len(self.times), bool))]
 
     def histogram_quantile(self, q: Floats, rows: Sequence[Row]) -> list[Row]:
         found: dict[Labels, list[tuple[float, Row]]] = {}
@@ -246,17 +252,6 @@ class _Evaluation:
             largest = node.operator == "topk"
             return [row for members in groups.values() for row in _extremes(members, parameter, largest=largest)]
         return [_reduced(node.operator, labels, members, parameter) for labels, members in groups.items()]
-
-
-_SPECIAL: Final[dict[str, Callable[[_Evaluation, Sequence[Expression]], Result]]] = {
-    "absent": lambda e, a: e.absent(a[0], e.vector(a[0])),
-    "absent_over_time": lambda e, a: e.absent_over_time(a[0]),
-    "timestamp": lambda e, a: e.timestamp(a[0]),
-    "scalar": lambda e, a: e.to_scalar(e.vector(a[0])),
-    "vector": lambda e, a: e.to_vector(e.scalar(a[0])),
-    "time": lambda e, a: e.times,
-    "histogram_quantile": lambda e, a: e.histogram_quantile(e.scalar(a[0]), e.vector(a[1])),
-}
 
 
 def select(store: Store, matchers: Sequence[Matcher]) -> list[Series]:
