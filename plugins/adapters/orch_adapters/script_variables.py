@@ -4,6 +4,10 @@ The table is made by following references from *scopes*: the variables of the sc
 whatever an adapter adds, such as a trainer. It follows dictionaries, lists of objects, modules, objects of the
 script's own classes, and library objects that hold only plain data. Every other object is opaque: the table shows
 when a name is bound to another one, but not what happens inside it.
+
+The runtime's `object_snapshots.py` also follows references, but cannot serve here. It only undoes a replay in one
+process, so it knows objects by identity, visits the nearest first, and stops at a budget. A path of this table is sent
+to other workers and stored in checkpoints, so it must not depend on a budget, and it names only state that can be sent.
 """
 
 import argparse
