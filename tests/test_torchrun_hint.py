@@ -12,6 +12,7 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_runtime import torchrun_hint
 from orch_runtime.worker import script_errors
+from orch_runtime.worker.settings import WorkerSettings
 
 
 @pytest.fixture(autouse=True)
@@ -26,10 +27,9 @@ def job(**given):
 
 
 def message_for(line):
-    session = SimpleNamespace(loops=SimpleNamespace(where=(None, None, ())), setting=SimpleNamespace(spec=job()))
     with pytest.raises(Exception) as raised:
         line()
-    return script_errors.report(raised.value, session, "w0.1", 0.0).message
+    return script_errors.report(raised.value, script_errors.ScriptPosition(), WorkerSettings(job()), 0.0).message
 
 
 def throw(error):

@@ -494,8 +494,6 @@ def carried(run):
 
 
 def other_strategy(run):
-    session = run._session
-    session.setting = replace(session.setting, spec=replace(session.setting.spec, sync="paramserver"))
     train(run, *sharded(run))
 
 
@@ -509,7 +507,8 @@ def run_rank(case, rank, size, address):
     setting = read_settings({"ORCH_SHARDS": "2"})
     local_ranks.KILLED_WITHIN_S = 0.0  # there is no agent
     local_ranks.connect(rank, size, address)
-    attach(Session.alone(replace(setting, local_rank=rank, spec=replace(setting.spec, procs_per_worker=size))))
+    spec = replace(setting.spec, procs_per_worker=size, **({"sync": "paramserver"} if case is other_strategy else {}))
+    attach(Session.alone(replace(setting, local_rank=rank, spec=spec)))
     try:
         case(orch.init())
     except Exception as failure:

@@ -225,7 +225,6 @@ class CustomLoop(LoaderLoop):
                 self._loss.backward(retain_graph=True)
             trip.watch(None)
             passes.end()
-        passes.advance_loader()
         trip.watch(None)
         self._carried.leave()
         self._context.current_pass.end()
@@ -271,7 +270,6 @@ class CustomLoop(LoaderLoop):
                 training.send(pieces, [outcome], weight, self._shown)
             passes.end()
             is_own = False
-        passes.advance_loader()
         trip.watch(None)
         self._undo()
         self._end(trip)
@@ -282,7 +280,7 @@ class CustomLoop(LoaderLoop):
 
     @property
     def _shown(self) -> float:
-        return self._loss_factor / self._training.session.loss_scale
+        return self._loss_factor / self._training.session.prepared.loss_scale
 
     def _try(self, pieces: Sequence[Piece]) -> list[Outcome]:
         return [self._replay(piece, is_trial=True) for piece in pieces]

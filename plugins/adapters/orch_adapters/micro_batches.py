@@ -141,11 +141,8 @@ class IndexedMicroBatches(MicroBatches, IndexedLoader):
         return pieces[0] if self.is_single else pieces
 
     def samples(self, start: int, count: int) -> list[Any]:
-        generators = Generators.now()
-        try:
+        with Generators.now():
             return self._samples.read(self._task(start, Shard(0), [Span(range(count), 0, count)]))
-        finally:
-            generators.put_back()
 
     def data_checksums(self, start: int, shards: int, shard: Shard) -> set[int]:
         """Load a shard of an earlier batch again, and return the checksums that it may have had then.

@@ -150,7 +150,7 @@ class Training:
         self.run.keep(script=self.state, division=self, reports=self.reports)
         self._carried = self.run.carry(outcomes=None)
         prepared.internal |= {"keep(script)", "keep(division)", "keep(reports)", "carry()", "variables"}
-        self.session.loops.warns_of_partial_values = False
+        self.session.loops.context.partial_values.is_wanted = False
 
     def epochs(
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0

@@ -186,13 +186,10 @@ def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
     """
     if stream.collate is None:
         return default_collate(samples)
-    generators = Generators.now()
-    try:
+    with Generators.now():
         seed_sample(seed_of("collate", stream.seed, lane, start))
         with split_by_rank.as_zero():
             return stream.collate([_own(sample) for sample in samples])
-    finally:
-        generators.put_back()
 
 
 def _own(sample: Any) -> Any:

@@ -1,7 +1,6 @@
 """This worker's open lanes, read either in the script's process or each in a prefetching loader process."""
 
 import socket
-import time
 from collections.abc import Iterable
 from functools import partial
 
@@ -30,9 +29,8 @@ class Readers:
             if number in self._open and self._used[number][1] > lane.read:
                 self._close(number)
             if number not in self._open:
-                self._open[number] = (_ProcessReader if self.stream.processes else _LocalReader)(
-                    self.stream, number, lane
-                )
+                kind = _ProcessReader if self.stream.processes else _LocalReader
+                self._open[number] = kind(self.stream, number, lane)
             self._used[number] = progress.batches, lane.read
         for number in [one for one, (batch, _) in self._used.items() if batch + KEPT_OPEN < progress.batches]:
             self._close(number)
@@ -55,16 +53,13 @@ class Readers:
             reader.close()
 
 
-class _LocalReader:
-    def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
-        self._reader = Reader(stream, number, lane)
-
+class _LocalReader(Reader):
     def ask(self, lane: Lane, request: Request, then: Request | None) -> None:
-        self._reader.move_to(lane)
+        self.move_to(lane)
         self._request = request
 
     def take(self) -> Answer:
-        return self._reader.answer(self._request)
+        return self.answer(self._request)
 
 
 class _ProcessReader:
@@ -82,8 +77,7 @@ class _ProcessReader:
         return answer
 
     def close(self) -> None:
-        self._process.sock.close()
-        self._process.reap(time.monotonic() + loader_process.ENDS_WITHIN_S)
+        loader_process.stop([self._process])
 
 
 def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None:
@@ -100,4 +94,4 @@ def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None
             ready = {then: reader.answer(then)} if then and then.moves_to <= answer.report.seen else {}
     except Exception as error:  # noqa: BLE001 - it is raised again in the parent
         if is_asked or next(requests, None):
-            loader_process.reply(sock, loader_process.Failed.of(error, number), number)
+            loader_process.reply(sock, loader_process.Failed(error, number), number)

@@ -68,11 +68,8 @@ class Shuffled(IterableDataset[Any]):
         self._loaded = state
 
     def __iter__(self) -> Iterator[Any]:
-        state, self._loaded = (
-            self._loaded or {"seed": drawn_seed(self._seed), "given": (-1, -1), "stream": (0, None)},
-            None,
-        )
-        self._seed, self._given = state["seed"], tuple(state["given"])
+        state = self._loaded or {"seed": drawn_seed(self._seed), "given": (-1, -1), "stream": (0, None)}
+        self._loaded, self._seed, self._given = None, state["seed"], tuple(state["given"])
         for due, number, sample in self._when_due(*state["stream"]):
             if (due, number) > self._given:
                 self._given = due, number

@@ -137,10 +137,8 @@ class StreamLoader(Loader):
         steady = self._batching.drop_last and bool(self._steps.carried.names)
         batching = replace(self._batching, steady=steady, pairs=self._prepared.has_batch_norm)
         parts, plain = parts_of(self.dataset), self._stream.plain_lanes
-        self._why_one_lane, self._why_plain_lanes = (
-            library_workarounds.why_one_lane(parts),
-            lane_dependence.why_plain_lanes(parts),
-        )
+        self._why_one_lane = library_workarounds.why_one_lane(parts)
+        self._why_plain_lanes = lane_dependence.why_plain_lanes(parts)
         lanes_each = 0 if self._why_one_lane or self._why_plain_lanes else plain
         self.order = StreamOrder(self._steps, epoch, turn, batching, lanes_each, 1 if self._why_one_lane else plain)
 

@@ -86,7 +86,5 @@ class StreamOrder:
         """Advance the lanes past the open batch after it was applied or skipped. Repeated calls do nothing."""
         assert self._open is not None
         if not self._is_past:
-            self._is_past, self._steps.history.stream = (
-                True,
-                stream_assignment.informed(self._open.after, reports),
-            )
+            self._is_past = True
+            self._steps.history.stream = stream_assignment.informed(self._open.after, reports)

@@ -303,7 +303,7 @@ def test_a_batch_that_is_taken_for_its_data_has_a_hint(alone):
         for _ in run.epochs(1):
             for x, _y in run.batches(data(), 8):
                 model(x)
-    add_hints(caught.value, run._session)
+    add_hints(caught.value, run._session.loops.where)
     assert "`for x, y in run.loader(...):`" in caught.value.__notes__[0]
 
 
@@ -316,8 +316,8 @@ def test_a_name_that_only_passes_define_has_a_hint_where_none_ran(alone):
                 passes(model, batch)
                 run._session.steps.work.passes = 0  # as on a worker that follows
                 print(loss)  # noqa: F821
-    run._session.failed = True
-    add_hints(caught.value, run._session)
+    run._session.loops.guard.has_failed = True
+    add_hints(caught.value, run._session.loops.where)
     assert "had no shard of step 0" in caught.value.__notes__[0]
 
 
@@ -331,7 +331,7 @@ def test_an_error_in_a_later_pass_is_not_taken_for_that(alone):
                     for _ in batch:
                         raise ValueError("the script's own")
                 passes(model, batch)
-    add_hints(caught.value, run._session)
+    add_hints(caught.value, run._session.loops.where)
     assert not hasattr(caught.value, "__notes__")
 
 

@@ -144,7 +144,7 @@ def test_one_shard_and_the_switch_silence_the_warning_and_watching_changes_no_bi
     loss = "tokens(h, y, weight=CLASS_WEIGHTS)"
     gradient(alone(shards=1), loss)
     run = alone(shards=2)
-    run._session.loops.warns_of_partial_values = False
+    run._session.loops.context.partial_values.is_wanted = False
     unwatched = gradient(run, loss)
     assert warnings(capfd) == []
     assert torch.equal(gradient(alone(shards=2), loss), unwatched)

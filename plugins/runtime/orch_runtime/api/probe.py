@@ -64,12 +64,12 @@ def is_worker() -> bool:
 
 def in_pass() -> bool:
     """Return whether the script is computing a shard. An optimizer that steps there, as in DiLoCo, is a local one."""
-    return (session := _session()) is not None and session.loops.where[1] is not None
+    return (session := _session()) is not None and session.loops.where.shard is not None
 
 
 def steps_made() -> int:
     """Return the number of steps that the job has made, or -1 outside of training."""
-    return int(session.steps.global_step) if (session := _session()) and session.loops.in_epochs else -1
+    return int(session.steps.global_step) if (session := _session()) and session.loops.position.in_epochs else -1
 
 
 def step_means() -> Mapping[str, float]:

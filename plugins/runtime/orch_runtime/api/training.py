@@ -16,7 +16,7 @@ from orch_runtime.worker.internals import frame_variables, loop_body, split_by_r
 from orch_runtime.worker.internals.frame_variables import readers
 from orch_runtime.worker.internals.torch_private import has_used_compile
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
-from orch_runtime.worker.loops.iterables import Batch
+from orch_runtime.worker.loops.batch_loop import Batch
 from orch_runtime.worker.loops.loader_loop import IterationStage, LoaderLoop, _Iteration
 from orch_runtime.worker.run import Run, current
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of, seed_sample

@@ -217,10 +217,10 @@ def _execute(
         session.settle()
         local_ranks.current().gather("the end of the script", None)
     except KeyboardInterrupt:
-        session.failed = True
+        session.loops.guard.has_failed = True
         return 130
     except BaseException as error:  # noqa: BLE001 - whatever the script raises ends here
-        session.failed = True
+        session.loops.guard.has_failed = True
         _hand_over_state(session, bridge, error)
         return _fail(setting, control, session, error)
     return 0
@@ -239,7 +239,7 @@ def _hand_over_state(session: Session, bridge: ControlBridge, error: BaseExcepti
         error.add_note(NO_FALLBACK.format(shards=stepper.shards, full=stepper.full_shards))
         return
     print(f"orch: {type(error).__name__} in step {steps.global_step}: {error}", file=sys.stderr, flush=True)
-    session.note(None)
+    session.reporter.note(None)
     steps.fall_back()
 
 
@@ -251,8 +251,8 @@ def _fail(setting: WorkerSettings, control: Control, session: Session, error: Ba
     if session.guard is not None:
         session.guard.exit_if_at_fault(error)
     at = time.time()
-    script_errors.add_hints(error, session)
-    failure = script_errors.report(error, session, setting.worker, at)
+    script_errors.add_hints(error, session.loops.where)
+    failure = script_errors.report(error, session.loops.where, setting, at)
     if setting.folder is not None:
         script_errors.write_failure(setting.folder, failure)
     if isinstance(error, SystemExit) and isinstance(error.code, str):

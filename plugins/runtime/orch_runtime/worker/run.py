@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker.loops.batch_loop import Batches
+from orch_runtime.worker.loops.epoch_loop import Epochs
 from orch_runtime.worker.loops.evaluation_loop import Evaluation
-from orch_runtime.worker.loops.iterables import Batches, Epochs
 from orch_runtime.worker.loops.training_loader import TrainingLoader
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.settings import read_settings
@@ -124,7 +125,7 @@ class Run:
     @property
     def epoch(self) -> int:
         """The number of the current epoch, counted from 0."""
-        return self._session.loops.epoch
+        return self._session.loops.position.epoch
 
     @property
     def is_main(self) -> bool:

@@ -4,20 +4,19 @@ import logging
 import os
 import re
 import traceback
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun, StrategyError
-from orch_core.contracts.ids import process_name
+from orch_core.contracts.ids import GlobalStep, Shard, process_name
 from orch_core.filesystem import write_atomically
 from orch_runtime import torchrun_hint
 from orch_runtime.local import local_ranks
 from orch_runtime.local.own_code import is_orch_file, is_orch_module
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import WorkerSettings
 
 _INSTEAD = {  # variables that torchrun sets, and what to use instead
     "RANK": "run.is_main says which worker writes and prints",
@@ -33,73 +32,79 @@ _RUNPY = ("<frozen runpy>", "<frozen importlib._bootstrap>", "<frozen importlib.
 logger = logging.getLogger(__name__)
 
 
-def add_hints(error: BaseException, session: "Session | None") -> None:
+class ScriptPosition(NamedTuple):
+    """The point that the script has reached in its loops."""
+
+    step: GlobalStep | None = None  # None between two batches
+    shard: Shard | None = None  # None outside a pass
+    samples: tuple[int, ...] = ()
+    shards: int = 1
+    had_no_gradient: bool = False  # in any pass so far, as when the batch itself is used as data
+    ran_no_pass: bool = False  # in the step whose post-backward code is running
+
+
+def add_hints(error: BaseException, where: ScriptPosition) -> None:
     """Add notes to an exception whose likely cause is the way in which orch runs the script."""
+    for hint in _hints(error, where):
+        if hint not in getattr(error, "__notes__", ()):
+            error.add_note(hint)
+
+
+def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
     text = str(error)
     if isinstance(error, ValueError) and "more than 1 value per channel" in text:
-        size = f"{session.steps.cursor.shards} shards" if session is not None else "shards"
-        _note(
-            error,
-            f"orch: BatchNorm sees one shard at a time (the batch is cut into {size}), and this one has a single "
-            f"sample: use a larger batch_size, fewer --shards, or another normalization",
+        yield (
+            f"orch: BatchNorm sees one shard at a time (the batch is cut into {where.shards} shards), and this one has "
+            f"a single sample: use a larger batch_size, fewer --shards, or another normalization"
         )
     if isinstance(error, RuntimeError) and "backward through the graph a second time" in text:
-        _note(
-            error,
+        yield (
             "orch: in a loop over run.loader() each batch has a loss.backward() of its own: to accumulate gradients, "
-            "call it in every iteration, and optimizer.step() in every n-th one",
+            "call it in every iteration, and optimizer.step() in every n-th one"
         )
-    if isinstance(error, RuntimeError) and _OF_SIZES.search(text) and session and session.steps.cursor.shards > 1:
-        _note(
-            error,
-            f"orch: a pass sees one of {session.steps.cursor.shards} parts of the batch, so take sizes from the "
-            f"samples, as in x.size(0), and not from the batch size",
+    if isinstance(error, RuntimeError) and _OF_SIZES.search(text) and where.shards > 1:
+        yield (
+            f"orch: a pass sees one of {where.shards} parts of the batch, so take sizes from the "
+            f"samples, as in x.size(0), and not from the batch size"
         )
     if "invalid device ordinal" in text:
-        _note(
-            error,
+        yield (
             "orch: a worker sees only its own GPU: choose the device by run.device, LOCAL_RANK, accelerator.device or "
-            "local_process_index, and not by RANK or process_index",
+            "local_process_index, and not by RANK or process_index"
         )
     if _wants_process_group(error):
-        _note(
-            error,
+        yield (
             "orch: `orch run` provides no process group: docs/guide/from-ddp.md shows how to port a script that "
-            "needs one. For FSDP, call run.mesh() first: see docs/reference/sharded-models.md",
+            "needs one. For FSDP, call run.mesh() first: see docs/reference/sharded-models.md"
         )
     if instead := _INSTEAD.get(_missing_variable(error)):
-        _note(error, f"orch: there is no {_missing_variable(error)} here: {instead}")
-    if isinstance(error, ValueError | TypeError | AttributeError) and session and session.loops.had_no_gradient:
-        _note(
-            error,
+        yield f"orch: there is no {_missing_variable(error)} here: {instead}"
+    if isinstance(error, ValueError | TypeError | AttributeError) and where.had_no_gradient:
+        yield (
             "orch: no backward ran in this batch: write `for x, y in run.loader(...):` in place of a DataLoader's; "
-            "run.batches() gives batches, and each is a loop of its own: `for x, y in batch:`",
+            "run.batches() gives batches, and each is a loop of its own: `for x, y in batch:`"
         )
-    if isinstance(error, NameError) and session is not None and session.loops.ran_no_pass:
-        _note(
-            error,
-            f"orch: this worker had no shard of step {session.step}, so the inner loop's body did not run here: "
-            f"set the name before the loop, or use batch.means after it",
+    if isinstance(error, NameError) and where.ran_no_pass:
+        yield (
+            f"orch: this worker had no shard of step {where.step}, so the inner loop's body did not run here: "
+            f"set the name before the loop, or use batch.means after it"
         )
 
 
-def report(error: BaseException, session: "Session | None", worker: str, at: float) -> Failure:
+def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings, at: float) -> Failure:
     """Build the failure report for an exception, to be sent to the leader and written to a file."""
-    step, shard, samples = session.loops.where if session is not None else (None, None, ())
     message = _sentence(error)
-    if session is not None and _is_for_torchrun(error):
-        command = torchrun_hint.for_job(
-            session.setting.spec, error.processes if isinstance(error, NeedsTorchrun) else 0
-        )
+    if _is_for_torchrun(error):
+        command = torchrun_hint.for_job(setting.spec, error.processes if isinstance(error, NeedsTorchrun) else 0)
         message = f"{message.removesuffix('.')}. To run the script unchanged: {command}"
     return Failure(
-        worker=worker,  # type: ignore[arg-type]
+        worker=setting.worker,
         kind=_kind(error),
         message=message,
         traceback=_script_line(error) if isinstance(error, ConfigurationError) else user_traceback(error),
-        step=step,
-        shard=shard,
-        samples=samples,
+        step=where.step,
+        shard=where.shard,
+        samples=where.samples,
         exit_code=2 if isinstance(error, ConfigurationError) else 1,
         at=at,
         local_rank=ranks.rank if (ranks := local_ranks.current()).size > 1 else None,
@@ -123,7 +128,7 @@ def write_failure(folder: Path, failure: Failure) -> None:
 def user_traceback(error: BaseException) -> str:
     """Format an exception as Python does, including its notes but without orch's own frames."""
     formatted = traceback.TracebackException.from_exception(error)
-    _trim(formatted, set())
+    _trim(formatted)
     return "".join(formatted.format()).rstrip()
 
 
@@ -146,16 +151,13 @@ def _script_line(error: BaseException) -> str:
     return f'  File "{last.filename}", line {last.lineno}, in {last.name}\n    {last.line}'
 
 
-def _trim(formatted: traceback.TracebackException, seen: set[int]) -> None:
-    if id(formatted) in seen:
-        return
-    seen.add(id(formatted))
+def _trim(formatted: traceback.TracebackException) -> None:
     kept = [frame for frame in formatted.stack if not _ours(frame.filename)]
     if kept:
         formatted.stack = traceback.StackSummary.from_list(kept)
     for other in (formatted.__cause__, formatted.__context__):
         if other is not None:
-            _trim(other, seen)
+            _trim(other)
 
 
 def _ours(filename: str) -> bool:
@@ -203,8 +205,3 @@ def _missing_variable(error: BaseException) -> str:
         names = re.findall(r"""["'](\w+)["']""", frames[-1].line or "")
         return next((name for name in names if _OF_TORCHRUN.fullmatch(name) and name not in os.environ), "")
     return ""
-
-
-def _note(error: BaseException, text: str) -> None:
-    if text not in getattr(error, "__notes__", ()):
-        error.add_note(text)

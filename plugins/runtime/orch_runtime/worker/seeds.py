@@ -62,10 +62,8 @@ def seed_all(value: int, own: torch.Generator | None = None) -> None:
 
     This avoids ``torch.manual_seed``, which takes 100 us because it checks every backend that torch knows.
     """
-    torch.default_generator.manual_seed(value)
+    seed_sample(value)
     accelerator.seed(value)
-    np.random.seed(value >> 32)
-    random.seed(value)
     if own is not None:
         own.manual_seed(value)
 
@@ -78,7 +76,7 @@ def seed_sample(value: int) -> None:
 
 
 class Generators(NamedTuple):
-    """The state of this process's global generators on the CPU."""
+    """The state of this process's global generators on the CPU. A `with` block over it restores it at its end."""
 
     torch: torch.Tensor
     numpy: Any
@@ -91,11 +89,15 @@ class Generators(NamedTuple):
     @classmethod
     def seeded(cls, seed: int) -> "Generators":
         """Return the state that the generators would have after seeding, and leave them as they are."""
-        before = cls.now()
-        seed_sample(seed % 2**64)
-        found = cls.now()
-        before.put_back()
-        return found
+        with cls.now():
+            seed_sample(seed % 2**64)
+            return cls.now()
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *_: object) -> None:
+        self.put_back()
 
     def moved(self, other: "Generators") -> set[str]:
         """Return the names of the generators whose state differs in `other`."""

@@ -1,4 +1,4 @@
-"""The implementation of :class:`Run`: one script's training in one process, and what it reports to the job."""
+"""The implementation of :class:`Run`: one script's training in one process, and the parts that it is built from."""
 
 import atexit
 import functools
@@ -9,20 +9,17 @@ from typing import Any
 
 import torch
 
-from orch_core import failpoints, plugins
+from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.cluster_state import Training
-from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
-from orch_core.contracts.ids import GlobalStep, Shard
+from orch_core.contracts.errors import OrchError, PluginError
+from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import Note
 from orch_runtime.checkpoints import manifests
 from orch_runtime.dataplane.device.transport import TransportOptions
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.local import local_ranks
-from orch_runtime.local.crash_note import NoteWriter
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker import accelerator, script_errors
@@ -32,18 +29,18 @@ from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
-from orch_runtime.worker.seeds import fingerprint, seed_all
+from orch_runtime.worker.reporter import Reporter
+from orch_runtime.worker.seeds import seed_all
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.failure_save import FailureSave
-from orch_runtime.worker.sharded.local_mesh import LocalMesh
-from orch_runtime.worker.standalone import SummaryFile, standalone_bridge
+from orch_runtime.worker.standalone import standalone_bridge
 from orch_runtime.worker.state.carried_values import Carried, CarriedValues, Values
-from orch_runtime.worker.state.loop_variables import LoopVariables, check_names
+from orch_runtime.worker.state.loop_variables import check_names
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.step_driver import StepDriver
-from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
+from orch_runtime.worker.view.control_bridge import ControlBridge
 
 FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
 
@@ -55,10 +52,7 @@ class Session:
         self.setting = setting
         self.guard = guard  # None under plain Python
         self.seed = setting.spec.seed
-        self.generator = torch.Generator()
-        self.failed = False  # the script has raised an exception, so do not wait for the end of training
         self.prepared = Prepared()
-        self.mesh = LocalMesh(local_ranks.current())
         spec = setting.spec
         self._facts = {
             "job": spec.name,
@@ -87,16 +81,14 @@ class Session:
             lambda: bridge.read().told.unwritten,
         )
         self.carried = CarriedValues(lambda: self.device)
-        self.variables = LoopVariables()
         self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
         self.failure_save = FailureSave(bridge, self.steps, self._checkpoints, FAILING_S)
-        self.loops = LoopSetup(self)
-        self.gathering = Gathering(self.loops, setting.worker, is_main=setting.place == 0)
+        self.reporter = Reporter(setting, bridge, guard, self.prepared, self._checkpoints, self._training_device)
+        self.loops = loops = LoopSetup(setting, self.steps, self.prepared, self.reporter, lambda: self.device)
+        self.mesh, self.generator, self.variables = loops.context.mesh, loops.context.generator, loops.variables
+        self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
         self._saver = FileSaver(setting.folder)
-        self._notes = NoteWriter(setting.folder / "notes" / setting.process) if setting.folder is not None else None
-        self._summary = SummaryFile(setting)
-        self._announced = False
         self._begun = False
         self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception
@@ -105,15 +97,15 @@ class Session:
     def alone(cls, setting: WorkerSettings) -> "Session":
         """Create the session of a script that runs under plain Python, and install its exception and exit hooks."""
         session = cls(setting, standalone_bridge(setting))
-        session._summary.check()
+        session.reporter.summary.check()
         previous = sys.excepthook
 
         def explain(kind: type[BaseException], error: BaseException, trace: Any) -> None:
-            session.failed = True
+            session.loops.guard.has_failed = True
             if isinstance(error, PluginError):  # no line of the script is to blame
                 print(f"orch: {error}", file=sys.stderr)
                 return
-            script_errors.add_hints(error, session)
+            script_errors.add_hints(error, session.loops.where)
             previous(kind, error, trace)
             session.save_before_failing(error)
 
@@ -152,13 +144,16 @@ class Session:
         """The device for the script's own use. Unlike `device`, it is never the CPU in place of a failed device."""
         return self.device if self.guard is None else self.guard.claim()
 
+    def _training_device(self) -> torch.device:
+        return self.device if self.guard is None else self.guard.for_training(self._parameters())
+
     def _parameters(self) -> list[torch.nn.Parameter]:
         return [*self.prepared.loose, *(one for model in self.prepared.models for one in model.parameters())]
 
     @property
     def step(self) -> GlobalStep:
-        step = self.loops.where[0]
-        if step is None and self.steps.applied is None and not self.loops.in_epochs:
+        step = self.loops.where.step
+        if step is None and self.steps.applied is None and not self.loops.position.in_epochs:
             return self._begins_with()
         return self.steps.global_step if step is None else step
 
@@ -179,9 +174,7 @@ class Session:
         return self.setting.place == 0 and self.setting.local_rank == 0
 
     def prepare(self, *objects: Any) -> None:
-        self.loops.check()
-        if self.prepared.closed:
-            raise self.loops.wrong(self._too_late("run.prepare()"))
+        self._check_before_loops("run.prepare()")
         for obj in objects:
             self.prepared.add(obj)
             if isinstance(obj, torch.amp.GradScaler) and obj.is_enabled():
@@ -189,9 +182,7 @@ class Session:
                 obj.scale(torch.zeros((), device=self.device))
 
     def keep(self, variables: Sequence[str], objects: Mapping[str, Any]) -> None:
-        self.loops.check()
-        if self.prepared.closed:
-            raise self.loops.wrong(self._too_late("run.keep()"))
+        self._check_before_loops("run.keep()")
         for name, obj in objects.items():
             self.prepared.keep(name, obj)
         if variables:
@@ -199,18 +190,18 @@ class Session:
             self.prepared.add(self.variables)
 
     def carry(self, variables: Sequence[str], values: Values) -> Carried:
-        self.loops.check()
-        if self.prepared.closed:
-            raise self.loops.wrong(self._too_late("run.carry()"))
+        self._check_before_loops("run.carry()")
         self.carried.add({**dict.fromkeys(check_names("carry", variables)), **values})
         self.carried.variables = (*self.carried.variables, *variables)
         self.prepared.add(self.carried)
         return Carried(self.carried, self.loops.wrong)
 
-    def _too_late(self, call: str) -> str:
-        if self.loops.ended:
-            return f"{call} after the end of training: {ONE_TRAINING}"
-        return f"{call} after run.epochs() has begun: prepare and keep everything before the loops"
+    def _check_before_loops(self, call: str) -> None:
+        self.loops.check()
+        if self.loops.position.has_ended:
+            raise self.loops.wrong(f"{call} after the end of training: {ONE_TRAINING}")
+        if self.prepared.closed:
+            raise self.loops.wrong(f"{call} after run.epochs() has begun: prepare and keep everything before the loops")
 
     def stop(self) -> None:
         self.loops.check()
@@ -220,22 +211,9 @@ class Session:
         self.loops.check()
         if self.steps.repeats:
             return
-        self._saver.save(path, obj, self.step if self._announced or self.steps.applied is not None else -1)
+        self._saver.save(path, obj, self.step if self.reporter.has_announced or self.steps.applied is not None else -1)
 
-    # ---------------------------------------------------------------- for the loops
-
-    @property
-    def loss_scale(self) -> float:
-        """The factor by which the script's GradScaler multiplies losses, or 1.0 without an enabled scaler."""
-        for other in self.prepared.others:
-            if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
-                return other.get_scale()
-        return 1.0
-
-    @property
-    def job_runs(self) -> bool:
-        """Whether other workers have begun to train."""
-        return self._bridge.job_runs()
+    # ---------------------------------------------------------------- for framework adapters
 
     @property
     def main_prepares(self) -> bool:
@@ -243,50 +221,11 @@ class Session:
         self._bridge.job_runs()  # waits for the first cluster state
         return self._bridge.main_prepares
 
-    def joins(self) -> bool:
-        """Return whether this worker is joining a running job. If so, announce the worker so that it can catch up."""
-        if not local_ranks.current().decided("joining", self._bridge.job_runs):
-            return False
-        self._announce(None)
-        return True
-
-    def get_ready(self, training: Training) -> None:
-        """Announce this worker and its training setup to the job, unless it has been announced already."""
-        if not self._announced:
-            self._announce(training)
-
-    def _announce(self, training: Training | None) -> None:
-        self._announced = True
-        model: tuple[str, ...] = ()
-        if training is not None:
-            numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"
-            model = (numbers, *self.prepared.describe())
-        device = self.device if self.guard is None else self.guard.for_training(self._parameters())
-        announcement = Announcement(fingerprint(device), model, training, self._checkpoints.open())
-        self._bridge.tell_now(announcement=announcement, training=training, doing="")
-        failpoints.reach("before-first-view", 0)
-
-    def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
-        """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
-        if self.guard is not None and step is not None:
-            self.guard.computes(step)
-        if self._notes is not None:
-            self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
-
     def tell_doing(self, activity: str) -> None:
         """Report what the script is doing, for the display, until the next step begins."""
         self._bridge.tell_now(doing=activity)
 
-    def tell_epoch(self, epoch: int) -> None:
-        self._bridge.tell(epoch=epoch)
-
-    def finished(self) -> None:
-        """Handle the committed end of training: under plain Python, write the summary."""
-        if self.guard is not None:
-            self.guard.training_ended()
-        told = self._bridge.read().told
-        if told.done is not None:
-            self._write_summary(JobStatus.FINISHED)  # the status "stopped" is reserved for `orch stop`
+    # ---------------------------------------------------------------- for the steps
 
     def _open_checkpoints(self) -> CheckpointStore:
         folder = self.setting.folder
@@ -327,22 +266,15 @@ class Session:
 
     def _at_exit(self) -> None:
         """Finish the session and write the summary when a script under plain Python exits."""
-        if not self.failed:
+        guard = self.loops.guard
+        if not guard.has_failed:
             try:
                 self.settle()
             except OrchError as error:
                 print(f"orch: {error}", file=sys.stderr, flush=True)
-                self.failed = True
-        self._write_summary(JobStatus.FAILED if self.failed else JobStatus.INTERRUPTED)
-
-    def _write_summary(self, status: JobStatus) -> None:
-        told = self._bridge.read().told
-        try:
-            self._summary.write(status, told, self.steps.resumed_at)
-        except OSError as error:
-            raise ConfigurationError(
-                f"the summary cannot be written: {error}; give ORCH_SUMMARY another path"
-            ) from error
+                guard.has_failed = True
+        status = JobStatus.FAILED if guard.has_failed else JobStatus.INTERRUPTED
+        self.reporter.summary.write(status, self.steps.resumed_at)
 
 
 def _source() -> str | None:

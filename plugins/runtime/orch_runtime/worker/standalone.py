@@ -14,7 +14,7 @@ from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.stepper import Instructions
 from orch_runtime.protocol.worker.view_plan import make_plan
 from orch_runtime.worker.settings import WorkerSettings
-from orch_runtime.worker.view.control_bridge import ControlBridge, Told
+from orch_runtime.worker.view.control_bridge import ControlBridge
 
 REASON = "a job of one"
 
@@ -76,8 +76,8 @@ def _view(setting: WorkerSettings) -> View:
 class SummaryFile:
     """The file named by ORCH_SUMMARY, which is written once: when training ends or when the process exits."""
 
-    def __init__(self, setting: WorkerSettings) -> None:
-        self._setting = setting
+    def __init__(self, setting: WorkerSettings, bridge: ControlBridge) -> None:
+        self._setting, self._bridge = setting, bridge
         self._began = time.time()
         self._written = False
 
@@ -87,20 +87,19 @@ class SummaryFile:
         if path is not None and not path.absolute().parent.is_dir():
             raise ConfigurationError(f"ORCH_SUMMARY is {path}: there is no folder {path.absolute().parent}")
 
-    def write(self, status: JobStatus, told: Told, resumed_at: GlobalStep = GlobalStep(0)) -> None:
+    def write(self, status: JobStatus, resumed_at: GlobalStep) -> None:
         path, spec = self._setting.summary, self._setting.spec
         if path is None or self._written:
             return
         self._written = True
-        views = (_view(self._setting),)
+        told, views = self._bridge.read().told, (_view(self._setting),)
         cluster_state = ClusterState(
-            spec,
-            self._began,
-            first_step_at=told.first_step_at,
-            views=views,
-            finished=told.done,
-            resumed_at=resumed_at,
+            spec, self._began, first_step_at=told.first_step_at, views=views, finished=told.done, resumed_at=resumed_at
         )
         progress = Progress(evaluated=told.evaluated, evaluated_at=told.evaluated_at)
         summary = summarize(spec, cluster_state, progress, status, self._began, time.time())
-        write_atomically(path, summary_json(summary))
+        try:
+            write_atomically(path, summary_json(summary))
+        except OSError as error:
+            why = f"the summary cannot be written: {error}; give ORCH_SUMMARY another path"
+            raise ConfigurationError(why) from error

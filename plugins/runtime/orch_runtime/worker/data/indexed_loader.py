@@ -60,7 +60,7 @@ class IndexedLoader(Loader):
         self._quiet = draws_nothing(dataset) and collate_fn is None
         self._fast = type(dataset) is TensorDataset and collate_fn is None and _is_plain(dataset)
         self._persists = persistent_workers
-        self._pool = LoaderPool(self._samples, num_workers) if num_workers else None
+        self._pool = LoaderPool(self._samples) if num_workers else None
         self._versions = _versions(dataset)
         self.ahead, self.is_foreseeable = AHEAD * num_workers, self.sampling.is_foreseeable
         self.epoch = 0
@@ -140,11 +140,8 @@ class IndexedLoader(Loader):
         elif self._quiet:
             loaded = self._samples.load(task, seeded=False)
         else:
-            generators = Generators.now()
-            try:
+            with Generators.now():
                 loaded = self._samples.load(task)
-            finally:
-                generators.put_back()
         self.data_checksum = 0 if self._fast else data_checksum(loaded)  # `reads_the_same_as` compares plain tensors
         return self._moved(loaded)
 
@@ -160,12 +157,9 @@ class IndexedLoader(Loader):
 
     def first_sample(self) -> Any:
         """Return the loop's first sample, uncollated, in a list. The list is empty if the loop has no samples."""
-        generators = Generators.now()
-        try:
+        with Generators.now():
             task = self.task(0, 1, WHOLE) if self.order.batch(0) else None
             return self._samples.read(replace(task, samples=task.samples[:1], slice=UNSLICED)) if task else []
-        finally:
-            generators.put_back()
 
     def load_spare(self, task: ShardSamples, *, other: bool) -> Any:
         """Load samples for an iteration whose gradient does not count.

@@ -6,15 +6,13 @@ other shards, which then come first. So each process gets one task at a time.
 
 import select
 import socket
-import time
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from orch_runtime.worker.data import loader_process
-from orch_runtime.worker.data.loader_process import ENDS_WITHIN_S, Failed, Process
+from orch_runtime.worker.data.loader_process import Failed, Process
 from orch_runtime.worker.data.samples import Key, Samples, ShardSamples
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 
@@ -22,34 +20,29 @@ from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_in
 class LoaderPool:
     """A pool of loader processes, started on first use. Only the script thread may use it."""
 
-    def __init__(self, samples: Samples, size: int) -> None:
-        self.size = size
+    def __init__(self, samples: Samples) -> None:
         self._samples = samples
-        self._children: list[_Child] = []
+        self._processes: dict[Process, Key | None] = {}  # with the key of the task in progress
+        self._wanted: set[Key] = set()
         self._ready: dict[Key, Any] = {}
         self._queue: deque[ShardSamples] = deque()
 
     def expect(self, tasks: Sequence[ShardSamples]) -> None:
         """Prefetch `tasks` in order, and discard all other queued tasks and results."""
-        wanted = [task.key for task in tasks]
-        if wanted:  # a worker without shards, such as a joiner, needs no processes
+        self._wanted = {task.key for task in tasks}
+        if tasks:  # a worker without shards, such as a joiner, needs no processes
             self._start()
-        keys = set(wanted)
-        self._ready = {key: data for key, data in self._ready.items() if key in keys}
-        under_way = {child.key for child in self._children if child.key is not None}
-        self._queue = deque(task for task in tasks if task.key not in self._ready and task.key not in under_way)
-        for child in self._children:
-            child.wanted = child.key in keys
+        self._ready = {key: data for key, data in self._ready.items() if key in self._wanted}
+        self._queue = deque(task for task in tasks if not self._is_begun(task.key))
         self._pump(0)
 
     def take(self, task: ShardSamples) -> Any:
         """Wait for a shard's samples and return them. Raises the data set's exception, or LoaderDied."""
         self._start()
         key = task.key
-        if key not in self._ready and all(child.key != key for child in self._children):
+        if not self._is_begun(key):
             self._queue = deque([task, *(other for other in self._queue if other.key != key)])
-        for child in self._children:
-            child.wanted = child.wanted or child.key == key
+        self._wanted.add(key)
         while key not in self._ready:
             self._pump(None)
         data = self._ready.pop(key)
@@ -59,18 +52,17 @@ class LoaderPool:
         return data
 
     def close(self) -> None:
-        children, self._children = self._children, []
-        for child in children:
-            child.process.sock.close()
-        deadline = time.monotonic() + ENDS_WITHIN_S
-        for child in children:
-            child.process.reap(deadline)
+        processes, self._processes = self._processes, {}
+        loader_process.stop(processes)
         self._ready.clear()
         self._queue.clear()
 
+    def _is_begun(self, key: Key) -> bool:
+        return key in self._ready or key in self._processes.values()
+
     def _start(self) -> None:
-        for number in range(len(self._children), self.size):
-            self._children.append(_Child(loader_process.start(number, partial(_serve, self._samples, number))))
+        for number in range(len(self._processes), self._samples.num_workers):
+            self._processes[loader_process.start(number, partial(_serve, self._samples, number))] = None
 
     def _pump(self, timeout: float | None) -> None:
         """Assign tasks to idle processes and collect finished results.
@@ -78,34 +70,26 @@ class LoaderPool:
         With `timeout` None, wait for the first result if any process is busy.
         """
         self._assign()
-        busy = {child.process.sock.fileno(): child for child in self._children if child.key is not None}
+        busy = {process.sock.fileno(): (process, key) for process, key in self._processes.items() if key is not None}
         if not busy:
             return
         poll = select.poll()
         for fd in busy:
             poll.register(fd, select.POLLIN)
         for fd, _ in poll.poll(timeout):
-            child = busy[fd]
-            key, answer = child.key, child.process.receive()
-            if key is not None and child.wanted:
+            process, key = busy[fd]
+            answer, self._processes[process] = process.receive(), None
+            if key in self._wanted:
                 self._ready[key] = answer
-            child.key = None
         self._assign()
 
     def _assign(self) -> None:
-        for child in self._children:
-            if child.key is None and self._queue:
+        for process, key in self._processes.items():
+            if key is None and self._queue:
                 task = self._queue.popleft()
-                child.key, child.wanted = task.key, True
-                child.process.doing = f"loaded shard {task.shard} of batch {task.batch} in epoch {task.epoch}"
-                child.process.send(task)
-
-
-@dataclass(slots=True)
-class _Child:
-    process: Process
-    key: Key | None = None  # of the task in progress
-    wanted: bool = False
+                self._processes[process] = task.key
+                process.doing = f"loaded shard {task.shard} of batch {task.batch} in epoch {task.epoch}"
+                process.send(task)
 
 
 def _serve(samples: Samples, number: int, sock: socket.socket) -> None:
@@ -117,5 +101,5 @@ def _serve(samples: Samples, number: int, sock: socket.socket) -> None:
         try:
             answer = samples.load(task)
         except Exception as error:  # noqa: BLE001 - it is raised again in the parent
-            answer = Failed.of(error, number)
+            answer = Failed(error, number)
         loader_process.reply(sock, answer, number)

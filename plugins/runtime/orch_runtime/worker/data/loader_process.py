@@ -14,7 +14,9 @@ import sys
 import time
 import traceback
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NoReturn
 
 import numpy as np
@@ -24,7 +26,6 @@ from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.worker import close_on_fork
 from orch_runtime.worker.internals import split_by_rank
 
-_COUNT = struct.Struct("<I")
 _SIZE = struct.Struct("<Q")
 ENDS_WITHIN_S = 2.0
 
@@ -33,14 +34,14 @@ class LoaderDied(RuntimeError):
     """A loader process has exited while it was still needed."""
 
 
+@dataclass(slots=True, eq=False)
 class Process:
     """The parent's handle to a loader process."""
 
-    def __init__(self, number: int, pid: int, sock: socket.socket) -> None:
-        self.number = number
-        self.pid = pid
-        self.sock = sock
-        self.doing = "waited"  # for the error message if the process dies
+    number: int
+    pid: int
+    sock: socket.socket
+    doing: str = "waited"  # for the error message if the process dies
 
     def send(self, request: Any) -> None:
         try:
@@ -67,33 +68,33 @@ class Process:
 
     def _died(self) -> LoaderDied:
         how = "ended"
-        try:
+        with suppress(ChildProcessError):
             how = how_it_ended(os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1]))
-        except ChildProcessError:
-            pass
         return LoaderDied(
             f"data-loader process {self.number} {how} while it {self.doing}; it may have run out of memory: use fewer "
             f"num_workers"
         )
 
 
+def stop(processes: Collection[Process]) -> None:
+    """Close the connections to `processes`, and kill those that have not ended within ENDS_WITHIN_S."""
+    for process in processes:
+        process.sock.close()
+    deadline = time.monotonic() + ENDS_WITHIN_S
+    for process in processes:
+        process.reap(deadline)
+
+
 class Failed:
     """An exception from a loader process, in a form that can be sent to the parent and raised there."""
 
-    def __init__(self, error: bytes, text: str, trace: str, number: int) -> None:
-        self._error = error
-        self._text = text
-        self._trace = trace
-        self._number = number
-
-    @classmethod
-    def of(cls, error: Exception, number: int) -> "Failed":
+    def __init__(self, error: Exception, number: int) -> None:
         try:
-            pickled = pickle.dumps(error)
+            self._error = pickle.dumps(error)
         except Exception:  # noqa: BLE001 - exceptions often cannot be pickled
-            pickled = b""
-        text = f"{type(error).__name__}: {error}"
-        return cls(pickled, text, "".join(traceback.format_exception(error)).rstrip(), number)
+            self._error = b""
+        self._text = f"{type(error).__name__}: {error}"
+        self._note = f"in data-loader process {number}:\n{''.join(traceback.format_exception(error)).rstrip()}"
 
     def reraise(self) -> NoReturn:
         try:
@@ -102,7 +103,7 @@ class Failed:
             error = None
         if not isinstance(error, Exception):
             error = RuntimeError(self._text)
-        error.add_note(f"in data-loader process {self._number}:\n{self._trace}")
+        error.add_note(self._note)
         raise error
 
 
@@ -139,11 +140,9 @@ def start(number: int, serve: Callable[[socket.socket], None]) -> Process:
 
 def requests(sock: socket.socket) -> Iterator[Any]:
     """Yield the parent's requests until the parent closes the connection."""
-    while True:
-        try:
+    with suppress(EOFError, OSError):
+        while True:
             yield _receive(sock)
-        except (EOFError, OSError):
-            return
 
 
 def reply(sock: socket.socket, answer: Any, number: int) -> None:
@@ -152,7 +151,7 @@ def reply(sock: socket.socket, answer: Any, number: int) -> None:
     except OSError:
         return  # no further request comes
     except Exception as error:  # noqa: BLE001 - a sample that cannot be pickled
-        _send(sock, Failed.of(error, number))
+        _send(sock, Failed(error, number))
     sys.stdout.flush()
     sys.stderr.flush()
 
@@ -164,22 +163,14 @@ class _Pickler(pickle.Pickler):
     """A pickler that sends CPU tensors as raw buffers, which is faster than torch's pickling and needs no /dev/shm."""
 
     def reducer_override(self, obj: Any) -> Any:
-        if (
-            type(obj) is torch.Tensor
-            and obj.device.type == "cpu"
-            and obj.layout == torch.strided
-            and not obj.requires_grad
-        ):
-            plain = obj.resolve_conj().resolve_neg()
-            stride = (
-                plain.stride()
-                if not plain.is_contiguous() and torch.empty_like(plain).stride() == plain.stride()
-                else None
-            )
-            plain = plain.contiguous()
-            raw = (torch.view_as_real(plain) if plain.is_complex() else plain).reshape(-1).view(torch.uint8)
-            return _tensor, (pickle.PickleBuffer(raw.numpy()), obj.dtype, tuple(obj.shape), stride)  # type: ignore[arg-type]
-        return NotImplemented
+        if type(obj) is not torch.Tensor or not obj.is_cpu or obj.layout != torch.strided or obj.requires_grad:
+            return NotImplemented
+        plain = obj.resolve_conj().resolve_neg()
+        is_permuted = not plain.is_contiguous() and torch.empty_like(plain).stride() == plain.stride()
+        whole = plain.contiguous()
+        raw = (torch.view_as_real(whole) if whole.is_complex() else whole).reshape(-1).view(torch.uint8)
+        buffer = pickle.PickleBuffer(raw.numpy())  # type: ignore[arg-type]
+        return _tensor, (buffer, obj.dtype, tuple(obj.shape), plain.stride() if is_permuted else None)
 
 
 def _tensor(raw: Any, dtype: torch.dtype, shape: tuple[int, ...], stride: tuple[int, ...] | None) -> torch.Tensor:
@@ -187,11 +178,7 @@ def _tensor(raw: Any, dtype: torch.dtype, shape: tuple[int, ...], stride: tuple[
     flat = torch.from_numpy(np.asarray(raw))
     if not flat.numel():
         return torch.empty(shape, dtype=dtype, device="cpu")
-    if dtype.is_complex:
-        real = flat.view(torch.float64 if dtype == torch.complex128 else torch.float32)
-        result = torch.view_as_complex(real.view(*shape, 2))
-    else:
-        result = flat.view(dtype).view(shape)
+    result = flat.view(dtype).view(shape)
     return result if stride is None else torch.empty_strided(shape, stride, dtype=dtype, device="cpu").copy_(result)
 
 
@@ -200,34 +187,24 @@ def _send(sock: socket.socket, value: Any) -> None:
     out = io.BytesIO()
     _Pickler(out, protocol=5, buffer_callback=buffers.append).dump(value)
     views = [out.getbuffer(), *(buffer.raw() for buffer in buffers)]
-    head = _COUNT.pack(len(views)) + b"".join(_SIZE.pack(view.nbytes) for view in views)
-    sock.sendall(head)
+    sock.sendall(b"".join(map(_SIZE.pack, (len(views), *(view.nbytes for view in views)))))
     for view in views:
         sock.sendall(view)
 
 
 def _receive(sock: socket.socket) -> Any:
-    (count,) = _COUNT.unpack(_exactly(sock, _COUNT.size))
-    sizes = [_SIZE.unpack(_exactly(sock, _SIZE.size))[0] for _ in range(count)]
-    body = _exactly(sock, sizes[0])
-    memories = []
-    for size in sizes[1:]:
-        memory = torch.empty(size, dtype=torch.uint8, device="cpu")  # aligned as torch aligns: bits may depend on it
-        if size:
-            _fill(sock, memoryview(memory.numpy()))  # type: ignore[arg-type]
-        memories.append(memory)
-    return pickle.loads(body, buffers=[memory.numpy() for memory in memories])
+    (count,) = _SIZE.unpack(_filled(sock, bytearray(_SIZE.size)))
+    body, *sizes = (size for (size,) in _SIZE.iter_unpack(_filled(sock, bytearray(count * _SIZE.size))))
+    # torch allocates the tensors' memory, because results can depend on its alignment.
+    memories = [torch.empty(size, dtype=torch.uint8, device="cpu").numpy() for size in sizes]
+    return pickle.loads(_filled(sock, bytearray(body)), buffers=[_filled(sock, memory) for memory in memories])
 
 
-def _exactly(sock: socket.socket, size: int) -> bytearray:
-    data = bytearray(size)
-    _fill(sock, memoryview(data))
-    return data
-
-
-def _fill(sock: socket.socket, view: memoryview) -> None:
+def _filled(sock: socket.socket, buffer: Any) -> Any:
+    """Fill a buffer of bytes from the socket and return it. Raises EOFError if the connection ends before."""
+    view = memoryview(buffer)
     while view:
-        count = sock.recv_into(view)
-        if count == 0:
+        if not (count := sock.recv_into(view)):
             raise EOFError("the other end is gone")
         view = view[count:]
+    return buffer

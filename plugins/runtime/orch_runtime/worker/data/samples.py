@@ -38,41 +38,31 @@ class ShardSamples:
         return self.epoch, self.batch, self.shard, self.pieces, self.slice
 
 
+@dataclass(frozen=True, slots=True, eq=False)
 class Samples:
     """A data set together with its collate function and the settings for loading it."""
 
-    def __init__(
-        self,
-        dataset: Any,
-        collate: Callable[[list[Any]], Any],
-        seed: int,
-        num_workers: int,
-        begin_process: Callable[[int], None] | None = None,
-    ) -> None:
-        self.dataset = dataset
-        self.num_workers = num_workers
-        self.seed = seed
-        self.begin_process = begin_process
-        self._collate = collate
+    dataset: Any
+    collate: Callable[[list[Any]], Any]
+    seed: int
+    num_workers: int
+    begin_process: Callable[[int], None] | None = None
 
     def same_as(self, other: "Samples") -> bool:
         """Return whether loader processes that were started for `other` can also serve this object."""
-        return (
-            self.dataset is other.dataset and self.num_workers == other.num_workers and self._collate is other._collate
-        )
+        return self.dataset is other.dataset and self.num_workers == other.num_workers and self.collate is other.collate
 
     @split_by_rank.as_zero()
     def load(self, task: ShardSamples, *, seeded: bool = True) -> Any:
         """Return the collated samples, or a list with one collated value for each of the task's pieces."""
         items = self.read(task, seeded=seeded)
         if seeded:
-            seed_sample(
-                slice_seed(seed_of("collate", self.seed, task.epoch, task.batch, task.shard), task.slice.number)
-            )
+            seed = seed_of("collate", self.seed, task.epoch, task.batch, task.shard)
+            seed_sample(slice_seed(seed, task.slice.number))
         if not task.pieces:
-            return self._collate(items)
+            return self.collate(items)
         first = task.pieces[0].start
-        return [self._collate(items[piece.start - first : piece.stop - first]) for piece in task.pieces]
+        return [self.collate(items[piece.start - first : piece.stop - first]) for piece in task.pieces]
 
     @split_by_rank.as_zero()
     def read(self, task: ShardSamples, *, seeded: bool = True) -> list[Any]:

@@ -175,8 +175,8 @@ def checksum(samples: Sequence[Any], before: int = 0) -> int:
 @split_by_rank.as_zero()
 def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
     """Return everything that `sampler` yields when seeded for `epoch`, leaving the global generators unchanged."""
-    before, value = Generators.now(), seed_of("sampler", seed, epoch)
-    try:
+    value = seed_of("sampler", seed, epoch)
+    with Generators.now():
         seed_sample(value)
         for part in _parts(sampler):
             if isinstance(own := getattr(part, "generator", None), torch.Generator):
@@ -184,8 +184,6 @@ def _drawn(sampler: Iterable[Any], seed: int, epoch: int) -> list[Any]:
             if callable(set_epoch := getattr(part, "set_epoch", None)):
                 set_epoch(epoch)
         return list(sampler)
-    finally:
-        before.put_back()
 
 
 def _parts(sampler: Any) -> list[Any]:

@@ -8,8 +8,10 @@ epoch, or a custom sampler has no `set_epoch`. A worker that joined in the middl
 than the members, or count wrongly.
 """
 
-from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor
 
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
@@ -18,14 +20,10 @@ from orch_runtime.local.step_journal import OPTIMIZER, SYNC
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
-from orch_runtime.worker.loops.iterables import Batch
 from orch_runtime.worker.loops.passes import PassContext, Passes
-from orch_runtime.worker.loops.resume_point import ResumePoint
 from orch_runtime.worker.seeds import after_seed, seed_all, step_seed
 from orch_runtime.worker.sharded import sharding_checks
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.session import Session
+from orch_runtime.worker.step.stopwatch import LOSS
 
 LEFT_EARLY = (
     "the inner loop was left early (by break, return, an exception or next()): it must run to its end, because only "
@@ -33,14 +31,111 @@ LEFT_EARLY = (
 )
 
 
+class Batches:
+    """The iterable that ``run.batches`` returns. It yields the remaining batches of the current epoch.
+
+    Its length is the number of batches in a whole epoch.
+    """
+
+    def __init__(self, loop: "BatchLoop", loader: Loader) -> None:
+        self._loop = loop
+        self._loader = loader
+
+    def __len__(self) -> int:
+        return len(self._loader)
+
+    def __iter__(self) -> "Iterator[Batch]":
+        return self._loop.batches(self._loader)
+
+
+class Batch:
+    """One global batch. Each loop over it is one training step.
+
+    The loop yields the samples of each shard that this worker computes. After it, `.grad` holds the mean gradient of
+    the whole batch.
+
+    Example::
+
+        for batch in run.batches(dataset, batch_size=240):
+            for x, y in batch:
+                F.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+    Attributes:
+        step: The number of the global step that runs on this batch.
+    """
+
+    def __init__(self, loop: "BatchLoop", step: GlobalStep) -> None:
+        self._loop, self._context = loop, loop.context
+        self.step = step
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._loop.inner_loop(self)
+
+    @property
+    def size(self) -> int:
+        """The number of samples in the whole batch, over all shards."""
+        return self._context.steps.cursor.size
+
+    @property
+    def number(self) -> int:
+        """The index of the batch in its loop, which is also correct on a worker that has joined in the middle."""
+        return self._context.steps.cursor.batch
+
+    @property
+    def is_last(self) -> bool:
+        """Whether this is the last batch of its loop."""
+        return self._context.position.is_last_batch
+
+    @property
+    def part(self) -> range:
+        """The positions of the current pass's samples in the batch. Raises LoopError outside a pass."""
+        return self._loop.part
+
+    def backward(self, loss_of: Callable[..., Tensor]) -> float:
+        """Run the inner loop: compute the loss of each of this worker's shards, and call ``backward()`` on it.
+
+        Args:
+            loss_of: Returns the mean loss of a shard's samples. A list or tuple of samples is unpacked into its
+                arguments.
+
+        Returns:
+            The mean loss over the whole batch, equal on all members.
+
+        Example::
+
+            loss = batch.backward(lambda x, y: F.cross_entropy(model(x), y))
+        """
+        for data in self:
+            loss = loss_of(*data) if isinstance(data, list | tuple) else loss_of(data)
+            loss.backward()
+            self._context.current_pass.log_loss(loss)
+        return self.means[LOSS]
+
+    @property
+    def means(self) -> Mapping[str, float]:
+        """The means over the whole batch of the values that the step's passes have logged, bit-identical on all
+        members.
+
+        Raises:
+            LoopError: If the inner loop has not ended, or a later step has been applied.
+        """
+        steps, guard, step = self._context.steps, self._context.guard, self.step
+        guard.check()
+        if steps.global_step != step + 1:
+            if steps.global_step == step:
+                raise guard.wrong(f"batch.means before the end of step {step}'s inner loop: read it in the outer body")
+            raise guard.wrong("batch.means of an earlier step: read it in the outer body of its own step")
+        return steps.history.means
+
+
 class BatchLoop:
     """The script's loops over batches, one at a time. Each inner loop over a batch is one training step."""
 
-    def __init__(self, session: "Session", context: PassContext) -> None:
-        self.context, self.spec = context, session.setting.spec
-        self._session, self._steps = session, context.steps
+    def __init__(self, context: PassContext) -> None:
+        self.context, self._steps = context, context.steps
         self._guard, self._position, self._watch = context.guard, context.position, context.stopwatch
-        self._resume_point = ResumePoint(self._steps, self._position)
         self.batch: Batch | None = None  # from when it is yielded until its post-backward code ends
         self.newest: Batch | None = None  # like `batch`, but kept if the script leaves the loop early
         self.in_inner = False
@@ -105,7 +200,7 @@ class BatchLoop:
         if not position.is_cursor_past_loop:
             cursor = position.cursor_at(position.next_start)
             steps.leave_batches(cursor, whole=position.is_exhausted, over=position.is_over)
-        seed_all(after_seed(self.context.seed, position.epoch, position.loops_begun), self.context.generator)
+        seed_all(after_seed(self.context.spec.seed, position.epoch, position.loops_begun), self.context.generator)
 
     def _begin_loop(self, loader: Loader) -> None:
         """Start `loader`, wait for a state if this worker has none, and find the first batch to yield."""
@@ -120,14 +215,14 @@ class BatchLoop:
         if self.context.sliced is not None and isinstance(loader, IndexedLoader):
             self.context.sliced.check_data(loader)
         if steps.history.training is None or steps.applied is None:
-            self._session.get_ready(self._training(loader))
+            self.context.reporter.get_ready(self._training(loader))
         if steps.applied is None:
             steps.join()  # the job began while this worker was starting: only the state shows which epoch it is in
         if steps.cursor.epoch <= position.epoch:
-            self._resume_point.locate(loader)
+            position.locate_resumed(loader)
             steps.train(self._training(loader))
         position.next_start = position.start
-        self._resume_point.check_data(loader)
+        position.check_resumed_data(loader)
 
     def _training(self, loader: Loader) -> Training:
         """Return the dimensions of training as far as they are known: epochs, samples, batch size and step limit."""
@@ -230,7 +325,6 @@ class BatchLoop:
                 with passes.watched(data):
                     yield data
                 passes.end()
-            passes.advance_loader()
         except GeneratorExit:
             self._steps.gradients.leave_pass()
             self._steps.carried.leave()
@@ -289,7 +383,7 @@ class BatchLoop:
     def leave(self, passes: Passes) -> None:
         """End the inner loop, and seed the random number generators for the post-backward code."""
         self.in_inner, self.inner_done, self._is_reported = False, True, False
-        self._session.note(None)
+        self.context.reporter.note(None)
         self._watch.enter(OPTIMIZER)
         self._samples_read, self.had_gradient = passes.samples_read, self.had_gradient or passes.had_gradient
-        seed_all(step_seed(self.context.seed, passes.step), self.context.generator)
+        seed_all(step_seed(self.context.spec.seed, passes.step), self.context.generator)

@@ -7,56 +7,59 @@ the state before that code, too.
 """
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from orch_runtime.worker.loops.batch_loop import BatchLoop
-from orch_runtime.worker.loops.loop_guard import LoopGuard
-from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.seeds import epoch_seed, seed_all
 from orch_runtime.worker.sharded import sharding_checks
 from orch_runtime.worker.view.control_bridge import Ended
 
-if TYPE_CHECKING:
-    from orch_runtime.worker.session import Session
 
+class Epochs:
+    """The iterable that ``run.epochs`` returns. It yields epoch numbers from the job's current epoch on, only once.
 
-class EpochLoop:
-    """The script's one loop over epochs."""
+    `begins_at` is where a new job starts: an epoch, and how many of its samples are already read.
+    """
 
-    def __init__(self, session: "Session", guard: LoopGuard, position: LoopPosition, batch_loop: BatchLoop) -> None:
-        self._session, self._steps = session, session.steps
-        self._guard, self._position, self._batch_loop = guard, position, batch_loop
-        self.ended = False
+    def __init__(self, batch_loop: BatchLoop, count: int, begins_at: tuple[int, int]) -> None:
+        self._batch_loop, self._context, self._count, self._begins_at = batch_loop, batch_loop.context, count, begins_at
+        self._steps, self._guard, self._position = self._context.steps, self._context.guard, self._context.position
+        self._iterated = False
 
-    def run(self, count: int, begins_at: tuple[int, int]) -> Iterator[int]:
-        """Yield the epoch numbers from the job's current epoch up to `count`, then wait for the end of training.
+    def __len__(self) -> int:
+        return self._count
 
-        `begins_at` is where a new job starts: an epoch, and how many of its samples are already read.
-        """
-        session, steps, position = self._session, self._steps, self._position
+    def __iter__(self) -> Iterator[int]:
+        if self._iterated:
+            raise self._guard.wrong("run.epochs() was looped over twice: a job has one loop over epochs")
+        self._iterated = True
+        return self._run()
+
+    def _run(self) -> Iterator[int]:
+        """Yield the numbers of the remaining epochs, then wait for the end of training."""
+        context, steps, position = self._context, self._steps, self._position
         if not steps.started:
-            session.prepared.close()
-            sharding_checks.check_setup(session.setting.spec, session.mesh, session.prepared, session.carried.names)
-            session.carried.holds_results = session.carried.name in session.prepared.internal
+            context.prepared.close()
+            sharding_checks.check_setup(context.spec, context.mesh, context.prepared, steps.carried.names)
+            steps.carried.holds_results = steps.carried.name in context.prepared.internal
             steps.start(self._guard.remember)
-            if (sliced := self._batch_loop.context.sliced) is not None:
-                sliced.start()
-        if session.joins():
+            if context.sliced is not None:
+                context.sliced.start()
+        if context.reporter.joins():
             try:
                 steps.join()
             except Ended:
                 return
-        if any(begins_at):
-            steps.begin_at(*begins_at)
+        if any(self._begins_at):
+            steps.begin_at(*self._begins_at)
         position.epoch = steps.cursor.epoch
         position.in_epochs = True
         try:
-            while position.epoch < count and position.continues():
+            while position.epoch < self._count and position.continues():
                 position.begin_epoch()
                 steps.epoch.begin(position.epoch)
                 steps.preinstall_state()
-                session.tell_epoch(position.epoch)
-                seed_all(epoch_seed(session.seed, position.epoch), session.generator)
+                context.reporter.tell_epoch(position.epoch)
+                seed_all(epoch_seed(context.spec.seed, position.epoch), context.generator)
                 yield position.epoch
                 self._guard.check()
                 if position.is_exhausted or not position.is_over:
@@ -76,7 +79,7 @@ class EpochLoop:
         its end, waits for the other members.
         """
         position = self._position
-        if self._guard.fault is not None or self._session.failed or self._steps.history.training is None:
+        if self._guard.fault is not None or self._guard.has_failed or self._steps.history.training is None:
             return
         position.epoch += position.is_exhausted
         is_complete = position.reached_max_steps or position.epoch >= (position.max_epochs or 0)
@@ -85,11 +88,11 @@ class EpochLoop:
 
     def _end(self) -> None:
         """Wait until the end of training is committed. Later calls return at once."""
-        if self.ended:
+        if self._position.has_ended:
             return
         steps, position = self._steps, self._position
         why, position.left_because = position.left_because or "steps", ""
-        self.ended, self._guard.pending_end = True, None
+        position.has_ended, self._guard.pending_end = True, None
         if position.loader is not None:
             position.loader.close()
         if steps.applied is None or steps.history.training is None:
@@ -98,4 +101,4 @@ class EpochLoop:
             )
         self._batch_loop.batch = None
         steps.end(why, position.resume_cursor())
-        self._session.finished()
+        self._context.reporter.finished(steps.resumed_at)

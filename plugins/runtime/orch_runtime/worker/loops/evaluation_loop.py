@@ -12,14 +12,13 @@ the RNG state, but not the buffers.
 In a shared evaluation each process of a worker gets batches of its own. Otherwise all of them get the same batches.
 """
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker import accelerator
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.samples import WHOLE
-from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.passes import PassContext
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of, slice_seed
 from orch_runtime.worker.state.carried_values import Values
@@ -37,9 +36,8 @@ class Evaluation:
         print(evaluation.means["accuracy"])
     """
 
-    def __init__(self, loop: "EvaluationLoop", loader: IndexedLoader, guard: LoopGuard) -> None:
-        self._loop, self._guard = loop, guard
-        self._loader = loader
+    def __init__(self, context: PassContext, loader: IndexedLoader) -> None:
+        self._context, self._loader, self._guard = context, loader, context.guard
         self._means: Mapping[str, float] | None = None
 
     def __len__(self) -> int:
@@ -48,10 +46,7 @@ class Evaluation:
 
     def __iter__(self) -> Iterator[Any]:
         self._means = None
-        return self._loop.run(self._loader, self._store)
-
-    def _store(self, means: Mapping[str, float]) -> None:
-        self._means = means
+        return self._run()
 
     @property
     def means(self) -> Mapping[str, float]:
@@ -67,23 +62,14 @@ class Evaluation:
             )
         return self._means
 
-
-class EvaluationLoop:
-    """The script's loops over ``run.evaluate``, one at a time."""
-
-    def __init__(self, context: PassContext) -> None:
-        self._context = context
-        self._is_open = False
-
-    def run(self, loader: IndexedLoader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
-        """Yield this worker's batches of `loader`, then call `store` with the means over all samples."""
-        guard = self._context.guard
+    def _run(self) -> Iterator[Any]:
+        guard, position = self._guard, self._context.position
         guard.check()
-        if self._context.current_pass.report is not None or self._is_open:
+        if self._context.current_pass.report is not None or position.in_evaluation:
             raise guard.wrong("run.evaluate() in a pass: call it in the outer body, or between two epochs")
-        self._is_open = True
+        position.in_evaluation = True
         try:
-            yield from self._evaluate(loader, store)
+            yield from self._evaluate()
         except GeneratorExit:
             guard.wrong(
                 "the loop over run.evaluate() was left early: all workers share it, so it must run to its end; to "
@@ -93,41 +79,38 @@ class EvaluationLoop:
         except BaseException as error:
             guard.remember(error)
             raise
-        self._context.current_pass.clear_note()
-        self._is_open = False
+        self._context.reporter.note(None)
+        position.in_evaluation = False
 
-    def _evaluate(self, loader: IndexedLoader, store: Callable[[Mapping[str, float]], None]) -> Iterator[Any]:
+    def _evaluate(self) -> Iterator[Any]:
         """Run one evaluation: take the members' recorded result, share the work with them, or do all of it here."""
-        context = self._context
+        context, loader = self._context, self._loader
         steps, before, before_there = context.steps, Generators.now(), accelerator.generator_state()
         loader.begin(0)
         try:
             if context.sliced is not None:
                 context.sliced.check_data(loader)
             known = steps.epoch.recall()
-            if (
-                known is None
-                and context.position.in_epochs
-                and steps.begin_evaluation(loader.order.checksum, loader.order.usual)
-            ):
+            may_share = known is None and context.position.in_epochs
+            if may_share and steps.begin_evaluation(loader.order.checksum, loader.order.usual):
                 context.partial_values.check_loop("run.evaluate()")
                 if context.mesh.slices > 1 and len(loader):
                     loader.widen(context.slice)
                 for shard in steps.run_step():
                     totals, shards = LoggedMeans(), steps.cursor.shards
                     first, last = (len(loader) * at // shards for at in (shard, shard + 1))
-                    yield from self._batches(loader, shard, range(first, last), totals)
+                    yield from self._batches(shard, range(first, last), totals)
                     steps.end_evaluated(shard, totals)
                 known = steps.evaluated
             elif known is None:
                 totals = LoggedMeans()
-                yield from self._batches(loader, WHOLE, range(len(loader)), totals)
+                yield from self._batches(WHOLE, range(len(loader)), totals)
                 known = totals.means
                 if context.position.in_epochs:
                     steps.remember(known)
                 else:
                     steps.display_values(known)
-            store({name: float(value) for name, value in known.items()})
+            self._means = {name: float(value) for name, value in known.items()}
         finally:
             loader.close()
             context.prepared.reshard()
@@ -135,9 +118,9 @@ class EvaluationLoop:
             before.put_back()
             accelerator.set_generator_state(before_there)
 
-    def _batches(self, loader: IndexedLoader, shard: Shard, batches: range, totals: LoggedMeans) -> Iterator[Any]:
+    def _batches(self, shard: Shard, batches: range, totals: LoggedMeans) -> Iterator[Any]:
         """Yield the batches with these indices, and add the values that the script logs for each to `totals`."""
-        context, carried = self._context, self._context.steps.carried
+        context, loader, carried = self._context, self._loader, self._context.steps.carried
         values: Values = {}
         starts = loader.order.starts or range(0, loader.order.span, loader.order.usual)
         for batch in batches:
@@ -145,7 +128,7 @@ class EvaluationLoop:
             loader.expect([(starts[index], WHOLE) for index in ahead], 1)
             task = loader.task(starts[batch], 1, WHOLE)
             report = context.current_pass.begin(shard, task)
-            seed_all(slice_seed(seed_of("evaluation", context.seed, batch), task.slice.number))
+            seed_all(slice_seed(seed_of("evaluation", context.spec.seed, batch), task.slice.number))
             carried.begin(values)
             yield loader.load(task)
             context.guard.check()

@@ -15,7 +15,7 @@ import base64
 import itertools
 import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import torch
 
@@ -23,11 +23,9 @@ from orch_core.contracts.errors import LoopError
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.worker import accelerator
+from orch_runtime.worker.loops.loop_setup import LoopSetup
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of
 from orch_runtime.worker.state.carried_values import decode, encode
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.loops.loop_setup import LoopSetup
 
 Item = TypeVar("Item")
 T = TypeVar("T")
@@ -41,7 +39,7 @@ VALUE = "value"
 class Gathering:
     """One worker's side of ``run.gather``, ``run.map`` and ``run.once``."""
 
-    def __init__(self, loops: "LoopSetup", me: WorkerId, *, is_main: bool) -> None:
+    def __init__(self, loops: LoopSetup, me: WorkerId, *, is_main: bool) -> None:
         self._loops, self._steps = loops, loops.steps
         self._me, self._is_main = me, is_main
 
@@ -93,7 +91,7 @@ class Gathering:
         """Call `act(item)` with a seed that does not depend on the worker, and restore the script's RNG state."""
         before, before_there = Generators.now(), accelerator.generator_state()
         try:
-            seed_all(seed_of("map", self._loops.context.seed, self._steps.global_step, index))
+            seed_all(seed_of("map", self._loops.context.spec.seed, self._steps.global_step, index))
             return act(item)
         finally:
             self._loops.context.prepared.reshard()  # so that this worker does not differ from one without an item

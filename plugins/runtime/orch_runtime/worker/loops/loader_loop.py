@@ -32,8 +32,7 @@ from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.backward_patch import intercept_backward
 from orch_runtime.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
-from orch_runtime.worker.loops.batch_loop import BatchLoop
-from orch_runtime.worker.loops.iterables import Batch
+from orch_runtime.worker.loops.batch_loop import Batch, BatchLoop
 from orch_runtime.worker.loops.passes import Passes
 from orch_runtime.worker.state.loop_variables import LoopVariables
 from orch_runtime.worker.step.gradient_collection import GradientCollection
@@ -61,7 +60,7 @@ class LoaderLoop:
     saves_early_failures = True  # the step's state is saved after an exception before the backward pass
 
     def __init__(self, batch_loop: BatchLoop, loader: Loader, variables: LoopVariables, *, shares: bool) -> None:
-        if batch_loop.spec.recut_after_s is not None and not self.saves_early_failures:
+        if batch_loop.context.spec.recut_after_s is not None and not self.saves_early_failures:
             raise ConfigurationError(FRAMEWORK_LOOP)
         self._batch_loop, self._context, self._loader = batch_loop, batch_loop.context, loader
         self._steps = self._context.steps
@@ -233,7 +232,6 @@ class LoaderLoop:
                 self._replay_pass(passes, shard)
             passes.end()
             is_own = False  # any later pass finds the script's forward pass used up or overwritten
-        passes.advance_loader()
         iteration.watch(None)
         self._end(iteration)
 

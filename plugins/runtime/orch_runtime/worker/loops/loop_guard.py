@@ -16,6 +16,7 @@ class LoopGuard:
 
     def __init__(self) -> None:
         self.fault: BaseException | None = None
+        self.has_failed = False  # an exception has ended the script, so do not wait for the end of training
         self.pending_end: Callable[[], None] | None = None  # set if the script has left its loop over epochs early
 
     def wrong(self, sentence: str) -> LoopError:

@@ -1,13 +1,21 @@
 """The script's position in its loops over epochs and batches, and the conversion to and from cursors.
 
 An epoch may contain several loops over batches. Within a loop, a batch is identified by its *start*: the number of the
-loop's samples before it. A cursor's `offset` counts from the start of the epoch instead.
+loop's samples before it. A cursor's `offset` counts from the start of the epoch instead. A checkpoint's
+position within an epoch is translated, because the resumed script may have another loader.
 """
 
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.stepper import REHEARSED
+from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.diagnostics.reproducibility import OTHER_DATA
+from orch_runtime.worker.resume.partial_epoch import PartialEpoch, next_start, why_other_kind, why_restarted
 from orch_runtime.worker.step.step_driver import StepDriver
+
+SLICES = (*range(1, 9), 16)  # an earlier run may have had another --procs-per-worker
 
 
 class LoopPosition:
@@ -18,6 +26,8 @@ class LoopPosition:
         self.max_epochs: int | None = None  # None until run.epochs() is called
         self.max_steps: int | None = None
         self.in_epochs = False
+        self.in_evaluation = False
+        self.has_ended = False  # this worker has waited for the end of training, or is waiting for it
         self.left_because = ""  # why the script left its loop over epochs; cleared when it waits for the end
         self.epoch = 0
         self.loader: Loader | None = None  # of the newest loop over batches
@@ -26,6 +36,7 @@ class LoopPosition:
         self.next_start = 0  # the start of the batch after the last finished one
         self.loop_offset = 0  # samples of this epoch before the current loop
         self._loop_end = 0  # samples in all loops begun in this epoch, including loops that were left early
+        self._unchecked: PartialEpoch | None = None  # the resumed epoch, until its data have been compared
 
     def begin_epoch(self) -> None:
         self._loop_end, self.loops_begun, self.is_exhausted, self.loop_offset, self.next_start = 0, 0, False, 0, 0
@@ -111,3 +122,48 @@ class LoopPosition:
             wanted += [(start, shard) for shard in mine]
             step, start = Step(step + 1), batch.stop
         loader.expect(wanted[: loader.ahead], shards)
+
+    # ---------------------------------------------------------------- resuming in the middle of an epoch
+
+    def locate_resumed(self, loader: Loader) -> None:
+        """Move the cursor to the first unread sample, or to the epoch's start if `loader` cannot continue the epoch.
+
+        Nothing happens unless this worker has just restored a checkpoint from the middle of an epoch.
+        """
+
+        def find(saved: PartialEpoch) -> int | str:
+            stream = self._steps.history.stream
+            was_stream = stream is not None and stream.epoch == saved.cursor.epoch
+            if stream is not None and was_stream and loader.keeps_position:
+                return max(saved.cursor.offset, stream.turn * loader.order.span + stream.read)  # more after a `break`
+            if was_stream or not isinstance(loader, IndexedLoader):
+                return why_other_kind(saved, was_stream=was_stream)
+            order = loader.order_of(self.epoch, saved.turn)
+            start = next_start(order, loader.sampling, saved)
+            if start is None:
+                return why_restarted(order, saved)
+            self._unchecked = saved
+            return saved.turn * len(order.samples) + start
+
+        self._steps.find_start(self.epoch, find)
+
+    def check_resumed_data(self, loader: Loader) -> None:
+        """Read part of the last batch before the checkpoint again, once, and mark the job as inexact if it differs.
+
+        Such a script derives its data from something that the checkpoint lacks, so this epoch does not end as it would
+        have without the interruption.
+        """
+        saved = self._unchecked
+        if saved is None or not isinstance(loader, IndexedLoader) or not loader.order.batch(self.next_start):
+            return
+        self._unchecked, decision = None, saved.decision
+        if decision is None or not decision.data_checksum or (before := decision.parts[0].cursor) is None:
+            return
+        start = before.offset - self.loop_offset
+        is_there = before.epoch == self.epoch and start >= 0 and len(loader.order.batch(start)) == before.size
+        if not is_there or local_ranks.current().rank:  # the checksum is that of slice 0
+            return
+        if not loader.data_checksums(start, decision.shards, REHEARSED) & {0, decision.data_checksum}:
+            earlier = (loader.first_slice_checksum(start, decision.shards, REHEARSED, slices) for slices in SLICES)
+            if decision.data_checksum not in earlier:
+                self._steps.exactness.found = OTHER_DATA

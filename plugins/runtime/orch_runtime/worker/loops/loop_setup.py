@@ -6,8 +6,9 @@
 `loader_loop.py`           the loop over ``run.loader``, built on the loop over batches
 `passes.py`                the passes of one step
 `sliced_passes.py`         the combination of a pass's slices, in a worker with several processes
-`position.py`              the current epoch and batch, which all of these share
-`loop_guard.py`  the first error, which is raised again if the script swallows it
+`current_pass.py`          the pass that the script is in, and what it has logged there
+`loop_position.py`         the current epoch and batch, which all of these share
+`loop_guard.py`            the first error, which is raised again if the script swallows it
 =========================  ===================================================================
 
 Misuse of the loops raises a LoopError that explains what to do.
@@ -15,32 +16,36 @@ Misuse of the loops raises a LoopError that explains what to do.
 
 import math
 import sys
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch.utils.data import IterableDataset
 
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, PluginError
-from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.local import local_ranks
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
-from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, BatchLoop
-from orch_runtime.worker.loops.epoch_loop import EpochLoop
-from orch_runtime.worker.loops.evaluation_loop import Evaluation, EvaluationLoop
-from orch_runtime.worker.loops.iterables import Batches, Epochs
+from orch_runtime.worker.loops.batch_loop import LEFT_EARLY, Batches, BatchLoop
+from orch_runtime.worker.loops.current_pass import CurrentPass
+from orch_runtime.worker.loops.epoch_loop import Epochs
+from orch_runtime.worker.loops.evaluation_loop import Evaluation
 from orch_runtime.worker.loops.loader_loop import LoaderLoop
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
 from orch_runtime.worker.loops.partial_values import PartialValues
-from orch_runtime.worker.loops.passes import CurrentPass, PassContext
+from orch_runtime.worker.loops.passes import PassContext
+from orch_runtime.worker.reporter import Reporter
+from orch_runtime.worker.script_errors import ScriptPosition
+from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
+from orch_runtime.worker.state.loop_variables import LoopVariables
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.step.stopwatch import Stopwatch
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.session import Session
 
 T = TypeVar("T")
 
@@ -57,64 +62,52 @@ ONE_TRAINING = "a job is one training; start another job for each further one, s
 class LoopSetup:
     """The loops of one script, as ``Run``, the session and the framework adapters use them."""
 
-    def __init__(self, session: "Session") -> None:
-        self._session = session
-        self.steps = session.steps
-        self.warns_of_partial_values = True  # False where a framework adapter merges such values itself
+    def __init__(
+        self,
+        setting: WorkerSettings,
+        steps: StepDriver,
+        prepared: Prepared,
+        reporter: Reporter,
+        device: Callable[[], torch.device],
+    ) -> None:
+        self.steps, self._device, self._is_alone = steps, device, setting.alone
         self._warned_of_placeholder = False
-        self.guard, self.position = LoopGuard(), LoopPosition(self.steps)
+        self.guard, self.position, self.variables = LoopGuard(), LoopPosition(steps), LoopVariables()
         self.check, self.wrong = self.guard.check, self.guard.wrong
-        partial_values = PartialValues(self)
-        self._pass = CurrentPass(session, partial_values)
+        mesh = LocalMesh(local_ranks.current())
+        partial_values = PartialValues(steps, mesh)
+        self._pass = CurrentPass(steps, prepared, reporter, partial_values.end_pass)
         self.context = PassContext(
-            self.steps,
-            session.prepared,
-            session.seed,
-            session.generator,
+            setting.spec,
+            steps,
+            prepared,
+            reporter,
+            torch.Generator(),
             self.guard,
             self.position,
             self._pass,
             partial_values,
             Stopwatch(),
-            session.mesh,
-            SlicedPasses(session.mesh, session.prepared, self._pass, self.guard)
-            if session.mesh.ranks.size > 1
-            else None,
+            mesh,
+            SlicedPasses(mesh, prepared, self._pass, self.guard) if mesh.ranks.size > 1 else None,
         )
-        self.batch_loop = BatchLoop(session, self.context)
-        self._epoch_loop = EpochLoop(session, self.guard, self.position, self.batch_loop)
-        self._evaluation_loop = EvaluationLoop(self.context)
+        self.batch_loop = BatchLoop(self.context)
 
     # ---------------------------------------------------------------- where the script is
 
     @property
-    def epoch(self) -> int:
-        return self.position.epoch
-
-    @property
-    def in_epochs(self) -> bool:
-        return self.position.in_epochs
-
-    @property
-    def ended(self) -> bool:
-        return self._epoch_loop.ended
-
-    @property
-    def where(self) -> tuple[GlobalStep | None, Shard | None, tuple[int, ...]]:
-        """The current step, shard and sample indices, for the report of an exception."""
-        batch = self.batch_loop.newest if self._session.failed else self.batch_loop.batch
-        step, report = None if batch is None else batch.step, self._pass.report
-        return (step, None, ()) if report is None else (step, report.shard, tuple(report.samples))
-
-    @property
-    def had_no_gradient(self) -> bool:
-        """Whether passes have begun but no step has had a gradient here, as when the batch itself is used as data."""
-        return self.batch_loop.newest is not None and self.steps.work.passes > 0 and not self.batch_loop.had_gradient
-
-    @property
-    def ran_no_pass(self) -> bool:
-        """Whether the script is in the post-backward code of a step in which this worker computed no shard."""
-        return self.batch_loop.newest is not None and self.batch_loop.inner_done and not self.steps.work.passes
+    def where(self) -> ScriptPosition:
+        """The script's position; after an exception, the one at which it was raised."""
+        loop, report = self.batch_loop, self._pass.report
+        batch, had_pass = loop.newest if self.guard.has_failed else loop.batch, self.steps.work.passes > 0
+        return ScriptPosition(
+            step=None if batch is None else batch.step,
+            shard=None if report is None else report.shard,
+            samples=() if report is None else tuple(report.samples),
+            shards=self.steps.cursor.shards,
+            had_no_gradient=loop.newest is not None and had_pass and not loop.had_gradient,
+            ran_no_pass=loop.newest is not None and loop.inner_done and not had_pass,
+        )
 
     def settle(self) -> None:
         """Check the loops when the script ends without an exception, and wait for the end of training if it is due."""
@@ -139,12 +132,12 @@ class LoopSetup:
             raise self.wrong(f"run.epochs() was called twice: {ONE_TRAINING}")
         epochs = count if count is not None else MOST_EPOCHS
         self.position.max_epochs, self.position.max_steps = epochs, steps
-        return Epochs(lambda: self._epoch_loop.run(epochs, begins_at), epochs, self.guard)
+        return Epochs(self.batch_loop, epochs, begins_at)
 
     def make_batches(self, dataset: Any, batch_size: int, **options: Any) -> Batches:
         """Return the iterable of ``run.batches``. `options` are those of :class:`IndexedLoader`."""
         self.check()
-        if self.ended:
+        if self.position.has_ended:
             raise self.wrong("run.batches() after the end of training: there are no more steps to run")
         return Batches(self.batch_loop, self.make_loader(dataset, batch_size, **options))
 
@@ -157,11 +150,11 @@ class LoopSetup:
                 "run.evaluate() shares out numbered samples, and was given an IterableDataset: give it list(dataset), "
                 "or loop over run.loader(dataset, ...) under torch.no_grad()"
             )
-        return Evaluation(self._evaluation_loop, loader, self.guard)
+        return Evaluation(self.context, loader)
 
     def make_loader(self, dataset: Any, batch_size: int, **options: Any) -> Loader:
         """Return the loader of a plugin that reads `dataset`, or else the runtime's own for a map-style data set."""
-        options |= {"batch_size": batch_size, "seed": self.context.seed, "device": self._session.device}
+        options |= {"batch_size": batch_size, "seed": self.context.spec.seed, "device": self._device()}
         loader: Loader | None = plugins.installed().make_loader(dataset, options, self.steps, self.context.prepared)
         if loader is None and isinstance(dataset, IterableDataset):
             raise PluginError(plugins.missing("loader", "streams"))
@@ -169,9 +162,8 @@ class LoopSetup:
 
     def iterations(self, loader: Loader) -> LoaderLoop:
         """Return the iterator of a training loop over ``run.loader``."""
-        setting = self._session.setting
-        shares = not setting.alone or self.steps.cursor.shards > 1 or bool(setting.spec.cuts)
-        return LoaderLoop(self.batch_loop, loader, self._session.variables, shares=shares)
+        shares = not self._is_alone or self.steps.cursor.shards > 1 or bool(self.context.spec.cuts)
+        return LoaderLoop(self.batch_loop, loader, self.variables, shares=shares)
 
     # ---------------------------------------------------------------- values from the script
 
@@ -185,7 +177,7 @@ class LoopSetup:
             self.steps.history.outer.update(numbers)
         elif self.batch_loop.batch is not None:
             raise self.wrong("run.log() before the inner loop: log in the inner loop, or after it in the outer body")
-        elif self.in_epochs and self.steps.applied is not None:  # between two loops over batches
+        elif self.position.in_epochs and self.steps.applied is not None:  # between two loops over batches
             self.steps.history.outer.update(numbers)
             self.steps.report_post_backward(after_loop=True)
             self.steps.display_values(numbers)
@@ -199,12 +191,12 @@ class LoopSetup:
         if self._pass.report is not None:
             raise self.wrong(f"{call} in a pass: call it in the outer body, or between the loops over batches")
         steps = self.steps
-        return self.in_epochs and steps.applied is not None and steps.applied >= 0 and not steps.over
+        return self.position.in_epochs and steps.applied is not None and steps.applied >= 0 and not steps.over
 
     def check_between_steps(self, call: str) -> None:
         """Raise LoopError for `call` in a pass, before the first step, or outside the loop over epochs."""
-        if not self.waits_for_others(call) and not (self.in_epochs and self.steps.over):
-            is_late = self.position.max_epochs is not None and not self.in_epochs
+        if not self.waits_for_others(call) and not (self.position.in_epochs and self.steps.over):
+            is_late = self.position.max_epochs is not None and not self.position.in_epochs
             when = "after the end of training" if is_late else "before a first step"
             raise self.wrong(f"{call} {when}, where workers do not wait for each other: call it in run.epochs()")
 

@@ -8,17 +8,16 @@ the warnings.
 import sys
 from collections.abc import Hashable
 from inspect import CO_GENERATOR
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from orch_core.contracts.ids import GlobalStep
 from orch_runtime.worker.diagnostics import partial_totals
 from orch_runtime.worker.diagnostics.cross_pass_gradients import Observer, script_frames
 from orch_runtime.worker.diagnostics.mean_loss import Flaw, Reductions
 from orch_runtime.worker.diagnostics.reproducibility import is_watched
-from orch_runtime.worker.loops.passes import PassReport
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.loops.loop_setup import LoopSetup
+from orch_runtime.worker.loops.current_pass import PassReport
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
+from orch_runtime.worker.step.step_driver import StepDriver
 
 OF_LOSSES = {
     Flaw.SUMMED: (
@@ -49,27 +48,28 @@ METRIC_REMEDY = (
 class PartialValues:
     """One worker's checks for losses and totals that cover only part of a batch. Each finding is reported once."""
 
-    def __init__(self, loops: "LoopSetup") -> None:
-        self._loops = loops
+    def __init__(self, steps: StepDriver, mesh: LocalMesh) -> None:
+        self._steps, self._mesh = steps, mesh
+        self.is_wanted = True  # False where a framework adapter merges such values itself
         self._checked: set[Hashable] = set()  # code positions of the loops checked so far
         self._reported: set[Hashable] = set()
         self._watched: tuple[Reductions, PassReport] | None = None
 
     @property
     def _is_on(self) -> bool:
-        return self._loops.warns_of_partial_values and self._parts > 1
+        return self.is_wanted and self._parts > 1
 
     @property
     def _parts(self) -> int:
         """The number of parts in which a batch is computed. For a loss, a slice is like a shard."""
-        return self._loops.steps.cursor.shards * self._loops.context.mesh.slices
+        return self._steps.cursor.shards * self._mesh.slices
 
     def watch_loss(self, step: GlobalStep, data: Any, said: PassReport | None) -> Observer | None:
         """Return the observer for the operations of a pass over `data`, if this step is watched."""
         self._watched = None
         if not is_watched(step) or not self._is_on or said is None or len(said.part) < 2:
             return None
-        self._watched = Reductions(data, len(said.part), self._loops.steps.cursor.size), said
+        self._watched = Reductions(data, len(said.part), self._steps.cursor.size), said
         return self._watched[0].observe
 
     def end_pass(self) -> None:
@@ -95,7 +95,7 @@ class PartialValues:
         if place in self._checked:
             return
         self._checked.add(place)
-        totals = partial_totals.find(path, carried=self._loops.steps.carried.variables)
+        totals = partial_totals.find(path, carried=self._steps.carried.variables)
         partial = f"in the loop over {call}, only this worker's samples are added to"
         if metrics := ", ".join(str(total) for total in totals if total.is_metric):
             self._report(
@@ -106,6 +106,6 @@ class PartialValues:
             self._report(others, f"{partial} {others}, so each worker gets another result. {remedy}. {TOTALS}")
 
     def _report(self, finding: Hashable, text: str) -> None:
-        if finding not in self._reported and self._loops.steps.is_first:
+        if finding not in self._reported and self._steps.is_first:
             print(f"orch: {text}", file=sys.stderr, flush=True)
         self._reported.add(finding)

@@ -7,92 +7,48 @@
         data = passes.begin(shard)
         ...                             the script's forward and backward pass
         passes.end()
-    passes.advance_loader()
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from dataclasses import dataclass, replace
+from typing import Any
 
 from torch import Generator, Tensor
 
 from orch_core.contracts.ids import GlobalStep, Shard
+from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.local.step_journal import DATA, FORWARD, SYNC
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
+from orch_runtime.worker.loops.current_pass import CurrentPass, PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.loops.loop_position import LoopPosition
+from orch_runtime.worker.loops.partial_values import PartialValues
+from orch_runtime.worker.reporter import Reporter
 from orch_runtime.worker.seeds import pass_seed, seed_all, slice_seed
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.sharded.sliced_passes import SlicedPasses
 from orch_runtime.worker.sharded.slicing import UNSLICED, Slice
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.step_driver import StepDriver
-from orch_runtime.worker.step.stopwatch import LOSS, Stopwatch
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.loops.partial_values import PartialValues
-    from orch_runtime.worker.session import Session
-
-
-@dataclass(slots=True)
-class PassReport:
-    """The samples of one pass, and the values and weight that the script reports for it."""
-
-    shard: Shard
-    samples: Sequence[int]
-    part: range = range(0)  # the positions of the samples in the batch
-    logged: dict[str, float] = field(default_factory=dict)
-    weight: float | None = None
-    counted: int = 0  # the number of samples in this process's slice
-    backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
-
-
-class CurrentPass:
-    """The training or evaluation pass that the script is in, if any."""
-
-    def __init__(self, session: "Session", partial_values: "PartialValues") -> None:
-        self._session, self._partial_values = session, partial_values
-        self.report: PassReport | None = None  # None outside a pass
-        self.had_placeholder = False  # some pass had an empty slice; reset by whoever warns of that
-
-    def begin(self, shard: Shard, task: ShardSamples) -> PassReport:
-        """Start the report of a pass, and write the crash note that names its step, shard and samples."""
-        self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
-        self.report.counted = len(task.slice.positions(len(task.samples)))
-        self.had_placeholder |= len(task.samples) < task.slice.of
-        self._session.note(self._session.steps.global_step, shard, self.report.samples)
-        return self.report
-
-    def end(self) -> None:
-        self._partial_values.end_pass()
-        self.report = None
-
-    def clear_note(self) -> None:
-        """Remove the last pass from the crash note."""
-        self._session.note(None)
-
-    def log_loss(self, loss: Tensor | Sequence[Tensor]) -> None:
-        """Log a scalar `loss` for the current pass, without the loss scale, unless the script has logged a loss."""
-        logged = {LOSS: 0.0} if self.report is None else self.report.logged
-        if LOSS not in logged and isinstance(loss, Tensor) and loss.numel() == 1:
-            logged[LOSS] = float(loss.item()) / self._session.loss_scale
+from orch_runtime.worker.step.stopwatch import Stopwatch
 
 
 @dataclass(frozen=True, slots=True)
 class PassContext:
     """The long-lived objects that every pass of a worker uses, in training and in evaluation."""
 
+    spec: JobSpec
     steps: StepDriver
     prepared: Prepared
-    seed: int
+    reporter: Reporter
     generator: Generator
     guard: LoopGuard
     position: LoopPosition
     current_pass: CurrentPass
-    partial_values: "PartialValues"
+    partial_values: PartialValues
     stopwatch: Stopwatch
     mesh: LocalMesh
     sliced: SlicedPasses | None  # None if the worker has one process
@@ -118,14 +74,11 @@ class Passes:
         self.had_gradient = False  # a pass had a gradient
 
     def run_step(self) -> Iterator[Shard]:
-        """Return an iterator that yields each shard to compute, and then reduces the gradients and applies the step.
+        """Yield each shard to compute, then reduce the gradients, apply the step, and move the loader past the batch.
 
-        See :meth:`StepDriver.run_step`. Call :meth:`advance_loader` when the iterator is exhausted.
+        See :meth:`StepDriver.run_step`.
         """
-        return self._steps.run_step(lambda shard: not self._share(shard))
-
-    def advance_loader(self) -> None:
-        """Move the loader past this batch, after its step is applied."""
+        yield from self._steps.run_step(lambda shard: not self._share(shard))
         self._loader.go_past(self._steps.work.gathered)
 
     def _share(self, shard: Shard) -> float:
@@ -194,7 +147,7 @@ class Passes:
         if not late:
             steps.restore_buffers()
         steps.carried.begin_pass(max(task.shard, Shard(0)))
-        seed = slice_seed(pass_seed(self._context.seed, self.step, task.shard), task.slice.number)
+        seed = slice_seed(pass_seed(self._context.spec.seed, self.step, task.shard), task.slice.number)
         seed_all(seed, self._context.generator)
         self._watch.enter(FORWARD)
         return data

@@ -53,7 +53,7 @@ class TrainingLoader:
     def __iter__(self) -> Iterator[Any]:
         if torch.is_grad_enabled():
             return self._loops.iterations(self._loader)
-        return self._make().whole_batches(self._loops.epoch)
+        return self._make().whole_batches(self._loops.position.epoch)
 
     @property
     def means(self) -> Mapping[str, float]:

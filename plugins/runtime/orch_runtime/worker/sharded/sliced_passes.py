@@ -10,7 +10,7 @@ import math
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -20,15 +20,13 @@ from orch_runtime.worker.data.checksums import sample_checksum
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.internals.backward_patch import Losses, wrap_backward
 from orch_runtime.worker.internals.torch_private import is_alias, is_in_backward
+from orch_runtime.worker.loops.current_pass import CurrentPass, PassReport
 from orch_runtime.worker.loops.loop_guard import LoopGuard
 from orch_runtime.worker.sharded import fsdp_state, local_shards
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_runtime.worker.state.digests import digests_of
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.logged_means import LoggedMeans
-
-if TYPE_CHECKING:
-    from orch_runtime.worker.loops.passes import CurrentPass, PassReport
 
 UNWEIGHED = (
     "a gradient was computed by a backward pass that orch has not seen, so the slices of the worker's processes were "
@@ -74,7 +72,7 @@ class SliceReport(NamedTuple):
 class SlicedPasses:
     """One process's part in the passes of a worker that has several."""
 
-    def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: "CurrentPass", guard: LoopGuard) -> None:
+    def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: CurrentPass, guard: LoopGuard) -> None:
         self._mesh, self._ranks, self._prepared = mesh, mesh.ranks, prepared
         self._pass, self._guard = current_pass, guard
         self._factor: float | None = None  # for this process's gradients, during a backward pass
@@ -148,7 +146,7 @@ class SlicedPasses:
         elif self._factor != 1:
             gradients[:] = torch._foreach_mul(gradients, self._factor)  # two of them may share memory
 
-    def _weight(self, report: "PassReport") -> float:
+    def _weight(self, report: PassReport) -> float:
         """Return the weight of this process's slice. Raises LoopError if a backward pass has used another one."""
         weight = report.counted if report.weight is None or not report.counted else report.weight
         if self._mesh.slices > 1 and report.backward_weight not in (None, weight):
@@ -157,7 +155,7 @@ class SlicedPasses:
 
     # ---------------------------------------------------------------- the end of a pass
 
-    def merge(self, report: "PassReport", gradients: Sequence[Tensor | None] | None = None) -> LoggedMeans:
+    def merge(self, report: PassReport, gradients: Sequence[Tensor | None] | None = None) -> LoggedMeans:
         """Make `report` that of the whole shard, equal on all processes, and return the totals of its logged values.
 
         An evaluation has no `gradients`.
@@ -188,7 +186,7 @@ class SlicedPasses:
             self._has_warned = True
             print(WEIGHED_EQUALLY, file=sys.stderr, flush=True)
 
-    def _check_gradients(self, report: "PassReport", everyone: Sequence[SliceReport]) -> None:
+    def _check_gradients(self, report: PassReport, everyone: Sequence[SliceReport]) -> None:
         if len({one.has_gradient for one in everyone}) > 1:
             columns = zip(self._prepared.names, *(one.has_gradient for one in everyone), strict=True)
             name = next(name for name, *column in columns if len({*column}) > 1)

@@ -189,6 +189,14 @@ class Prepared:
     def has_batch_norm(self) -> bool:
         return any(buffer.name.endswith("running_mean") for buffer in self.buffers)
 
+    @property
+    def loss_scale(self) -> float:
+        """The factor by which the script's GradScaler multiplies losses, or 1.0 without an enabled scaler."""
+        for other in self.others:
+            if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
+                return other.get_scale()
+        return 1.0
+
     def sharded_like(self, tensor: Tensor) -> str | None:
         """Return the name of a parameter that is sharded like the DTensor `tensor`, or None if there is none."""
         return self._by_sharding.get(local_shards.sharding(tensor))

@@ -1,0 +1,53 @@
+"""The pass that the script is in, and what the script reports for it with ``run.log`` and ``run.weigh``."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from torch import Tensor
+
+from orch_core.contracts.ids import Shard
+from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.reporter import Reporter
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.step_driver import StepDriver
+from orch_runtime.worker.step.stopwatch import LOSS
+
+
+@dataclass(slots=True)
+class PassReport:
+    """The samples of one pass, and the values and weight that the script reports for it."""
+
+    shard: Shard
+    samples: Sequence[int]
+    part: range = range(0)  # the positions of the samples in the batch
+    logged: dict[str, float] = field(default_factory=dict)
+    weight: float | None = None
+    counted: int = 0  # the number of samples in this process's slice
+    backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
+
+
+class CurrentPass:
+    """The training or evaluation pass that the script is in, if any. `on_end` is called at the end of each pass."""
+
+    def __init__(self, steps: StepDriver, prepared: Prepared, reporter: Reporter, on_end: Callable[[], None]) -> None:
+        self._steps, self._prepared, self._reporter, self._on_end = steps, prepared, reporter, on_end
+        self.report: PassReport | None = None  # None outside a pass
+        self.had_placeholder = False  # some pass had an empty slice; reset by whoever warns of that
+
+    def begin(self, shard: Shard, task: ShardSamples) -> PassReport:
+        """Start the report of a pass, and write the crash note that names its step, shard and samples."""
+        self.report = PassReport(shard, [sample for sample in task.own if type(sample) is int])
+        self.report.counted = len(task.slice.positions(len(task.samples)))
+        self.had_placeholder |= len(task.samples) < task.slice.of
+        self._reporter.note(self._steps.global_step, shard, self.report.samples)
+        return self.report
+
+    def end(self) -> None:
+        self._on_end()
+        self.report = None
+
+    def log_loss(self, loss: Tensor | Sequence[Tensor]) -> None:
+        """Log a scalar `loss` for the current pass, without the loss scale, unless the script has logged a loss."""
+        logged = {LOSS: 0.0} if self.report is None else self.report.logged
+        if LOSS not in logged and isinstance(loss, Tensor) and loss.numel() == 1:
+            logged[LOSS] = float(loss.item()) / self._prepared.loss_scale

@@ -1,0 +1,78 @@
+"""What the loops report to the job: that this worker is ready, what it computes, and that training has ended."""
+
+from collections.abc import Callable, Sequence
+
+import torch
+
+from orch_core import failpoints
+from orch_core.contracts.cluster_state import Training
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.status import Note
+from orch_runtime.local import local_ranks
+from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.device_guard import DeviceGuard
+from orch_runtime.worker.seeds import fingerprint
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.standalone import SummaryFile
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
+
+
+class Reporter:
+    """The sender of a script's progress to the leader and the agent. `device` returns the device that trains."""
+
+    def __init__(
+        self,
+        setting: WorkerSettings,
+        bridge: ControlBridge,
+        guard: DeviceGuard | None,
+        prepared: Prepared,
+        checkpoints: CheckpointWriter,
+        device: Callable[[], torch.device],
+    ) -> None:
+        self._bridge, self._guard, self._device = bridge, guard, device
+        self._prepared, self._checkpoints = prepared, checkpoints
+        self._notes = NoteWriter(setting.folder / "notes" / setting.process) if setting.folder is not None else None
+        self.summary = SummaryFile(setting, bridge)
+        self.has_announced = False
+
+    def joins(self) -> bool:
+        """Return whether this worker is joining a running job. If so, announce the worker so that it can catch up."""
+        if not local_ranks.current().decided("joining", self._bridge.job_runs):
+            return False
+        self._announce(None)
+        return True
+
+    def get_ready(self, training: Training) -> None:
+        """Announce this worker and its training setup to the job, unless it has been announced already."""
+        if not self.has_announced:
+            self._announce(training)
+
+    def _announce(self, training: Training | None) -> None:
+        self.has_announced = True
+        model: tuple[str, ...] = ()
+        if training is not None:
+            numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"
+            model = (numbers, *self._prepared.describe())
+        announcement = Announcement(fingerprint(self._device()), model, training, self._checkpoints.open())
+        self._bridge.tell_now(announcement=announcement, training=training, doing="")
+        failpoints.reach("before-first-view", 0)
+
+    def note(self, step: GlobalStep | None, shard: Shard = Shard(0), samples: Sequence[int] = ()) -> None:
+        """Record the step, shard and samples being computed, for the agent to read if this process is killed."""
+        if self._guard is not None and step is not None:
+            self._guard.computes(step)
+        if self._notes is not None:
+            self._notes.write(None if step is None else Note(step, shard, tuple(samples)))
+
+    def tell_epoch(self, epoch: int) -> None:
+        self._bridge.tell(epoch=epoch)
+
+    def finished(self, resumed_at: GlobalStep) -> None:
+        """Handle the committed end of training: under plain Python, write the summary."""
+        if self._guard is not None:
+            self._guard.training_ended()
+        if self._bridge.read().told.done is not None:
+            self.summary.write(JobStatus.FINISHED, resumed_at)  # the status "stopped" is reserved for `orch stop`
