@@ -7,7 +7,7 @@ This package holds what plugins are written against. A training script calls ``i
 from orch_core import forwarding
 
 __all__ = ["Run", "__version__", "init", "mixed", "shuffled"]
-__version__ = "0.1.0"
+__version__ = "0.1.1"
 
 __getattr__ = forwarding.name
 forwarding.install()

@@ -55,6 +55,11 @@ def test_a_plugin_says_which_core_it_is_for(folder: Path) -> None:
     assert not core.specifier.contains("99")
 
 
+def test_a_plugin_has_the_version_of_the_core(folder: Path) -> None:
+    """pip keeps an installed distribution whose version is the same, which would mix the code of two releases."""
+    assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"] == __version__
+
+
 def test_a_plugin_has_a_readme_tests_and_types(folder: Path) -> None:
     assert (folder / "README.md").is_file()
     assert list((folder / "tests").glob("test_*.py")) or folder.name == "runtime"  # whose tests are those here

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_core import __version__
 from orch_testing import template
 
 pytestmark = pytest.mark.slow
@@ -194,7 +195,7 @@ def test_what_cannot_be_checked_is_one_sentence(orch: Run, argv: list[str], said
         ("../mine", "cannot be called '../mine'"),
         (f"{LONG}s", "at most 40 characters"),
         ("tensor", "its class Tensor would hide one of orch's"),
-        ("allreduce", "(orch-sync-allreduce 0.1.0) is installed already"),
+        ("allreduce", f"(orch-sync-allreduce {__version__}) is installed already"),
     ],
 )
 def test_a_bad_name_is_one_sentence(
