@@ -29,6 +29,6 @@ def test_the_picture_has_the_approximate_size_of_every_distribution(name):
 
 
 def test_every_path_exists():
-    paths = set(re.findall(r"`((?:[a-z_]+/)+[\w.-]+)`", PAGE)) - {"plugins/NAME", "pages/charts.py"}
+    paths = set(re.findall(r"`((?:[a-z_]+/)+[\w.-]+)`", PAGE)) - {"pages/charts.py"}
     assert len(paths) > 50
     assert [path for path in sorted(paths) if not (RUNTIME / path).exists() and not (TREE / path).exists()] == []
