@@ -37,10 +37,10 @@ help: ## Show this list
 
 venv: $(STAMP) ## Make .venv with everything installed (the other commands install what they need)
 
-# 60 epochs take about 25 s, which leaves time to kill a worker. A later --epochs in ARGS wins.
+# 30 epochs take about 15 s, which leaves time to kill a worker. A later --epochs in ARGS wins.
 run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard
 	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json $(if $(DASHBOARD),--dashboard) \
-		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 60) $(ARGS)
+		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 30) $(ARGS)
 
 # More processes than cores, because many tests wait. Exit code 5 means that ARGS has selected no test.
 test: $(STAMP) ## Run the quick tests, among them real jobs with kills (ARGS="-k name" for some)

@@ -45,6 +45,7 @@ def cpu_s(*argv: str) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
+@pytest.mark.clock
 def test_help_takes_less_than_200_ms_of_cpu() -> None:
     assert min(cpu_s("--help") for _ in range(5)) < 0.2
 

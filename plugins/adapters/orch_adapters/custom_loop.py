@@ -27,7 +27,7 @@ from orch_adapters.outcomes import Outcome, Piece
 from orch_adapters.script_variables import SCALARS, Variables, package_of, scope_name, scopes_of, script_frames
 from orch_adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_runtime.api.training import IterationStage, LoaderLoop, _Iteration, frame_variables, loop_body
+from orch_runtime.api.training import Iteration, IterationStage, LoaderLoop, frame_variables, loop_body
 
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
@@ -196,7 +196,7 @@ class CustomLoop(LoaderLoop):
         if before is not None:
             before.restore(self._observed.changes if completely else undoable(self._observed.changes))
 
-    def _compute(self, trip: _Iteration, run: Callable[[], None]) -> None:
+    def _compute(self, trip: Iteration, run: Callable[[], None]) -> None:
         self._batch_loop.enter(trip.batch)
         if self._training.division is Division.NONE:
             self._compute_whole(trip, run)
@@ -204,7 +204,7 @@ class CustomLoop(LoaderLoop):
             self._compute_parts(trip, run)
         self._samples, self._data, self._loss, self._stage = (), None, None, IterationStage.OUTER
 
-    def _compute_whole(self, trip: _Iteration, run: Callable[[], None]) -> None:
+    def _compute_whole(self, trip: Iteration, run: Callable[[], None]) -> None:
         """Compute a step whose batch is not divided, reusing the forward pass that the script has already run.
 
         One shard holds all samples, and only the worker that is assigned that shard calls `run`, the backward pass.
@@ -238,7 +238,7 @@ class CustomLoop(LoaderLoop):
             training.run_trial(self._samples, self._try)
             after.restore(after.changes())
 
-    def _compute_parts(self, trip: _Iteration, run: Callable[[], None]) -> None:
+    def _compute_parts(self, trip: Iteration, run: Callable[[], None]) -> None:
         """Compute this worker's shards of a divided batch, then apply the merged outcome of all shards.
 
         The forward pass that the script has already run is reused if its shard is the one that this worker is to

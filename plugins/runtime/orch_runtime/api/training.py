@@ -17,7 +17,7 @@ from orch_runtime.worker.internals.frame_variables import readers
 from orch_runtime.worker.internals.torch_private import has_used_compile
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 from orch_runtime.worker.loops.batch_loop import Batch
-from orch_runtime.worker.loops.loader_loop import IterationStage, LoaderLoop, _Iteration
+from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, LoaderLoop
 from orch_runtime.worker.run import Run, current
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of, seed_sample
 from orch_runtime.worker.session import Session

@@ -70,7 +70,7 @@ class LoaderLoop:
         self._body: Body | None = None
         self._given = 0  # iterations so far, as an enumerate() around this iterator counts them
         self._stage = IterationStage.OVER
-        self._iteration: _Iteration | None = None
+        self._iteration: Iteration | None = None
         self._computed: Sequence[Tensor | None] = []  # the gradients of a replay of the body
         intercept_backward(self)
 
@@ -145,7 +145,7 @@ class LoaderLoop:
             self._steps.gradients.put(left)
         self._stage = IterationStage.OVER
         batch = next(self._batches)
-        self._iteration = iteration = _Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
+        self._iteration = iteration = Iteration(batch, self._batch_loop.passes_of(batch), self._steps.gradients)
         self._stage = IterationStage.PASS
         if self.saves_early_failures:
             code, lines = (None, range(0)) if self._body is None else (self._body.frame.f_code, self._body.lines)
@@ -212,7 +212,7 @@ class LoaderLoop:
                 f"optimizer.step() without a closure, {OTHER_LOOP}"
             )
 
-    def _compute(self, iteration: "_Iteration", run: Callable[[], None]) -> None:
+    def _compute(self, iteration: "Iteration", run: Callable[[], None]) -> None:
         """Run the step: finish the script's own pass with `run`, replay the body for other shards, and reduce."""
         passes = iteration.passes
         self._batch_loop.enter(iteration.batch)
@@ -246,7 +246,7 @@ class LoaderLoop:
             self._steps.gradients.put(self._computed)
             self._computed = []  # gradients to which anything else refers have to be copied
 
-    def _end(self, iteration: "_Iteration") -> None:
+    def _end(self, iteration: "Iteration") -> None:
         """Leave the inner loop, so that the script continues with its post-backward code."""
         if self._carried.variables and self._body is not None:
             self._carried.leave_variables(self._body.variables)
@@ -254,7 +254,7 @@ class LoaderLoop:
         self._stage = IterationStage.OUTER
 
 
-class _Iteration:
+class Iteration:
     """One iteration of the script's loop: a batch, and the shard whose samples the script has received."""
 
     def __init__(self, batch: Batch, passes: Passes, gradients: GradientCollection) -> None:
@@ -300,6 +300,6 @@ class _Iteration:
 def _has_raised(code: CodeType | None, lines: range, error: BaseException) -> bool:
     """Return whether `error` came from loading an iteration's samples, or from the loop's body, `lines` of `code`."""
     return any(
-        frame.f_code is _Iteration.begin.__code__ or (frame.f_code is code and line in lines)
+        frame.f_code is Iteration.begin.__code__ or (frame.f_code is code and line in lines)
         for frame, line in traceback.walk_tb(error.__traceback__)
     )
