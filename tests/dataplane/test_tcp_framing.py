@@ -21,7 +21,7 @@ pytestmark = pytest.mark.slow
 
 CUT = """
 import fcntl, socket, struct, sys
-from orch_runtime.dataplane.wire.peer_group import Group, LinkLost
+from orch_runtime.dataplane.wire.peer_group import PeerGroup, LinkLost
 from orch_runtime.dataplane.wire.link_ends import Link
 from orch_runtime.dataplane.wire.tcp_framing import Header, Key, Kind
 
@@ -39,8 +39,8 @@ def fill(header):
 
 loopback(True)
 (our_sender, their_receiver), (their_sender, our_receiver) = tcp(), tcp()
-group = Group(0, {1: Link(our_sender, our_receiver)})
-Group(1, {0: Link(their_sender, their_receiver)})
+group = PeerGroup(0, {1: Link(our_sender, our_receiver)})
+PeerGroup(1, {0: Link(their_sender, their_receiver)})
 loopback(False)
 if sys.argv[1] == "sending":
     group.send(1, Header(Kind.SUM, 0, length=1 << 24), [memoryview(bytes(1 << 24))])
