@@ -5,9 +5,13 @@ used, because `orch --help` must take less than 200 ms of CPU time. Its callback
 """
 
 import errno
+import glob
 import os
+import pkgutil
+import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
@@ -50,16 +54,35 @@ class LazyGroup(click.Group):
 
 def subcommands(prefix: str = "") -> dict[str, str]:
     """Return the summaries of the installed subcommands whose names have `prefix`, without importing the commands."""
-    from importlib.metadata import entry_points
-
-    found = entry_points()
-    summaries = {name: text for entry in found.select(group="orch.help") for name, text in entry.load().items()}
+    declared, summaries = list(_entry_points()), dict[str, str]()
+    for group, _, target, _ in declared:
+        if group == "orch.help":
+            summaries |= pkgutil.resolve_name(target)
     summaries |= PLUGINS
-    for entry in sorted(found.select(group="orch.command"), key=lambda entry: entry.name):
-        if entry.name not in summaries and entry.dist:
-            summaries[entry.name] = f"{_sentence(str(entry.dist.metadata.json.get('summary', '')))}."
+    for group, name, _, folder in sorted(declared):
+        if group == "orch.command" and name not in summaries:
+            metadata = "".join(map(_read, (f"{folder}/METADATA", f"{folder}/PKG-INFO")))
+            summaries[name] = f"{_sentence(''.join(re.findall('(?m)^Summary: (.*)', metadata)[:1]))}."
     named = {name.removeprefix(prefix): text for name, text in summaries.items() if name.startswith(prefix)}
     return {name: text for name, text in named.items() if "." not in name}
+
+
+def _entry_points() -> Iterator[tuple[str, str, str, str]]:
+    """Yield the group, name, target and metadata folder of each entry point for orch, only to list the commands.
+
+    `importlib.metadata`, which loads the plugins, would take as long as all the rest of `orch --help`.
+    """
+    for path in sys.path:
+        for folder in glob.glob(f"{glob.escape(path or '.')}/*-info"):
+            for group, lines in re.findall(r"(?m)^\[(orch\.\w+)\]([^[]*)", _read(f"{folder}/entry_points.txt")):
+                for name, target in re.findall(r"(?m)^([^#=\s]+)\s*=\s*(\S+)", lines):
+                    yield group, name, target, folder
+
+
+def _read(file: str) -> str:
+    with suppress(OSError), open(file, encoding="utf-8", errors="replace") as opened:
+        return opened.read()
+    return ""
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})

@@ -50,6 +50,12 @@ def test_help_takes_less_than_200_ms_of_cpu() -> None:
     assert min(cpu_s("--help") for _ in range(5)) < 0.2
 
 
+def test_help_finds_the_same_entry_points_as_the_standard_library() -> None:
+    groups = ("orch.command", "orch.help")
+    expected = {(group, entry.name, entry.value) for group in groups for entry in entry_points(group=group)}
+    assert {found[:3] for found in cli._entry_points() if found[0] in groups} == expected != set()
+
+
 @pytest.mark.parametrize("argv", [["--help"], ["--version"], ["plugins"], ["plugins", "--json"], ["nonsense"]])
 def test_light_commands_load_nothing_heavy(argv: list[str]) -> None:
     assert not loaded_by(*argv)
