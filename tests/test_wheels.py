@@ -21,8 +21,13 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(scope="module")
 def wheels(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     folder = tmp_path_factory.mktemp("wheels")
-    for dist in DISTS:
-        run("-m", "build", "--wheel", "--no-isolation", "--outdir", str(folder), str(dist), cwd=folder)
+    program = """
+import os, sys, hatchling.build
+for dist in sys.argv[2:]:
+    os.chdir(dist)
+    hatchling.build.build_wheel(sys.argv[1])
+"""
+    run("-c", program, str(folder), *map(str, DISTS), cwd=folder)  # one process, because `build` starts two for each
     return sorted(folder.glob("*.whl"))
 
 
