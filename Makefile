@@ -30,10 +30,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test test-system check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos daemons engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos daemons engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 venv: $(STAMP) ## Make .venv with everything installed (the other commands install what they need)
 
@@ -51,6 +51,11 @@ test-system: $(STAMP) daemons ## Run the other tests: long jobs, a browser, sshd
 	$(PY) -m pytest -m "slow and not live and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m "live and not clock and not smoke" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m clock --durations 5 $(ARGS) || [ $$? = 5 ]
+
+test-thorough: $(STAMP) daemons ## Run the tests for which CI has no time
+	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
+	ORCH_CHAOS=full $(PY) -m pytest -m "thorough and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
+	ORCH_CHAOS=full $(PY) -m pytest -m "thorough and clock" $(ARGS) || [ $$? = 5 ]
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.

@@ -74,12 +74,13 @@ def host(tmp_path, monkeypatch):
     return FakeHost.create(tmp_path / "devices", 8)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("processes", "args"),
     [
         pytest.param(2, (), id="fsdp"),
-        pytest.param(2, ("--offload",), id="offload", marks=pytest.mark.thorough),
-        pytest.param(4, ("--tp", "2"), id="tp", marks=pytest.mark.thorough),
+        pytest.param(2, ("--offload",), id="offload"),
+        pytest.param(4, ("--tp", "2"), id="tp"),
     ],
 )
 def test_a_sharded_model_survives_a_death_and_resumes_with_the_same_bits(tmp_path, host, processes, args):

@@ -53,7 +53,7 @@ def check(ended: Ended) -> dict[str, object]:
 
 
 @pytest.mark.timeout(400 if FULL else 120)
-@pytest.mark.parametrize("servers", [0, 1, 2])
+@pytest.mark.parametrize("servers", [0, 1, pytest.param(2, marks=pytest.mark.thorough)])
 def test_a_dead_owner_costs_no_step_and_no_bit(tmp_path: Path, servers: int) -> None:
     rng = random.Random(servers)
     with owned(tmp_path, f"servers={servers}") as job:
@@ -76,6 +76,7 @@ def test_owners_that_leave_hand_over_what_only_they_have(tmp_path: Path) -> None
     assert (summary["lost_steps"], summary["restarts"]) == (0, 0)
 
 
+@pytest.mark.thorough
 def test_a_server_is_drained_while_it_trains(tmp_path: Path) -> None:
     with owned(tmp_path, "servers=2") as job:
         job.wait_members(5)
@@ -85,6 +86,7 @@ def test_a_server_is_drained_while_it_trains(tmp_path: Path) -> None:
     assert (summary["lost_steps"], summary["restarts"]) == (0, 0)
 
 
+@pytest.mark.thorough
 def test_when_all_owners_of_a_parameter_die_training_goes_on_from_a_checkpoint(tmp_path: Path) -> None:
     with owned(tmp_path, "copies=1", options=("--checkpoint-every", "20")) as job:
         job.wait_step(50)
@@ -96,6 +98,7 @@ def test_when_all_owners_of_a_parameter_die_training_goes_on_from_a_checkpoint(t
     assert "the optimizer state of" in ended.output
 
 
+@pytest.mark.thorough
 def test_every_optimizer_that_can_have_owners_trains_to_the_same_weights(tmp_path: Path) -> None:
     script = SMALL.with_name("owned_optimizers.py")
     env = {"EPOCHS": "6", "PAUSE": "0.03"}

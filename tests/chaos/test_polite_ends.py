@@ -14,6 +14,7 @@ EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(40 if FULL else 2))
 def test_a_job_that_is_ended_and_resumed_again_and_again_trains_what_an_undisturbed_one_does(seed, tmp_path):
     survive_polite_ends(tmp_path, EPOCHS, seed=seed, rounds=5 if FULL else 6)

@@ -181,6 +181,7 @@ def _beyond(number: int, rows: Iterable[Row]) -> list[str]:
     return found
 
 
+@pytest.mark.thorough
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", range(0, SCHEDULES, PER_JOB))
 def test_random_schedules_cost_no_step_and_no_bit(first: int, tmp_path: Path) -> None:

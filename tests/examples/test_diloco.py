@@ -23,6 +23,7 @@ def sha(ended: Ended) -> str:
     return str(ended.summary["weights_sha256"])
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_local_steps_save_exchanges(tmp_path: Path) -> None:
     many, one = run_plain(tmp_path, SCRIPT, *SHORT), run_plain(tmp_path, SCRIPT, *SHORT, "--local-steps", "1")

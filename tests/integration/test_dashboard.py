@@ -97,6 +97,7 @@ def test_a_job_that_has_ended_is_shown_as_it_was(tmp_path: Path) -> None:
         shown.stdout.close()
 
 
+@pytest.mark.thorough
 @pytest.mark.clock
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 @pytest.mark.timeout(240)

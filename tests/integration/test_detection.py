@@ -12,6 +12,7 @@ SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 pytestmark = [pytest.mark.live, pytest.mark.cold]
 
 
+@pytest.mark.thorough
 def test_a_killed_worker_is_reported_before_its_memory_is_freed(tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     env = {"PAUSE": "0.01", "GATE": str(gate), "CRAWL_AT": "1000", "EPOCHS": "1000", "BALLAST_MEBIBYTES": "512"}

@@ -79,6 +79,7 @@ def test_a_job_whose_coordinators_are_gone_finishes_with_a_true_summary(tmp_path
     assert ended.summary["weights_sha256"] == plain_weights(SMALL, shards=SHARDS, EPOCHS="12")
 
 
+@pytest.mark.thorough
 def test_steps_that_take_longer_than_the_grace_are_not_waited_for(tmp_path):
     """`docker stop`: SIGTERM to `orch run`, and SIGKILL to everything soon after."""
     env = {"EPOCHS": "1", "PAUSE": "0.8"}

@@ -76,6 +76,7 @@ def assert_same_weights_twice(folder: Path) -> None:
     assert found == [plain_weights(SMALL, shards=2, EPOCHS=ENV["EPOCHS"])] * 2
 
 
+@pytest.mark.thorough
 def test_a_kernel_without_the_newer_calls(tmp_path: Path) -> None:
     assert "forbids process_vm_readv" in train(tmp_path, refusing("ENOSYS", NEW_CALLS))
 

@@ -90,6 +90,7 @@ def _lose(job: SeveralHosts, *coordinators: str) -> None:
         shutil.rmtree(job.folder / name)
 
 
+@pytest.mark.thorough
 def test_the_only_coordinator_loses_its_folder_and_the_job_goes_on(tmp_path: Path) -> None:
     with hosts(tmp_path) as job:
         ports = job.reserve_ports(2, "127.0.0.1")
@@ -114,6 +115,7 @@ def test_the_only_coordinator_loses_its_folder_and_the_job_goes_on(tmp_path: Pat
     )
 
 
+@pytest.mark.thorough
 def test_an_agent_says_that_all_coordinators_have_forgotten_its_workers(tmp_path: Path) -> None:
     """They have lost their folders, and begin the job anew while it trains."""
     with hosts(tmp_path) as job:
@@ -126,6 +128,7 @@ def test_an_agent_says_that_all_coordinators_have_forgotten_its_workers(tmp_path
         job.wait_until_told("a", "the coordinators have lost their logs")
 
 
+@pytest.mark.thorough
 def test_a_coordinator_moves_and_a_file_says_where_it_is(tmp_path: Path) -> None:
     whereabouts = tmp_path / "coordinators"
     with hosts(tmp_path) as job:

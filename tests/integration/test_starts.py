@@ -22,6 +22,7 @@ def wait_saved(job: LiveJob, *, past: int, saved: int) -> int:
     return int(job.wait_step(past + 1)["step"])
 
 
+@pytest.mark.thorough
 def test_the_same_command_after_each_power_cut_loses_no_progress(tmp_path: Path) -> None:
     """Also if later runs of the job finish, which makes room for the next ones."""
     options = ["--checkpoint-every", "5", "--coordinators", "1"]

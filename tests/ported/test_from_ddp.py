@@ -16,6 +16,7 @@ def losses(text):
     return [float(loss) for loss in re.findall(r"epoch \d loss (\S+)", text)]
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 def test_the_port_prints_the_same_as_the_original(tmp_path):
     for script in re.findall(r"```python\n(.*?)```", DOC.read_text(), re.DOTALL):

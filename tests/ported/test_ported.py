@@ -45,6 +45,7 @@ def test_one_process_says_the_same_with_and_without_orch(name, said):
     assert said(name) == said(name, "--plain")
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_so_do_two_workers_of_which_one_dies(name, said, tmp_path):

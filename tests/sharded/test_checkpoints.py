@@ -142,15 +142,16 @@ def test_mistakes_are_refused(tmp_path):
     assert "do not put it under `if run.is_main`" in ended.output
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("where", "rank", "workers", "processes", "saved"),
     [
         ("pass", 1, 1, 2, 3),
-        pytest.param("pass", 0, 2, 3, 3, marks=pytest.mark.thorough),
-        pytest.param("loader", 1, 2, 2, 3, marks=pytest.mark.thorough),
-        pytest.param("loader", 0, 2, 1, 3, marks=pytest.mark.thorough),
-        pytest.param("epoch", 1, 1, 2, 2, marks=pytest.mark.thorough),
-        pytest.param("epoch", 0, 2, 2, 2, marks=pytest.mark.thorough),
+        ("pass", 0, 2, 3, 3),
+        ("loader", 1, 2, 2, 3),
+        ("loader", 0, 2, 1, 3),
+        ("epoch", 1, 1, 2, 2),
+        ("epoch", 0, 2, 2, 2),
     ],
 )
 def test_an_exception_in_one_process_loses_no_step(tmp_path, where, rank, workers, processes, saved):

@@ -11,6 +11,7 @@ SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1800 if FULL else 180)]
 
 
+@pytest.mark.thorough
 def test_a_job_goes_on_from_the_bucket_whenever_all_its_processes_die(tmp_path, serve, bucket, use):
     use(serve(bucket))
     survive_power_cuts(tmp_path, SMALL, place="s3://bucket/orch", rounds=50 if FULL else 5)

@@ -65,6 +65,7 @@ def test_alerts_and_insights_are_those_of_the_end(page: str, ended_s: float) -> 
     assert next(rule for rule in rules if rule["name"] == "Straggler")["state"] == "pending"
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 def test_every_chart_of_the_page_shows_the_end(page: str, ended_s: float) -> None:

@@ -68,6 +68,7 @@ def test_metrics_with_a_series_per_worker_are_not_downsampled(job):
     assert windows["orch.pass.duration"] == 0
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 def test_the_pages_show_outliers_and_the_workers_of_a_chosen_host():

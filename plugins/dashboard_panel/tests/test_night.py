@@ -15,6 +15,7 @@ from orch_demo.scenario_context import Stage
 from orch_demo.scenarios.night import NAME, Start
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 @pytest.mark.chaos
 @pytest.mark.timeout(300)

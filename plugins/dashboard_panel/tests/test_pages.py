@@ -95,6 +95,7 @@ def test_charts_move(open_page: Callable[..., Tab]) -> None:
     open_page().moves("loss", "gantt", "heatmap", "lanes")
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_the_line_above_all_pages_says_who_leads(open_page: Callable[..., Tab], address: str) -> None:
     tab = open_page()
@@ -126,6 +127,7 @@ def test_a_recovery_has_a_card_with_its_parts_and_a_replay(open_page: Callable[.
     expect(tab.page.locator("#trace")).to_contain_text("recovery")
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
@@ -143,6 +145,7 @@ def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab
     expect(tab.page.locator("#page-incidents")).to_be_visible()
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_a_recovery_is_a_bar_of_the_live_timeline(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
@@ -156,6 +159,7 @@ def test_a_recovery_is_a_bar_of_the_live_timeline(open_page: Callable[..., Tab])
     expect(tab.page.locator("#page-overview .legend.phases").first).to_contain_text("recovery")
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_a_partition_is_seen_while_it_lasts_and_when_it_is_healed(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
@@ -174,6 +178,7 @@ def test_a_partition_is_seen_while_it_lasts_and_when_it_is_healed(open_page: Cal
     assert tab.page.evaluate(f"({COLORS})('members').has('#f5a524')")
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_words_of_markers_overlap_neither_each_other_nor_the_edge(open_page: Callable[..., Tab]) -> None:
     placed = open_page().page.evaluate("""async () => {
@@ -184,6 +189,7 @@ def test_words_of_markers_overlap_neither_each_other_nor_the_edge(open_page: Cal
     assert placed == [[0, 0, "left"], [1, 1, "left"], [50, 0, "left"], [99, 0, "right"], [99.5, 1, "right"]]
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_more_flags_than_there_is_room_for_keep_their_lines_only(open_page: Callable[..., Tab]) -> None:
     words = open_page().page.evaluate("""async () => {
@@ -194,6 +200,7 @@ def test_more_flags_than_there_is_room_for_keep_their_lines_only(open_page: Call
     assert 8 <= words <= 16  # four rows, 300 pixels
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_checkpoints_are_triangles(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
@@ -206,6 +213,7 @@ def test_checkpoints_are_triangles(open_page: Callable[..., Tab]) -> None:
     )
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_checkpoints_have_an_age_and_what_each_cost(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
@@ -216,6 +224,7 @@ def test_checkpoints_have_an_age_and_what_each_cost(open_page: Callable[..., Tab
     expect(rows.filter(has_text="failed: late").first).to_be_visible()
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_accelerators_have_cards_when_somebody_has_told_of_one(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
@@ -234,6 +243,7 @@ def test_accelerators_have_cards_when_somebody_has_told_of_one(open_page: Callab
         tab.is_drawn(chart)
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lane(
     open_page: Callable[..., Tab],
@@ -253,6 +263,7 @@ def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lan
     assert away == 1
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_a_member_that_is_busy_is_not_away(open_page: Callable[..., Tab]) -> None:
     """Views decide who was absent: w7 has only been silent for half a minute, but w8 is no longer a member."""
@@ -271,6 +282,7 @@ def test_a_member_that_is_busy_is_not_away(open_page: Callable[..., Tab]) -> Non
     assert set(away) == {"w8"}
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_a_job_of_many_workers_shows_the_slowest_and_says_of_how_many(open_page: Callable[..., Tab]) -> None:
     told = open_page().page.evaluate("""async () => {
@@ -347,6 +359,7 @@ def test_a_worker_is_removed_and_the_job_scaled_after_a_confirmation(open_page: 
     assert asked[2:] == ["Replace w1.1 by a new worker", "Change the number of workers to 6"]
 
 
+@pytest.mark.thorough
 @needs_chromium
 @pytest.mark.parametrize("width", [400, 1280])
 def test_no_title_is_cut_off(open_page: Callable[..., Tab], width: int) -> None:
@@ -378,6 +391,7 @@ def test_any_query_is_shown_and_exported_and_a_bad_one_is_a_sentence(
     tab.faults[:] = [fault for fault in tab.faults if "400" not in fault]  # the browser logs the failed request
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_dark_and_light(open_page: Callable[..., Tab]) -> None:
     tab = open_page(theme="light")
@@ -402,6 +416,7 @@ def test_the_page_names_no_other_server(address: str) -> None:
             assert answer.status == 200, path
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_a_closed_tab_leaves_nothing(browser: Browser, address: str) -> None:
     """The dashboard reports its number of viewers as a metric, at intervals."""
@@ -423,6 +438,7 @@ def viewers(address: str, are_so_many: Callable[[float], bool]) -> bool:
     return False
 
 
+@pytest.mark.thorough
 @needs_chromium
 def test_without_figures_every_card_says_what_is_missing(browser: Browser, address: str) -> None:
     tab = Tab(browser.new_page(), address)

@@ -108,6 +108,7 @@ def get(address: str, **headers: str) -> str:
         return answer.read().decode()
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 @pytest.mark.timeout(400)
 @needs_browser

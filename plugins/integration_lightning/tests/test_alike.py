@@ -21,6 +21,7 @@ def numbers(value):
     return {"": value}
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("framework", "names"),
     [

@@ -15,10 +15,11 @@ COLD = {**ENVIRONMENT, "ORCH_COLD_START": "1"}
 WAITS = ["--min-workers", "2"]  # so the new worker computes steps, however short the training is
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("deaths", "options", "env"),
     [
-        pytest.param("1@5,0@10", WAITS, ENVIRONMENT, id="in-the-middle", marks=pytest.mark.thorough),
+        pytest.param("1@5,0@10", WAITS, ENVIRONMENT, id="in-the-middle"),
         pytest.param("0@15", [], COLD, id="at-the-end-cold"),
     ],
 )

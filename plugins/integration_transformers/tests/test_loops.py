@@ -46,9 +46,8 @@ def logged(folder):
     return [json.loads(line) for line in (folder / "out" / "log.jsonl").read_text().splitlines()]
 
 
-@pytest.mark.parametrize(
-    "data", [[], pytest.param(["--streaming"], marks=pytest.mark.thorough)], ids=["rows", "stream"]
-)
+@pytest.mark.thorough
+@pytest.mark.parametrize("data", [[], ["--streaming"]], ids=["rows", "stream"])
 def test_an_unchanged_loop_survives_the_death_of_all_its_workers_and_a_stop(tmp_path, data):
     """It ends with the weights of an undisturbed job, whose losses are those of one process."""
     with job(tmp_path, *ACCUMULATING, *data, "--max_train_steps", "1000000") as first:

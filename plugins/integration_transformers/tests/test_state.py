@@ -36,9 +36,10 @@ def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, script, arg
     assert "cannot be sent" not in ended.output
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("script", "args"),
-    [pytest.param(LOOP, ["epochs"], id="loop"), pytest.param(TRAINER, [], id="trainer", marks=thorough)],
+    [pytest.param(LOOP, ["epochs"], id="loop"), pytest.param(TRAINER, [], id="trainer")],
 )
 def test_per_worker_batches_are_those_of_torchrun(tmp_path, script, args):
     expected = reference(tmp_path / "torchrun", script, *args, processes=2, env=ENVIRONMENT)

@@ -43,6 +43,7 @@ def allocations(job: Launched, states: str = "PD,R") -> set[str]:
     return {*job.run("squeue", "--noheader", "--format=%i", f"--states={states}").split()}
 
 
+@pytest.mark.thorough
 @pytest.mark.clock
 def test_a_job_survives_the_loss_of_its_submitting_host_its_leader_and_a_worker(hosts: Hosts, job: Launched) -> None:
     lost_hosts.submit(job, "--on", "slurm")
@@ -50,7 +51,8 @@ def test_a_job_survives_the_loss_of_its_submitting_host_its_leader_and_a_worker(
     job.until(lambda: not allocations(job))
 
 
-@pytest.mark.parametrize("submitting_host", ["lost", pytest.param("stays", marks=pytest.mark.thorough)])
+@pytest.mark.thorough
+@pytest.mark.parametrize("submitting_host", ["lost", "stays"])
 def test_a_job_outlives_the_time_limit_of_all_its_hosts(hosts: Hosts, job: Launched, submitting_host: str) -> None:
     def end_all_allocations() -> set[str]:
         """Move the time limits so close that Slurm's next check, which is at most 30 s away, warns all agents."""

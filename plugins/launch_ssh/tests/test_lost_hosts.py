@@ -47,6 +47,7 @@ def agents_on(hosts: Hosts, names: str) -> str:
     return "".join(name for name in names if any(map(is_agent, hosts[name].pids())))
 
 
+@pytest.mark.thorough
 def test_a_job_is_found_without_a_shared_folder_after_its_coordinators_have_moved(tmp_path: Path) -> None:
     (home := tmp_path / ".orch").mkdir()
     with Hosts("abc") as hosts, Launched(hosts["a"], tmp_path) as job:
@@ -75,6 +76,7 @@ def test_a_job_is_found_without_a_shared_folder_after_its_coordinators_have_move
         assert summary["weights_sha256"] in job.output()
 
 
+@pytest.mark.thorough
 def test_a_partition_leaves_no_surplus_agents_and_attach_continues_after_a_power_cut(tmp_path: Path) -> None:
     with Hosts("abcde") as hosts, Launched(hosts["a"], tmp_path) as job:
         lost_hosts.submit(job, *on(hosts, "bcde", tmp_path), "--checkpoint-every", "20", workers=2)

@@ -61,6 +61,7 @@ def test_every_value_is_less_than_a_step_of_its_blocks_scale_off(shards: int, dt
     assert bool(((mean - torch.stack(grads).mean(0)).abs() <= step * 1.001).all())
 
 
+@pytest.mark.thorough
 @pytest.mark.slow
 def test_on_average_it_is_the_mean() -> None:
     grads, steps = normal(3, BLOCK), 2000

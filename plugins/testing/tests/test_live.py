@@ -35,6 +35,7 @@ def carrying(marker: str) -> list[psutil.Process]:
     return found
 
 
+@pytest.mark.thorough
 @pytest.mark.live
 def test_the_job_of_a_killed_test_ends_with_it(tmp_path: Path) -> None:
     words = [sys.executable, "-c", PROGRAM, str(tmp_path), str(SMALL)]

@@ -36,6 +36,7 @@ def kill_rank(job, rank, view):
     job.wait_for_steps(2, after_view=view)
 
 
+@pytest.mark.thorough
 def test_an_incident_names_only_the_rank_that_died_and_repeated_deaths_raise_an_alert(tmp_path):
     with Command(Here(), tmp_path) as job:
         job.begin("--nproc-per-node", "2", "--max-restarts", "9", "--dashboard", "--dashboard-port", "0", DDP, *FOREVER)

@@ -50,6 +50,7 @@ def test_a_job_waits_for_uploads_in_the_background_and_shows_their_output(tmp_pa
     assert "WARNING" not in job.output()
 
 
+@pytest.mark.thorough
 def test_a_process_that_outlasts_the_shutdown_timeout_is_killed_and_fails_the_job(tmp_path):
     script = "setsid env -i sleep 9999 & echo $! > pid; until grep -q sleep /proc/$!/comm; do :; done"
     code, output = run(OURS, tmp_path, "--shutdown-timeout", "1", *SHELL, script)
@@ -69,6 +70,7 @@ def test_a_job_that_is_stopped_during_an_upload_is_not_finished(tmp_path):
     assert summary(tmp_path)["status"] == "stopped"
 
 
+@pytest.mark.thorough
 def test_a_program_behind_a_shell_script_gets_the_grace_period(tmp_path):
     (tmp_path / "inner.sh").write_text(
         f"save() {{ {upload('saved')}; exit; }}; trap save TERM; touch began; while :; do sleep 0.1; done"

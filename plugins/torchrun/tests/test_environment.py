@@ -66,6 +66,7 @@ def test_on_one_host_environment_and_log_files_are_torchruns(tmp_path, monkeypat
     assert_same(ours, facts(tmp_path / "theirs"), 3, differing=differing)
 
 
+@pytest.mark.thorough
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 def test_on_two_hosts_with_different_commands_the_environment_is_torchruns(tmp_path):
     with Hosts("ab") as hosts:

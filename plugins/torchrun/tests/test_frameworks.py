@@ -13,7 +13,6 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 SCRIPTS = Path(__file__).parent / "framework_scripts"
 FLAGS = ("--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--coordinators=1")
 KILLS = "1@6,0@10"  # rank@step; the scripts save after steps 4, 8 and 12
-thorough = pytest.mark.thorough
 
 
 @pytest.fixture(scope="module")
@@ -21,15 +20,16 @@ def under_torchrun(tmp_path_factory):
     return functools.cache(lambda script: reference(tmp_path_factory.mktemp("torchrun"), script, processes=2))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "deaths"),
     [
         pytest.param("fsdp2", KILLS, id="fsdp2-killed"),
-        pytest.param("fsdp2", "", id="fsdp2", marks=thorough),
-        pytest.param("resuming_trainer", KILLS, id="trainer-killed", marks=thorough),
-        pytest.param("resuming_trainer", "", id="trainer", marks=thorough),
-        pytest.param("fabric_loop", KILLS, id="fabric-killed", marks=thorough),
-        pytest.param("fabric_loop", "", id="fabric", marks=thorough),
+        pytest.param("fsdp2", "", id="fsdp2"),
+        pytest.param("resuming_trainer", KILLS, id="trainer-killed"),
+        pytest.param("resuming_trainer", "", id="trainer"),
+        pytest.param("fabric_loop", KILLS, id="fabric-killed"),
+        pytest.param("fabric_loop", "", id="fabric"),
     ],
 )
 def test_a_script_ends_with_the_weights_of_an_undisturbed_torchrun(tmp_path, under_torchrun, name, deaths):

@@ -31,6 +31,7 @@ def test_ddp_ends_with_torchruns_weights_undisturbed_and_after_kills(tmp_path):
     assert (summary(tmp_path / "calm")["steps"], summary(tmp_path / "calm")["restarts"]) == (30, 0)
 
 
+@pytest.mark.thorough
 def test_a_stopped_rank_and_a_skipped_collective_are_named_and_long_pauses_are_left_alone(tmp_path):
     trouble = faults("stop:2:5:0", "skip:1:15:1", "compute:0:22:2", "sleep:0:25:2")
     code, output = run(OURS, tmp_path, "--nproc-per-node", "3", "--hang-patience", "1", DDP, "--pause", "4", *trouble)
@@ -59,6 +60,7 @@ def test_a_script_that_always_fails_ends_the_job_with_its_traceback_and_a_warnin
         assert "ValueError: a bad batch" in json.loads(file.read_text())["message"]["message"]
 
 
+@pytest.mark.thorough
 def test_a_rank_that_deadlocks_while_its_model_is_freed_after_an_exception_is_ended(tmp_path):
     (tmp_path / "train.py").write_text(
         "import signal\n"
