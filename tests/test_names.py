@@ -57,7 +57,8 @@ def test_a_plugin_says_which_core_it_is_for(folder: Path) -> None:
 
 def test_a_plugin_has_the_version_of_the_core(folder: Path) -> None:
     """pip keeps an installed distribution whose version is the same, which would mix the code of two releases."""
-    assert tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"] == __version__
+    version = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"]
+    assert version == (f"{__version__}+local" if folder.name in PARTS else __version__)
 
 
 def test_a_plugin_has_a_readme_tests_and_types(folder: Path) -> None:
@@ -70,7 +71,7 @@ def test_the_extra_all_has_every_plugin() -> None:
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     named = {f"orch-{folder.name.replace('_', '-')}" for folder in PLUGINS}
     required = {f"orch-{name}" for name in PARTS}
-    assert required <= set(project["dependencies"])
+    assert {f"{name}=={__version__}+local" for name in required} <= set(project["dependencies"])
     assert set(project["optional-dependencies"]["all"]) == named - required
 
 

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from orch_core import __version__
+
 TREE = Path(__file__).parents[1]
 DISTS = [TREE, *sorted(path.parent for path in TREE.glob("plugins/*/pyproject.toml"))]
 
@@ -86,19 +88,22 @@ def test_no_module_needs_one_that_is_not_shipped(wheels: list[Path]) -> None:
 def test_pip_finds_the_plugins_beside_a_core_that_it_builds(wheels: list[Path], tmp_path: Path) -> None:
     """For `pip install "orch-core[all] @ git+URL"`. Wheels of `make wheels` must not know this machine's folders."""
 
-    def plugins(wheel: Path, extra: str = "all") -> set[str]:
-        lines = zipfile.ZipFile(wheel).read(f"{wheel.name.removesuffix('-py3-none-any.whl')}.dist-info/METADATA")
+    def plugins(metadata: str, extra: str = "all") -> set[str]:
         pattern = rf"(orch-.*?) ?; extra == '{extra}'" if extra else r"(orch-[^;\n]*)$"
-        return set(re.findall(f"^Requires-Dist: {pattern}", lines.decode(), re.MULTILINE))
+        return set(re.findall(f"^Requires-Dist: {pattern}", metadata, re.MULTILINE))
 
     run("-m", "build", "--wheel", "--no-isolation", "-o", str(tmp_path), str(TREE), cwd=tmp_path, PIP_BUILD_TRACKER="x")
+    run("-c", f"import hatch_build; hatch_build.prepare_metadata_for_build_wheel({str(tmp_path)!r})", cwd=TREE)
     [core] = [wheel for wheel in wheels if wheel.name.startswith("orch_core")]
+    file = f"{core.name.removesuffix('-py3-none-any.whl')}.dist-info/METADATA"
+    plain, installed = (zipfile.ZipFile(wheel).read(file).decode() for wheel in (core, tmp_path / core.name))
+    resolved = (tmp_path / file).read_text()
     names = {f"orch-{dist.name.replace('_', '-')}": dist for dist in DISTS[1:]}
-    assert plugins(core) | plugins(core, "") == set(names)
-    assert plugins(tmp_path / core.name) | plugins(tmp_path / core.name, "") == {
-        f"{name} @ {dist.as_uri()}" for name, dist in names.items()
-    }
-    assert plugins(tmp_path / core.name, "topk") == {f"orch-sync-topk @ {names['orch-sync-topk'].as_uri()}"}
+    assert plugins(plain) | {one.removesuffix(f"=={__version__}+local") for one in plugins(plain, "")} == set(names)
+    assert plugins(resolved) | plugins(resolved, "") == {f"{name} @ {dist.as_uri()}" for name, dist in names.items()}
+    assert plugins(resolved, "topk") == {f"orch-sync-topk @ {names['orch-sync-topk'].as_uri()}"}
+    assert plugins(installed) == plugins(resolved)
+    assert plugins(installed, "") == plugins(plain, "")  # pip reads these for each later plugin, when its clone is gone
 
 
 def test_wheels_give_the_entry_points_of_the_editable_installs(site: Path) -> None:
