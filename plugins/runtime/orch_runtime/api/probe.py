@@ -1,4 +1,4 @@
-"""What the probe of `orch check` observes and varies in a script's process. Importing it loads no library.
+"""The interface for the probe of `orch check` in a script's process. Importing it loads no library.
 
 A framework script under plain Python has no run of orch, and the queries then describe a script that does not train.
 """

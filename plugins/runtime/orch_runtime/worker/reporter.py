@@ -1,4 +1,4 @@
-"""What the loops report to the job: that this worker is ready, what it computes, and that training has ended."""
+"""The loops' reports to the job: that this worker is ready, what it computes, and that training has ended."""
 
 from collections.abc import Callable, Sequence
 

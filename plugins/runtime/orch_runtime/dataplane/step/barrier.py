@@ -22,7 +22,7 @@ STATE_LOST = "the sync strategy lost some of its state"
 
 
 class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
-    """One member's report in a barrier. It is a Struct because a dataclass is too slow to build in every step.
+    """A member's report in a barrier, which is a Struct because a dataclass is too slow to build in every step.
 
     The worker passes a part to the reducer, which adds the values that follow from its shards and its links.
     """

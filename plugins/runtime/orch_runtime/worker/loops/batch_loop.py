@@ -49,7 +49,7 @@ class Batches:
 
 
 class Batch:
-    """One global batch. Each loop over it is one training step.
+    """A global batch, each loop over which is one training step.
 
     The loop yields the samples of each shard that this worker computes. After it, `.grad` holds the mean gradient of
     the whole batch.
