@@ -204,7 +204,8 @@ def test_the_pages_hosts_survive_a_death_a_cut_and_a_departure_and_end_with_the_
         hosts.isolate({"b"})
         site.wait("a", "a view without the host that is cut off", is_left_to_a)
         hosts.heal()
-        site.wait("a", "everybody in the view", lambda s: len(lives(s)) == 3)
+        status = site.wait("a", "everybody in the view", lambda s: len(lives(s)) == 3)
+        [returned] = [worker["id"] for worker in members(status) if worker["host"] == "b"]
 
         leaver = site.started.pop()  # of host b, on a spot notice say
         leaver.terminate()
@@ -214,7 +215,10 @@ def test_the_pages_hosts_survive_a_death_a_cut_and_a_departure_and_end_with_the_
         assert [process.wait(HANG_S) for process in site.started] == [0, 0], site.output()
 
     found = summary(tmp_path)
-    assert found["views"][-1]["reason"].endswith(("leaves", "joins")), "nobody has died on the host that left"
+    last_with_it = max(view["number"] for view in found["views"] if returned in view["members"])
+    reasons = [view["reason"] for view in found["views"] if view["number"] > last_with_it]
+    assert f"{returned} leaves" in reasons[0], "nobody has died on the host that left"
+    assert all(reason.endswith(("leaves", "joins", "all workers are alive")) for reason in reasons), reasons
     assert (found["status"], found["lost_steps"], found["weights_sha256"]) == (
         "finished",
         0,
