@@ -28,15 +28,19 @@ SENT_BYTES = 16 << 20  # the limit for one value that a pass produces
 COPIED_BYTES = 1 << 20  # a larger tensor or array is copied only once a pass is known to change it
 COPIED_ITEMS = 10_000  # the same for a collection; of a larger one only the length is compared
 NESTED_ITEMS = 32  # up to this length, the items of a collection are compared by content
-SAMPLED = 4096  # elements of a large array or tensor that go into its checksum
+SAMPLED = 4096  # elements of a large array or tensor that are compared
 
+_INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}  # by size in bytes
 _MUTABLE = (Tensor, np.ndarray, list, tuple, set, deque, dict)
 
 
 class Saved:
-    """A value, and enough of a copy to notice and to undo changes that are made to it in place."""
+    """A value, and enough of a copy to notice and to undo changes that are made to it in place.
 
-    __slots__ = ("_copy", "_mark", "_nested", "value")
+    Writing through a tensor's `.data` or `.numpy()` does not raise its version, so its bits are compared, too.
+    """
+
+    __slots__ = ("_copy", "_data", "_mark", "_nested", "_sample", "value")
 
     def __init__(self, value: Any, copied_bytes: float) -> None:
         self.value = value
@@ -50,7 +54,23 @@ class Saved:
                 self._copy = {**value} if isinstance(value, dict) else copy.copy(value)
             if len(value) <= NESTED_ITEMS:
                 self._nested = [Saved(item, copied_bytes) for item in _items(value) if isinstance(item, _MUTABLE)]
+        self._data = value.detach() if _is_dense(value) else None  # keeps the memory if `.data` is assigned
+        self._remember()
+
+    def _remember(self) -> None:
         self._mark = self._marked()
+        self._sample = _sample_bits(self._data) if self._data is not None and self._copy is None else None
+
+    def _has_other_data(self) -> bool:
+        """Return whether the tensor's `.data` has been assigned."""
+        return self._data is not None and _layout(self.value) != _layout(self._data)
+
+    def _has_other_bits(self) -> bool:
+        if self._data is None:
+            return False
+        if self._sample is not None:
+            return not torch.equal(_sample_bits(self._data), self._sample)
+        return not torch.equal(_bits(self._data), _bits(self._copy))
 
     def _marked(self) -> Any:
         value = self.value
@@ -63,6 +83,8 @@ class Saved:
     @property
     def is_intact(self) -> bool:
         if self._marked() != self._mark or not all(item.is_intact for item in self._nested):
+            return False
+        if self._has_other_data() or self._has_other_bits():
             return False
         if self._copy is None or isinstance(self.value, Tensor | np.ndarray):
             return True
@@ -104,11 +126,13 @@ class Saved:
             return
         for item in self._nested:
             item.restore()
+        if self._has_other_data():
+            self.value.data = self._data
         if self._copy is not None:
             overwrite(self.value, self._copy)
         elif isinstance(self.value, list):
             del self.value[self._mark :]
-        self._mark = self._marked()
+        self._remember()
 
 
 class Snapshot:
@@ -309,6 +333,31 @@ def checksum(value: Tensor | np.ndarray, *, sampled: bool) -> int:
     flat = value.detach().reshape(-1)
     flat = flat[:: max(1, len(flat) // SAMPLED)] if sampled else flat
     return zlib.crc32(flat.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes())
+
+
+def _is_dense(value: Any) -> bool:
+    """Return whether `value` is an ordinary tensor, whose elements can be read as they lie in memory."""
+    return (
+        type(value) in (Tensor, torch.nn.Parameter)
+        and value.layout == torch.strided
+        and not (value.is_meta or value.is_quantized or value.is_nested or value.is_conj() or value.is_neg())
+    )
+
+
+def _layout(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _bits(tensor: Tensor) -> Tensor:
+    """Return a view of a tensor as integers, in which a NaN equals itself."""
+    real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
+    return real.view(_INTEGERS[real.element_size()])
+
+
+def _sample_bits(tensor: Tensor) -> Tensor:
+    """Return the bits of about SAMPLED evenly spaced elements, without waiting for the tensor's device."""
+    bits = _bits(tensor)
+    return bits.take(torch.arange(0, bits.numel(), (bits.numel() // SAMPLED) | 1, device=bits.device))
 
 
 def _bytes_in(value: Tensor | np.ndarray) -> int:

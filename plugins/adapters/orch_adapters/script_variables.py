@@ -11,6 +11,7 @@ to other workers and stored in checkpoints, so it must not depend on a budget, a
 """
 
 import argparse
+import contextlib
 import functools
 import json
 import random
@@ -20,7 +21,15 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, StrEnum
-from types import BuiltinFunctionType, FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import (
+    BuiltinFunctionType,
+    FrameType,
+    FunctionType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
 from typing import Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
@@ -101,7 +110,7 @@ class Table:
 
     def unbind(self, path: Path) -> None:
         """Delete an attribute or a dictionary's item. Variables of functions and items of lists stay."""
-        if isinstance(holder := self.holders.get(path[:-1]), dict):
+        if isinstance(holder := self.holders.get(path[:-1]), dict | _SlottedAttributes):
             holder.pop(key_of(path), None)
         self.entries.pop(path, None)
 
@@ -190,7 +199,8 @@ class ScriptObjects:
 
     def follows(self, value: Any) -> bool:
         """Return whether the table lists the attributes of `value`, instead of treating the object as opaque."""
-        attributes, kind = getattr(value, "__dict__", None), type(value)
+        kind: Any = type(value)
+        attributes = getattr(value, "__dict__", {} if _own_slots(kind) else None)
         if not isinstance(attributes, dict) or isinstance(value, Enum):
             return False
         if id(value) in self._owners or is_own(kind) or kind in (SimpleNamespace, argparse.Namespace):
@@ -268,7 +278,7 @@ class _Walk:
                 self.visit((*path, name), packed)
         elif self._objects.follows(value):
             entries[path] = Entry(Kind.OBJECT, value, kind.__name__)
-            self._attributes(path, vars(value))
+            self._attributes(path, value)
         elif is_own(kind) or not _is_private(path):  # libraries keep handles and caches in private attributes
             entries[path] = Entry(Kind.OPAQUE, value)
 
@@ -277,8 +287,9 @@ class _Walk:
         for key, value in [*items]:
             self.visit((*path, (key,)), value)
 
-    def _attributes(self, path: Path, holder: dict[str, Any], is_listed: Callable[[str], bool] | None = None) -> None:
-        self.table.holders[path] = holder
+    def _attributes(self, path: Path, owner: Any, is_listed: Callable[[str], bool] | None = None) -> None:
+        slots = _own_slots(cast(Any, type(owner)))
+        self.table.holders[path] = holder = _SlottedAttributes(owner, slots) if slots else vars(owner)
         attributes = holder.copy()  # another thread may change the object
         names, ids = [*attributes], [*map(id, attributes.values())]
         known = self._objects._scalars.get(path)
@@ -303,13 +314,44 @@ class _Walk:
                 self.table.metrics[own] = part
             elif getattr(part, "_enable_compute_groups", False):  # its metrics would share state from some step on
                 vars(part)["_enable_compute_groups"] = False
-            self._attributes(own, vars(part), _is_not_internal if self._objects.is_watched(part) else _is_configuration)
+            self._attributes(own, part, _is_not_internal if self._objects.is_watched(part) else _is_configuration)
             if self._objects.has_own_buffers(part):
                 self.visit((*own, "_buffers"), part._buffers)
         if self._complete:
             for name, tensor in (*model.named_parameters(), *model.named_buffers()):
                 if id(tensor) not in self._seen:
                     self.visit((*path, name), tensor)
+
+
+class _SlottedAttributes:
+    """The attributes of an object with `__slots__`, with the methods of its `__dict__` that a table needs."""
+
+    def __init__(self, owner: Any, slots: Mapping[str, MemberDescriptorType]) -> None:
+        self._owner, self._slots = owner, slots
+        self._others: dict[str, Any] = getattr(owner, "__dict__", {})
+
+    def copy(self) -> dict[str, Any]:
+        found = self._others.copy()
+        for name, slot in self._slots.items():
+            with contextlib.suppress(AttributeError):  # the slot is empty
+                found[name] = slot.__get__(self._owner)
+        return found
+
+    def items(self) -> Iterable[tuple[str, Any]]:
+        return self.copy().items()
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        if name in self._slots:
+            self._slots[name].__set__(self._owner, value)
+        else:
+            self._others[name] = value
+
+    def pop(self, name: str, default: None) -> None:
+        if name in self._slots:
+            with contextlib.suppress(AttributeError):
+                self._slots[name].__delete__(self._owner)
+        else:
+            self._others.pop(name, default)
 
 
 class _GeneratorState:
@@ -403,6 +445,13 @@ def _is_configuration(name: str) -> bool:
 @functools.cache
 def _is_plain(kind: type) -> bool:
     return issubclass(kind, _PLAIN)
+
+
+@functools.cache
+def _own_slots(kind: type) -> dict[str, MemberDescriptorType]:
+    """Return the slots that the script's own classes declare for the instances of `kind`, by name."""
+    bases = [vars(base) for base in reversed(kind.__mro__) if "__slots__" in vars(base) and is_own(base)]
+    return {name: one for base in bases for name, one in base.items() if isinstance(one, MemberDescriptorType)}
 
 
 def _is_private(path: Path) -> bool:

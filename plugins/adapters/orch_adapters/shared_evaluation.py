@@ -56,14 +56,14 @@ def share(
             results = object_changes.detached(dict(evaluate(inputs, number)))
             changed = object_changes.sendable(before.changes(), SENT_BYTES)
             before.restore(changed)
-            moved = [(one, copy) for one, saved, copy in buffers if not (one.tensor is saved.value and saved.is_intact)]
-            for buffer, copy in moved:
-                buffer.put(copy)
-                saved_buffers.cache_clear()
-            if moved or not (object_changes.can_send(results, math.inf) and _is_known(before.table, changed, lists)):
-                return None
+            if not (object_changes.can_send(results, math.inf) and _is_known(before.table, changed, lists)):
+                break
             found.append((results, changed))
-        return found
+        moved = [(one, copy) for one, saved, copy in buffers if not (one.tensor is saved.value and saved.is_intact)]
+        for buffer, copy in moved:
+            buffer.put(copy)
+            saved_buffers.cache_clear()
+        return None if moved or len(found) < len(numbers) else found
 
     ranges = training.run.map(evaluate_range, range(count))
     if any(rows is None for rows in ranges):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_adapters.object_changes import APPEND, BIND, OVERWRITE, REMOVE, Snapshot
+from orch_adapters.object_changes import APPEND, BIND, OVERWRITE, REMOVE, Snapshot, apply
 from orch_adapters.script_variables import ScriptObjects
 
 
@@ -36,6 +36,74 @@ def test_a_change_of_an_attribute_is_found_and_undone_every_time(change, expecte
         assert {path[-1]: operation for path, (operation, _) in changes.items()} == expected
         before.restore(changes)
         assert vars(settings) == {"seen": [], "total": 0, "rate": 0.5}
+
+
+class Meter:
+    __module__ = "__main__"
+    __slots__ = ("best", "count", "seen")
+
+
+class LabelledMeter(Meter):
+    __module__ = "__main__"
+
+
+@pytest.mark.parametrize("kind", [Meter, LabelledMeter])
+def test_changes_of_slots_are_found_undone_and_applied(kind):
+    meter = kind()
+    meter.count, meter.seen = 0, []
+    objects = ScriptObjects({"script": {"meter": meter}})
+    before = Snapshot(objects)
+    meter.count, meter.best = 1, 0.5
+    meter.seen.append(7)
+    changes = before.changes()
+    before.restore(changes)
+    assert (meter.count, meter.seen, hasattr(meter, "best")) == (0, [], False)
+    assert apply(objects.table(), changes) == []
+    assert (meter.count, meter.seen, meter.best) == (1, [7], 0.5)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda tensor, other: tensor.data.add_(1),
+        lambda tensor, other: tensor.numpy().__setitem__(1, 3.0),
+        lambda tensor, other: setattr(tensor, "data", other),
+        lambda tensor, other: setattr(tensor, "data", other[:2]),
+    ],
+)
+def test_a_write_that_does_not_raise_the_version_of_a_tensor_is_found_and_undone(change):
+    tensor, other = torch.zeros(3), torch.ones(3)
+    before = Snapshot(ScriptObjects({"script": {"mean": tensor}}))
+    change(tensor, other)
+    written = tensor.tolist()
+    changes = before.changes()
+    before.restore(changes)
+    assert [(operation, value.tolist()) for operation, value in changes.values()] == [(OVERWRITE, written)]
+    assert (tensor.tolist(), other.tolist()) == ([0, 0, 0], [1, 1, 1])
+
+
+def test_a_write_through_the_data_of_a_tensor_that_is_too_large_to_copy_is_found():
+    tensor = torch.zeros(1000, 600, dtype=torch.bfloat16).t()
+    before = Snapshot(ScriptObjects({"script": {"mean": tensor}}))
+    assert before.changes() == {}
+    tensor.data.add_(1)
+    assert [*before.changes()] == [("script", "mean")]
+
+
+@pytest.mark.parametrize(
+    "tensor",
+    [
+        torch.tensor(float("nan")),
+        torch.zeros(0),
+        torch.ones(2, dtype=torch.complex128),
+        torch.ones(2, dtype=torch.complex64).conj(),
+        torch.ones(1, dtype=torch.bool).expand(2_000_000),
+        torch.eye(2).to_sparse(),
+        torch.nn.Parameter(torch.ones(2)),
+    ],
+)
+def test_an_untouched_tensor_of_any_kind_is_no_change(tensor):
+    assert Snapshot(ScriptObjects({"script": {"value": tensor}})).changes() == {}
 
 
 def test_an_attribute_that_is_ignored_later_leaves_the_table():
