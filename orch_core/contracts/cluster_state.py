@@ -31,6 +31,7 @@ from orch_core.contracts.ids import (
     slot_and_incarnation,
 )
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec, JobStatus
+from orch_core.contracts.rollback import Rollback
 
 VIEWS_KEPT = 64
 MEMBERS_KEPT = 2048  # in all of `ClusterState.views`; older views become a `PastView`
@@ -400,11 +401,28 @@ class ClusterState:
     mode_state: str = ""  # the replicated state of the plugin that `JobSpec.mode` names, as JSON
     past_views: tuple[PastView, ...] = ()  # the views before `views`, oldest first
     recutting: Recutting | None = None  # None without `--recut-after`
+    rollbacks: tuple[Rollback, ...] = ()  # the newest ones, oldest first
 
     @property
     def is_large(self) -> bool:
         """Whether the job has, or is about to have, more than LARGE_JOB slots."""
         return max(self.wanted, len(self.places)) > LARGE_JOB
+
+    @property
+    def generation(self) -> int:
+        """The number of rollbacks so far. Only workers that were started after the last one belong to the job."""
+        return self.rollbacks[-1].generation if self.rollbacks else 0
+
+    @property
+    def is_rolling_back(self) -> bool:
+        """Whether no view has been formed since the last rollback."""
+        return bool(self.rollbacks) and (self.formed or 0) <= self.rollbacks[-1].view
+
+    @property
+    def feeders(self) -> tuple[ViewMember, ...]:
+        """The members from which a joiner may catch up. Those that a rollback has removed may still be running."""
+        members = () if self.view is None else self.view.members
+        return tuple(m for m in members if m.worker not in self.dead_set) if self.is_rolling_back else members
 
     @property
     def is_ending(self) -> bool:

@@ -15,6 +15,7 @@ from orch_core.contracts.cursor import Cursor, Fallback
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
+from orch_core.contracts.rollback import Comparisons
 
 #: The start of `WorkerStatus.doing` during work for a framework adapter's trial, which the other members wait for.
 TRIAL = "trial: "
@@ -90,6 +91,8 @@ class WorkerStatus:
     in_collective: bool = False  # that time is spent in a collective, for which its own work is complete
     fingerprint: str = ""  # the versions and hardware that determine its results; empty until it is ready
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
+    generation: int = 0  # in which its agent has started it: see `ClusterState.generation`
+    comparisons: Comparisons = field(default_factory=Comparisons)
 
     @property
     def global_step(self) -> GlobalStep:

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING
 from orch_core.contracts.cluster_state import Cause, ClusterState, Finished, IncarnationState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
+from orch_core.contracts.rollback import Rollback
 from orch_core.contracts.status import Phase
+from orch_runtime.protocol.checkpoint.abandoned import is_beyond
 from orch_runtime.protocol.leader.recutting import STRANDED
 from orch_runtime.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
 from orch_runtime.protocol.worker.hello_exchange import Hello
@@ -34,6 +36,7 @@ class Checks:
     def __init__(self, simulation: "Simulation") -> None:
         self.simulation = simulation
         self._begin()
+        self.rollbacks: tuple[Rollback, ...] = ()
         self.left: set[WorkerId] = set()
         self.returned: set[WorkerId] = set()
         self.holders: dict[tuple[Step, Shard], set[WorkerId]] = {}
@@ -64,7 +67,8 @@ class Checks:
         self.reshard = self.reshard or new.cut is not None
         if new.finished is not None or (old is not None and old.finished is not None):
             self.finished = new.finished
-        dead = [w for w in new.dead if w in self.simulation.workers and self.simulation.workers[w].alive]
+        self.rollbacks = new.rollbacks
+        dead = [w for w in new.dead if w in self.simulation.workers and self._takes_part(self.simulation.workers[w])]
         hold(not dead, f"only the dead are called dead, and {dead} live")
         hold(new.failure is None or self._may_fail(new), f"the job fails without a reason: {new.failure}")
         if old is None:
@@ -76,6 +80,7 @@ class Checks:
         hold(new.revision == old.revision + 1 or recalled, "revisions grow by one")
         for name in set(new.named_checkpoints) - set(old.named_checkpoints):
             copies = [store.whole[name] for store in self.simulation.stores.values() if name in store.whole]
+            hold(not self._is_abandoned(name), f"{name} is listed, although a rollback has abandoned it")
             hold(bool(copies), f"a checkpoint counts when it is whole, and {name} is not")
             right = all(self._is_undisturbed(step, snapshot.state) for step, snapshot, _ in copies)
             hold(right, f"checkpoint {name} has the state of an undisturbed run")
@@ -104,6 +109,16 @@ class Checks:
         if before is not None and not (recalled and old.forgotten):  # nobody can have gone on there
             self._keeps(old, before, after)
 
+    def _is_replaced(self, worker: "Worker") -> bool:
+        """Return whether a rollback has removed the worker, which may not know that yet."""
+        return bool(self.rollbacks) and worker.member.generation < self.rollbacks[-1].generation
+
+    def _takes_part(self, worker: "Worker") -> bool:
+        return worker.alive and not self._is_replaced(worker)
+
+    def _is_abandoned(self, name: str) -> bool:
+        return any(is_beyond(name, rollback.step, rollback.view) for rollback in self.rollbacks)
+
     def _begins_anew(self, after: View) -> None:
         """The only coordinator has lost its log, and whoever had seen a view is dead."""
         knows = [worker.name for worker in self.simulation.living() if worker.member.saw]
@@ -116,6 +131,8 @@ class Checks:
         places = [slot_and_incarnation(w)[0] for w in after.workers]
         hold(len(set(places)) == len(places), f"one life of each place: {after.workers}")
         hold(bool(after.workers), "a view has members")
+        replaced = [w for w in after.workers if w not in before and self._is_replaced(self.simulation.workers[w])]
+        hold(not replaced, f"{replaced} join, although they were started before a rollback")
         for worker in self.left & set(after.workers):
             self._returns(worker, old, after)
         for worker in before:
@@ -134,7 +151,7 @@ class Checks:
 
     def _blamed(self, worker: WorkerId, old: ClusterState, after: View) -> None:
         process = self.simulation.workers[worker]
-        fair = not process.alive or process.member.leaving or self.simulation.was_faulty(process.host)
+        fair = not self._takes_part(process) or process.member.leaving or self.simulation.was_faulty(process.host)
         others = [self.simulation.workers[w] for w in after.workers]
         fair = fair or any(not other.alive for other in others)  # dead, and not reported yet
         # Where training begins anew, who is heard and has no state goes rather than one that may have the last state.
@@ -147,12 +164,12 @@ class Checks:
             back = formed & set(after.workers) - set(before.workers)
             hold(not after.fresh or bool(back) or old.begins_anew, "a view with a formed member is not fresh")
             return
-        living = [w for w in formed if w in before.workers and self.simulation.workers[w].alive]
+        living = [w for w in formed if w in before.workers and self._takes_part(self.simulation.workers[w])]
         hold(not living, f"view {after.number} keeps none of the formed {sorted(formed)}, and {living} live")
         workers = self.simulation.workers
         worthless = BEFORE_FIRST_STEP if before.fresh and before.number > 1 else None  # it has just begun anew
         stands = {w: workers[w].script.steps.position.applied for w in {*before.workers, *after.workers}}
-        holding = [w for w in before.workers if workers[w].alive and stands[w] not in (None, worthless)]
+        holding = [w for w in before.workers if self._takes_part(workers[w]) and stands[w] not in (None, worthless)]
         kept = [w for w in after.workers if stands[w] not in (None, worthless)]  # also one that has just died
         hold(bool(kept) or not holding, f"view {after.number} keeps none of {holding}, who hold a state")
         hold(after.fresh or any(stands[w] is not None for w in after.workers), "a view without a state is fresh")
@@ -198,8 +215,11 @@ class Checks:
         first = number not in self.plans
         theirs = replace(self.plans.setdefault(number, plan), me=plan.me, returns=plan.returns)
         hold(theirs == plan, f"all members of view {number} have one plan")
-        if not first:
+        if not first or self._is_replaced(worker):
             return
+        if self.rollbacks and all(view <= self.rollbacks[-1].view for view in self.plans if view != number):
+            back_to = self.rollbacks[-1].step
+            hold(plan.step <= back_to, f"view {number} begins with step {plan.step}, after a rollback to {back_to}")
         self._dealt(plan.first_assignment, plan)
         self._dealt(plan.next_assignment, plan)
         said = {w: self.hellos[number, w].position for w in plan.view.workers}
@@ -232,7 +252,8 @@ class Checks:
         if cluster_state is None or cluster_state.finished is not None or not cluster_state.checkpoints:
             return
         stores = {self.simulation.workers[w].saves.number for w in plan.view.workers}
-        known = [saved[0] for number in stores for saved in self.simulation.stores[number].whole.values()]
+        whole = [one for number in stores for one in self.simulation.stores[number].whole.items()]
+        known = [saved[0] for name, saved in whole if not self._is_abandoned(name)]
         newest = max(known, default=Step(0))
         begins = f"view {plan.view.number} begins with step {plan.step}"
         hold(plan.step >= newest, f"{begins}, and a checkpoint has {newest}")
@@ -274,6 +295,8 @@ class Checks:
         step = results.step
         stop = " (stop)" if results.stop else ""
         self.simulation.world.say(f"{worker.name} applies step {step} in view {plan.view.number}{stop}")
+        if self._is_replaced(worker) and max(self.plans) > self.rollbacks[-1].view:
+            return  # it trains on behind a partition
         if plan.view.fresh and step == plan.step > 0 and step > self.furthest:
             self._remembers(plan)
         self.right(worker, results, shards)

@@ -5,6 +5,7 @@ off while a commit is under way, the commit may or may not have happened. A stal
 The leader drives the real `LeaderState`, as `coordinator/leader_loop.py` does.
 """
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from orch_core.contracts.cluster_state import ClusterState
@@ -14,6 +15,7 @@ from orch_core.contracts.status import WorkerStatus
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import LeaderState
 from orch_runtime.protocol.leader.log_recovery import knows, mark
+from orch_runtime.protocol.leader.rollback import roll_back
 from orch_runtime.rpc.leader_stream import SILENCE_S as LEADER_SILENCE_S
 from tests.simulator.world import Connection, Process
 
@@ -259,6 +261,12 @@ class Coordinator(Process):
         """The document with the next command that changes it."""
         assert self.cluster_state is not None
         while self._commands:
+            if self._commands[0][0] == "roll back":  # as a rule of the leader would
+                state, checkpoint = self.cluster_state, self._commands.pop(0)[1]["checkpoint"]
+                if state.is_ending:
+                    continue
+                state = roll_back(state, checkpoint, "a scenario rolls back", self.world.now)
+                return replace(state, revision=state.revision + 1)
             try:
                 cluster_state = next_cluster_state.command(self.cluster_state, *self._commands.pop(0), self.world.now)
             except ConfigurationError as error:

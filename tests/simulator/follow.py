@@ -151,7 +151,7 @@ class Following:
             self.worker.later(AGAIN_S, self._ask)
             return
         steps = self.worker.script.steps
-        members = cluster_state.view.workers if cluster_state.view is not None else ()
+        members = [member.worker for member in cluster_state.feeders]
         feeder = self.follower.ask(members, stateful=steps.stateful or steps.applied is None)
         if feeder is None:
             if self.follower.lost:

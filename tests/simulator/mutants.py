@@ -26,6 +26,17 @@ ends-without-time-to-save: if a step outlasts half of the grace period, workers 
 interrupted-trains-on: an interrupted job starts no worker and ends after its current step
     agent.shutdown.Shutdown.intent: if not self._signals: => if True:
 
+# rollbacks
+old-generation-joins: a worker that was started before a rollback never joins after it
+    leader.admission.ready: status.generation == cluster_state.generation => True
+    worker.member.Member._on_cluster_state: cluster_state.generation != self.generation => False
+old-generation-saves: the leader lists no checkpoint of a worker that a rollback has removed
+    leader.checkpoint_schedule.take_in: if heard.status.generation == generation =>
+old-generation-feeds: a new worker does not catch up from a member that a rollback has removed
+    tests.simulator.follow.Following._ask: cluster_state.feeders => cluster_state.view.members
+reads-abandoned-checkpoints: no worker reads a checkpoint that a rollback has abandoned
+    tests.simulator.saves.Saves.read: if not is_abandoned(name, self.news.rollbacks) =>
+
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished
     worker.leaderless.Leaderless._count: if gather.is_complete: => if True:

@@ -189,6 +189,10 @@ class Play:
         """A person's command."""
         return lambda: self.nemesis.order(name, **args)
 
+    def roll_back(self, by: int = 0) -> Action:
+        """Restart all workers from the checkpoint that precedes the leader's newest one `by` places."""
+        return lambda: self.nemesis.order("roll back", checkpoint=self.cluster_state.named_checkpoints[-1 - by])
+
     def scale(self, workers: int) -> Action:
         return self.order("scale", workers=str(workers))
 

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
+from orch_runtime.protocol.checkpoint.abandoned import is_abandoned
 from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, are_gone, left_to, why_given_up
 from tests.simulator.bits import Snapshot
 
@@ -125,7 +126,8 @@ class Saves:
 
     def save_alone(self, step: Step, snapshot: Snapshot, shards: frozenset[Shard], view: ViewNumber) -> str:
         """Of a process that has to end: all of the state in one part. "" if it has not all of it."""
-        there = next((name for name, saved in self.store.whole.items() if saved[0] >= step), "")
+        usable = (name for name in self.store.whole if not is_abandoned(name, self.news.rollbacks))
+        there = next((name for name in usable if self.store.whole[name][0] >= step), "")
         if there and self.worker.script.steps.fallback is None:  # otherwise its state has another shard count
             return there  # of a member that had to go, too
         if len(snapshot.kept) < len(snapshot.values):
@@ -140,7 +142,8 @@ class Saves:
 
     def read(self, names: tuple[str, ...]) -> tuple[Step, Snapshot, tuple[Shard, ...]] | None:
         """The last of these that is here, or a newer one of which no leader has heard."""
-        newest = max(self.store.whole, key=_age, default=None)
+        usable = (name for name in self.store.whole if not is_abandoned(name, self.news.rollbacks))
+        newest = max(usable, key=_age, default=None)
         return None if newest is None or not self.store.answers else self.store.whole[newest]
 
 

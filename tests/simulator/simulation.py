@@ -114,6 +114,15 @@ class Simulation:
             agent.start()
         self.nemesis.start()
 
+    def add_agent(self, name: str, workers: int) -> Callable[[], None]:
+        """Return an action that starts another agent, which offers to run this many workers."""
+
+        def start() -> None:
+            self.agents.append(Agent(self, name, Offer(workers)))
+            self.agents[-1].start()
+
+        return start
+
     def start_another(self) -> Register:
         """A coordinator that knows nothing of the present one. It counts from now on; the present one lives on."""
         self.world.say("another coordinator is started")
@@ -180,6 +189,7 @@ class Simulation:
             raise Violation(f"no life is started twice, and {worker} is")
         child = Worker(self, worker, 1000 + len(self.workers), self.host_of(slot_and_incarnation(worker)[0], agent))
         self.world.say(f"{agent.name} starts {worker}")
+        child.member.generation = 0 if agent.cluster_state is None else agent.cluster_state.generation
         self.workers[worker] = child
         self._started_by[worker] = agent
         child.start()

@@ -265,7 +265,7 @@ class Worker(Client):
         if self.script.phase is Phase.READY:
             self.begin_following()
         self.script.steps.hear(Instructions.of(cluster_state))
-        self.saves.news = News(cluster_state.save, cluster_state.living_members)
+        self.saves.news = News(cluster_state.save, cluster_state.living_members, rollbacks=cluster_state.rollbacks)
         self.wake()
         is_outdated = self.script.steps.is_outdated(cluster_state.checkpoints)
         self.feed(machine.ClusterStateSeen(cluster_state, is_outdated, done=self.script.phase is Phase.DONE))

@@ -18,6 +18,7 @@ from tests.simulator.scenarios import (
     owning,
     recutting,
     relaying,
+    rolling_back,
     saving,
 )
 
@@ -35,5 +36,6 @@ __all__ = [
     "owning",
     "recutting",
     "relaying",
+    "rolling_back",
     "saving",
 ]

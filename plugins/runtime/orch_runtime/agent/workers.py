@@ -19,6 +19,7 @@ from orch_core.contracts.device_messages import DeviceState
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId, worker_and_local_rank
 from orch_core.contracts.job import JobFile, JobSpec
+from orch_core.contracts.rollback import VARIABLE as GENERATION
 from orch_core.contracts.status import Stacks
 from orch_runtime.agent.device_reports import DeviceReports, check_timeout_s
 from orch_runtime.agent.folder import JobFolder
@@ -120,6 +121,9 @@ class Workers:
             self._devices.expect(
                 spec.workers + spec.servers if cluster_state is None else len(cluster_state.wanted_slots)
             )
+        for rollback in () if cluster_state is None else cluster_state.rollbacks:
+            if rollback.damage is not None:
+                self._devices.count_damage(rollback.damage.suspects, now)
         for rejection in () if cluster_state is None else cluster_state.rejected:
             if rejection.worker in self._groups and not self._devices.is_blamed(rejection.worker):
                 self._devices.retire(rejection.worker, rejection.why)
@@ -222,6 +226,7 @@ class Workers:
         """Open the channels from a new worker's processes to the agent, and return their environments."""
         shared, indices = worker_environment(self._environment, self._job.spec, worker), self._devices.indices(worker)
         joins = self._cluster_state is not None and bool(self._cluster_state.living_members)
+        shared[GENERATION] = str(0 if self._cluster_state is None else self._cluster_state.generation)
         environments = []
         for rank, index in enumerate(indices):
             siblings = (*indices[:rank], *indices[rank + 1 :])

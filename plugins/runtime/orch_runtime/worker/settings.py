@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from orch_core.contracts import codec, device_messages
+from orch_core.contracts import codec, device_messages, rollback
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.device_messages import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
@@ -41,6 +41,7 @@ class WorkerSettings:
     local_address: str = ""  # where they meet
     curves: str = ""  # the address of the buffer through which the agent receives logged values
     local_exits: str = ""  # the path of the file in which the agent names a local rank that has exited with code 0
+    generation: int = 0  # see `WorkerStatus`
 
     @property
     def alone(self) -> bool:
@@ -98,6 +99,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
         host=environment.get("ORCH_WORKER_HOST", LOOPBACK),
         tls_token=job.tls_token,
         slot=_integer(environment, "ORCH_SLOT", 0),
+        generation=_integer(environment, rollback.VARIABLE, 0),
         started_at=job.started_at,
         exit_report=environment.get(exit_report.VARIABLE, ""),
         devices=brief,

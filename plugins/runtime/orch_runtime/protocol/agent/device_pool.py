@@ -5,7 +5,7 @@ asked for, the indices wrap around. A new worker gets the lowest free indices, s
 the worker that it replaces. An index is out of service for the rest of the agent's life once
 
 * a worker reports that it cannot use its device, or does not finish its check in time,
-* FAULTS workers have died of errors or hangs of the device within FAULTS_WINDOW_S, or
+* FAULTS workers have died of errors or hangs of the device, or have had a damaged state, within FAULTS_WINDOW_S, or
 * the leader has rejected a joiner that had the index.
 
 A hang or a rejection concerns all indices of a worker: a device that waits for another looks like one that hangs.
@@ -28,6 +28,7 @@ FAULTS, FAULTS_WINDOW_S = 3, 6 * 3600.0
 LONGEST_TICK_S = 1.0  # a longer time between two readings was a suspension, which does not count towards a deadline
 HAND_OVER_S = 600.0  # for the last member to write a checkpoint when the main worker needs its device
 WHY_LIMIT = 400  # characters
+RELEASED_KEPT = 256  # workers
 
 
 @dataclass(slots=True)
@@ -42,6 +43,7 @@ class DevicePool:
     _devices: tuple[Device, ...] = ()
     _trains_on_cpu: bool = False
     _taken: dict[WorkerId, tuple[int, ...]] = field(default_factory=dict)
+    _released: dict[WorkerId, tuple[int, ...]] = field(default_factory=dict)  # of exited workers without a fault
     _out: dict[int, OutOfService] = field(default_factory=dict)
     _faults: dict[int, list[float]] = field(default_factory=dict)
     _blamed: set[WorkerId] = field(default_factory=set)
@@ -79,7 +81,8 @@ class DevicePool:
 
     def release(self, worker: WorkerId) -> None:
         """Free the indices of a worker that has exited."""
-        self._taken.pop(worker, None)
+        if (indices := self._taken.pop(worker, None)) and worker not in self._blamed:
+            self._released = dict([*self._released.items(), (worker, indices)][-RELEASED_KEPT:])
         self._checking.pop(worker, None)
         self._blamed.discard(worker)
 
@@ -113,7 +116,19 @@ class DevicePool:
         if worker in self._blamed:
             return
         self._blamed.add(worker)
-        for index in self.indices(worker, local_rank):
+        self._count(self.indices(worker, local_rank), worker, why, now)
+
+    def count_damage(self, suspects: Collection[WorkerId], now: float) -> None:
+        """Count a fault for each of this host's workers among `suspects`, once, whether or not it has exited."""
+        why = "its state differed from that of the other workers"
+        for worker in suspects:
+            if worker in self._taken:
+                self.count_fault(worker, why, now)
+            else:
+                self._count(self._released.pop(worker, ()), worker, why, now)
+
+    def _count(self, indices: Sequence[int], worker: WorkerId, why: str, now: float) -> None:
+        for index in indices:
             self._faults[index] = [*(at for at in self._faults.get(index, ()) if now - at < FAULTS_WINDOW_S), now]
             if len(self._faults[index]) >= FAULTS:
                 self._take_out(index, worker, f"{FAULTS} workers have failed on it, the last with: {why}")

@@ -20,6 +20,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
 from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.contracts.rollback import Rollback
 from orch_runtime.protocol.worker.view_plan import Plan
 
 PARTS_LIMIT = 64
@@ -73,6 +74,7 @@ class News:
     order: int = 0  # the number of the newest checkpoint request
     living: Collection[WorkerId] | None = None  # the live members; None: unknown
     awaits: bool = False  # the job wants more members: a worker may be about to join
+    rollbacks: Sequence[Rollback] = ()
 
 
 @dataclass(slots=True)

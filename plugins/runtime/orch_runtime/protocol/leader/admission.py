@@ -41,6 +41,7 @@ def ready(cluster_state: ClusterState, observed: Observed) -> list[ViewMember]:
         status = observed.status(slot.worker)
         waits = status is not None and status.phase in waiting and not leaves(slot.worker, cluster_state, observed)
         fine = slot.worker not in cluster_state.dead_set and slot.state is not IncarnationState.GONE
+        fine = fine and status is not None and status.generation == cluster_state.generation
         can_begin = status is not None and (status.applied is not None or regular or not train)
         if cluster_state.checkpoints and not living and status is not None:
             can_begin = status.applied is not None or status.starts_anew  # otherwise it must read a checkpoint first

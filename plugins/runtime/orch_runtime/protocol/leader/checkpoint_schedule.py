@@ -26,7 +26,8 @@ QUIET_S = 3600.0  # the same failure is reported once in this time
 
 def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Record the checkpoints that workers have completed, and add events for failed writes and warnings."""
-    statuses = [heard.status for heard in observed.workers.values()]
+    generation = cluster_state.generation
+    statuses = [heard.status for heard in observed.workers.values() if heard.status.generation == generation]
     for name, number in sorted((s.saved for s in statuses if s.saved is not None), key=lambda saved: saved[1]):
         if name not in cluster_state.checkpoints and number >= cluster_state.saved:
             names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]

@@ -3,7 +3,7 @@
 :func:`decide` runs on every status and every deadline, and applies these rules in order:
 
 1. record what processes report about themselves (``worker_lifecycle.take_in``) and their devices (``device_faults``);
-2. end the job if there is a failure;
+2. roll back if the members' states differ (``differences``), and end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
 4. end the job if all members have finished training (``_finish``);
 5. otherwise adapt the shard count (``recutting``), and keep the current view or replace it (``views.next_view``);
@@ -45,6 +45,7 @@ from orch_runtime.protocol.leader import (
     commands,
     dashboard_placement,
     device_faults,
+    differences,
     fleet_placement,
     hang_detector,
     log_recovery,
@@ -171,7 +172,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = checkpoint_schedule.take_in(
         take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
     )
-    new = device_faults.respond(new, observed, now, wall)
+    new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
         again = now + until - wall
@@ -281,10 +282,10 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     if cluster_state.finished is None:
         statuses = [s for w in view.workers if (s := observed.status(w)) is not None]
         results = {s.worker: s.done for s in statuses if s.done is not None}
-        first, result = next(iter(results.items()))
-        for worker, other in results.items():
-            if other.digest != result.digest:
-                return _drifted(cluster_state, first, worker, result.steps, wall)
+        result, digests = next(iter(results.values())), {worker: one.digest for worker, one in results.items()}
+        if len({*digests.values()}) > 1:
+            new = differences.respond_at_end(cluster_state, digests, result.steps, observed, wall)
+            return new if new.failure is None else replace(new, status=JobStatus.FAILED)
         cluster_state = replace(cluster_state, finished=result).told(
             wall,
             "finished",
@@ -328,22 +329,6 @@ def _end_is_lost(cluster_state: ClusterState) -> bool:
         and not cluster_state.ended
         and all(w in cluster_state.dead_set for w in cluster_state.view.workers)
     )
-
-
-def _drifted(
-    cluster_state: ClusterState, one: WorkerId, other: WorkerId, step: GlobalStep, wall: float
-) -> ClusterState:
-    failure = Failure(
-        worker=other,
-        kind="drift",
-        message=(
-            f"{one} and {other} ended with different states after step {step - 1}: probably the script depends on a "
-            "local loss, a clock or a counter; run with --check-every 1 to find the first step and tensor that differ"
-        ),
-        step=step,
-        at=wall,
-    )
-    return replace(cluster_state, failure=failure, status=JobStatus.FAILED)
 
 
 def _disagreement(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:

@@ -112,7 +112,8 @@ def next_view(
         stay = [*back, *stay]  # they exit if another member is further ahead: see `_removals`
         change = replace(change, out={**change.out, **{m.worker: f"{m.worker} has not left yet" for m in back}})
     if not stay:
-        return _start(cluster_state, waiting, observed, now, wall, "all workers had died")
+        reason = cluster_state.rollbacks[-1].reason if cluster_state.is_rolling_back else "all workers had died"
+        return _start(cluster_state, waiting, observed, now, wall, reason)
     new: list[ViewMember] = []
     if waiting:
         room = len(cluster_state.wanted_slots) - sum(not leaves(m.worker, cluster_state, observed) for m in stay)
@@ -523,6 +524,7 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     if cluster_state.loses_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
         lost, stands = max(0, stands.global_step - begins.global_step), begins
+    is_rollback = cluster_state.is_rolling_back  # which has its own event
     cluster_state = replace(
         cluster_state,
         formed=view.number,
@@ -531,7 +533,7 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
         reached=stands.step,
         reached_evaluations=stands.evaluations,
     )
-    if lost:
+    if lost and not is_rollback:
         text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
         cluster_state = cluster_state.told(wall, "lost", text, view=view.number)
     return cluster_state.told(wall, "formed", f"view {view.number} is formed", view=view.number)

@@ -96,6 +96,7 @@ class Member:
     store: int = 1
     radix: int = RADIX
     ports: tuple[int, ...] = ()  # see Hello
+    generation: int = 0  # see WorkerStatus
 
     view: View | None = None  # the newest one adopted
     hello: Hello | None = None  # the newest one that it has given
@@ -215,6 +216,8 @@ class Member:
 
     def _on_cluster_state(self, seen: ClusterStateSeen, now: float) -> list[Effect]:
         cluster_state, effects = seen.cluster_state, list[Effect]()
+        if cluster_state.generation != self.generation:
+            return self._exit(EVICTED, "all workers restart from a checkpoint")
         slot = next((slot for slot in cluster_state.places if slot.worker == self.me), None)
         state = None if slot is None else slot.state
         out = "" if slot is None else f"{self.me} is not part of the job any more: {slot.why}"

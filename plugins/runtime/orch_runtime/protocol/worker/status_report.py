@@ -81,4 +81,5 @@ def status_of(
         settled=script.settled,
         fingerprint=member.fingerprint,
         fallback=position.fallback,
+        generation=member.generation,
     )

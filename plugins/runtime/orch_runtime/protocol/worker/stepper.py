@@ -41,6 +41,7 @@ from typing import Any, TypeAlias
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
+from orch_core.contracts.rollback import Rollback
 from orch_runtime.protocol.sharding.optimizer_holders import nothing
 from orch_runtime.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
 from orch_runtime.protocol.sharding.summation_tree import maximal
@@ -266,12 +267,14 @@ class Instructions:
     save: int = 0
     restore: tuple[str, ...] = ()
     full_shards: int = 0  # with `--recut-after`, the shard count while no worker is missing
+    rollbacks: tuple[Rollback, ...] = ()
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
         restore = () if cluster_state.living_members else cluster_state.checkpoints
         full = 0 if cluster_state.recutting is None else cluster_state.recutting.shards
-        return cls(bool(cluster_state.stop), cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full)
+        stop, rollbacks = bool(cluster_state.stop), cluster_state.rollbacks
+        return cls(stop, cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full, rollbacks)
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,6 +13,7 @@ from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
 from orch_runtime.checkpoints import manifests, runs
 from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.protocol.checkpoint.abandoned import is_abandoned
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
@@ -156,9 +157,9 @@ class CheckpointReader:
 
         This run's checkpoints are taken from the store, because the newest may never have been reported to a leader.
         """
-        run_id = self._policy.run_id
+        run_id, rollbacks = self._policy.run_id, self._news().rollbacks
         inherited = [name for name in names if name in present and manifests.run_of(name) != run_id]
-        own = [name for name in present if manifests.run_of(name) == run_id]
+        own = [name for name in present if manifests.run_of(name) == run_id and not is_abandoned(name, rollbacks)]
         return inherited + sorted(own, key=manifests.age_of)
 
 

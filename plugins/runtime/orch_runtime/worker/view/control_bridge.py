@@ -25,6 +25,7 @@ from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
+from orch_core.contracts.rollback import Comparisons
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.protocol.checkpoint.part_writers import News
@@ -94,6 +95,7 @@ class Told(Struct, frozen=True):
     applied_at: tuple[float, ...] = ()  # time.monotonic() of the newest applied steps, oldest first
     device: torch.device | None = None  # the accelerator that has the model's parameters, if any
     unwritten: tuple[str, str] | None = None  # the tag of the newest save that failed on a local rank above 0, and why
+    comparisons: Comparisons = Comparisons()
 
 
 @dataclass(frozen=True, slots=True)
@@ -364,7 +366,7 @@ class ControlBridge:
 
         `living` lists the living members. `awaits` means that the job expects more members.
         """
-        self.news = News(orders.save, living, awaits)
+        self.news = News(orders.save, living, awaits, orders.rollbacks)
         with self as stepper:
             if self._job_runs is None or (job_runs and self._told.announcement is None):
                 self._job_runs = job_runs

@@ -112,7 +112,9 @@ class ControlThread:
         self._setting = setting
         self._bridge = bridge
         self._leave_process = leave
-        self._member = Member(setting.worker, setting.spec.shards, min_workers=setting.spec.min_workers, ports=ports)
+        self._member = Member(
+            setting.worker, setting.spec.shards, setting.spec.min_workers, ports=ports, generation=setting.generation
+        )
         self._thread = threading.Thread(target=self._run, name="orch-keeper", daemon=True)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._hint = asyncio.Event()
@@ -136,6 +138,7 @@ class ControlThread:
         self._group: tuple[Plan, PeerGroup | None] | None = None
         self._receiver: StateReceiver | None = None
         self._view: View | None = None  # the newest view in the cluster state
+        self._feeders: Sequence[ViewMember] = ()  # its members from which a joiner may catch up
         self._formed: ViewNumber | None = None  # the newest view that has formed
         self._lost_at: float | None = None
         self._noted = ViewNumber(0)  # the newest view that is recorded on disk
@@ -362,7 +365,7 @@ class ControlThread:
                 self._receiver = StateReceiver(
                     me,
                     self._setting.token,
-                    self._view_members,
+                    lambda: self._feeders,
                     self._bridge,
                     self.wake,
                     self._setting.tls_token,
@@ -390,10 +393,6 @@ class ControlThread:
         """
         forsaken = joiner.is_forsaken(self._view, self._formed, self._peers.probe.reached)
         return forsaken or time.monotonic() - lost_at > FORSAKEN_S
-
-    def _view_members(self) -> Sequence[ViewMember]:
-        view = self._view
-        return () if view is None else view.members
 
     # ---------------------------------------------------------------- events
 
@@ -574,7 +573,7 @@ class ControlThread:
         if view is None:
             self._handle(event)
         else:
-            self._view = view
+            self._view, self._feeders = view, cluster_state.feeders
             if self._receiver is not None:
                 self._receiver.seen(view.workers)
             self._see(view, event)
@@ -665,6 +664,7 @@ class ControlThread:
             done=told.done,
             failure=self._failure,
             is_saving=told.is_saving,
+            comparisons=told.comparisons,
             training=told.training,
             means=told.means,
             evaluated=told.evaluated,

@@ -1,0 +1,141 @@
+"""The leader's response to members whose states differ: a rollback to a checkpoint from before the difference.
+
+No member is repaired from the majority, because the gradients of a damaged member have already reached all others.
+
+A difference has one of two causes. A fault of the hardware does not recur, so a rollback heals it. A script that
+computes different states does so again, and fails the job when the same difference returns.
+
+A rollback could hide a third case. If the script has state that orch does not keep, such as a counter, a replacement
+drifts away from older members. After a rollback all workers would lack that state alike, and agree on wrong weights.
+So if the members differ exactly by when they have started, the job rolls back only if the difference is as narrow as
+that of a flipped bit, and then it does not claim to be bit-exact.
+"""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.rollback import Comparisons, Damage, StateDifference
+from orch_runtime.protocol.checkpoint.abandoned import step_and_view
+from orch_runtime.protocol.leader.failure_detector import Observed, silent_at
+from orch_runtime.protocol.leader.rollback import roll_back
+
+IN_A_ROW = 3  # the rollback with this number is not tried
+REPORTS_S = 15.0  # slightly longer than a member waits for its checkpoint before it reports a difference
+NAMES_SHOWN = 4
+MAY_LACK_STATE = (
+    "the job has rolled back after a difference between older and newer workers, which state that the script does not "
+    "give to run.keep can cause as well as faulty hardware"
+)
+
+
+def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Roll back or fail the job if a member has found that the states differ at the start of a step."""
+    if cluster_state.failure is not None or cluster_state.finished is not None or cluster_state.view is None:
+        return cluster_state
+    finders = [
+        heard
+        for heard in observed.workers.values()
+        if heard.status.comparisons.difference is not None and heard.status.generation == cluster_state.generation
+    ]
+    if not finders:
+        return cluster_state
+    members = cluster_state.living_members
+    if any(worker not in observed.workers and now < silent_at(worker, observed) for worker in members):
+        return cluster_state  # a new leader does not know yet when each member has started
+    difference = finders[0].status.comparisons.difference
+    assert difference is not None
+    agreed_at = max(heard.status.comparisons.agreed_at or GlobalStep(0) for heard in finders)
+    may_write = {*members} - {heard.status.worker for heard in finders}
+    if may_write and not _checkpoint(cluster_state, agreed_at) and now < min(h.moved_at for h in finders) + REPORTS_S:
+        return cluster_state
+    return _heal(cluster_state, difference, agreed_at, observed, wall)
+
+
+def respond_at_end(
+    cluster_state: ClusterState, digests: Mapping[WorkerId, str], step: GlobalStep, observed: Observed, wall: float
+) -> ClusterState:
+    """Roll back or fail the job, whose members have finished `step` global steps with different `digests`."""
+    by_digest: defaultdict[str, list[WorkerId]] = defaultdict(list)
+    for worker, digest in digests.items():
+        by_digest[digest].append(worker)
+    groups = tuple(sorted(map(tuple, by_digest.values()), key=len, reverse=True))
+    message = (
+        f"{groups[0][0]} and {groups[1][0]} ended with different states after step {step - 1}: probably the script "
+        "depends on a local loss, a clock or a counter; run with --check-every 1 to find the first step and tensor "
+        "that differ"
+    )
+    agreed_at = max(_comparisons(worker, observed).agreed_at or GlobalStep(0) for worker in digests)
+    return _heal(cluster_state, StateDifference(step, "", groups, message), agreed_at, observed, wall)
+
+
+def _heal(
+    cluster_state: ClusterState, difference: StateDifference, agreed_at: GlobalStep, observed: Observed, wall: float
+) -> ClusterState:
+    checkpoint, step = _checkpoint(cluster_state, agreed_at), difference.step
+    where = f" in {difference.entry}" if difference.entry else ""
+    who = " and ".join(map(_listed, difference.groups[:NAMES_SHOWN]))
+    text = f"the states of {who} differ{where} at step {step}, and were last equal at step {agreed_at}"
+    cluster_state = cluster_state.told(wall, "difference", text, step=agreed_at)
+    previous = cluster_state.rollbacks[-1] if cluster_state.rollbacks else None
+    before = None if previous is None else previous.damage
+    is_unhealed = before is not None and agreed_at < before.step
+    is_in_a_row = previous is not None and (is_unhealed or previous.checkpoint == checkpoint)
+    in_a_row = before.in_a_row + 1 if before is not None and is_in_a_row else 1
+    is_by_age = _is_by_age(difference, observed)
+    if before is not None and is_unhealed and before.entry == difference.entry:
+        return _fail(cluster_state, difference, agreed_at, wall, "; the same difference has returned after a rollback")
+    if in_a_row >= IN_A_ROW:
+        return _fail(cluster_state, difference, agreed_at, wall, f"; {in_a_row - 1} rollbacks in a row have not helped")
+    if not checkpoint or cluster_state.stop or (is_by_age and not difference.is_narrow):
+        return _fail(cluster_state, difference, agreed_at, wall)
+    suspects = _minority(difference, observed)
+    damage = Damage(step, difference.entry, suspects, in_a_row, MAY_LACK_STATE if is_by_age else "")
+    back_to = step_and_view(checkpoint)[0]
+    text = f"all workers return to checkpoint {checkpoint}, and repeat {step - back_to} steps"
+    if suspects:
+        text += f"; this counts as a fault of the device of {_listed(suspects)}"
+    cluster_state = cluster_state.told(wall, "rollback", text, suspects[0] if suspects else None, step=back_to)
+    return roll_back(cluster_state, checkpoint, "the workers' states differed", wall, damage)
+
+
+def _fail(
+    cluster_state: ClusterState, difference: StateDifference, agreed_at: GlobalStep, wall: float, remark: str = ""
+) -> ClusterState:
+    failure = Failure(difference.groups[-1][0], "drift", difference.message + remark, step=difference.step, at=wall)
+    good = tuple(name for name in cluster_state.checkpoints if step_and_view(name)[0] <= agreed_at)
+    return replace(cluster_state, failure=failure, checkpoints=good)
+
+
+def _checkpoint(cluster_state: ClusterState, agreed_at: GlobalStep) -> str:
+    """Return the newest checkpoint on which a difference after `agreed_at` casts no doubt, or "" if there is none."""
+    return next((name for name in reversed(cluster_state.named_checkpoints) if step_and_view(name)[0] <= agreed_at), "")
+
+
+def _comparisons(worker: WorkerId, observed: Observed) -> Comparisons:
+    status = observed.status(worker)
+    return Comparisons(began_at=GlobalStep(-1)) if status is None else status.comparisons
+
+
+def _is_by_age(difference: StateDifference, observed: Observed) -> bool:
+    """Return whether members that have started at the same step all agree with each other."""
+    starts = [{_comparisons(worker, observed).began_at for worker in group} for group in difference.groups]
+    return sum(map(len, starts)) == len(set[GlobalStep]().union(*starts))
+
+
+def _minority(difference: StateDifference, observed: Observed) -> tuple[WorkerId, ...]:
+    """Return the members that differ from a majority of all members, or none if there is no majority.
+
+    A joiner that has never agreed with all members may have copied a damaged state, so it does not count.
+    """
+    groups = [[w for w in group if _comparisons(w, observed).agreed_at is not None] for group in difference.groups]
+    largest, *others = sorted(groups, key=len, reverse=True)
+    minority = tuple(worker for group in others for worker in group)
+    return minority if len(minority) < len(largest) else ()
+
+
+def _listed(workers: tuple[WorkerId, ...]) -> str:
+    more = f" with {len(workers) - NAMES_SHOWN} more" if len(workers) > NAMES_SHOWN else ""
+    return ", ".join(workers[:NAMES_SHOWN]) + more
