@@ -75,6 +75,15 @@ class ClusterSpec:
 
 
 @dataclass(frozen=True, slots=True)
+class CodeVersion:
+    """The stored Python files that a job's workers run, whatever happens to the files on the disk."""
+
+    digest: str  # the SHA-256 of their archive in the job's folder
+    commit: str = ""  # the git commit that was checked out when they were stored; they may differ from it
+    since: int = 0  # the global step from which this run trains with them, and with `JobSpec.args`
+
+
+@dataclass(frozen=True, slots=True)
 class JobSpec:
     """The settings with which a job was started, including every setting of orch that affects the trained weights."""
 
@@ -120,6 +129,7 @@ class JobSpec:
     mode_settings: str = ""  # that plugin's settings, as JSON
     procs_per_worker: int = 1  # the processes between which PyTorch shards one worker's copy of the model
     recut_after_s: float | None = None  # use fewer shards once workers have been missing this long; None: never
+    code: CodeVersion | None = None  # None: workers read the files on the disk
 
     @property
     def coordinators_move(self) -> bool:

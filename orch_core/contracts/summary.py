@@ -51,3 +51,5 @@ class Summary:
     version: Literal[1] = 1
     mode: str = ""  # see `JobSpec.mode`
     procs_per_worker: int = 1
+    code: str = ""  # the digest of the Python files with which the job has ended; "" under plain Python
+    commit: str = ""  # see `CodeVersion.commit`

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
 
-from orch_runtime.local import proc
+from orch_runtime.local import code_archive, proc
 from orch_runtime.worker import fork_server, forking, script_loader
 from orch_runtime.worker.internals.fork_as_sibling import clone
 from orch_testing import netns
@@ -40,6 +40,7 @@ IMPORTED = (
     *("orch_consensus_raft", "orch_sync_allreduce", "orch_checkpoint_local"),
 )
 UNFLUSHED = 120  # Python's exit code if its output cannot be written
+CODE_VARIABLES = (code_archive.VARIABLE, code_archive.VERSION_VARIABLE)
 
 
 def enter() -> NoReturn:
@@ -75,7 +76,9 @@ def run(command: Sequence[str]) -> NoReturn:
     sys.orig_argv = list(command)
     code = 0
     try:
+        pinned = {name: os.environ.pop(name) for name in CODE_VARIABLES if name in os.environ}  # not meant for Python
         program = script_loader.program(command[1 + safe :])
+        os.environ.update(pinned)
         sys.modules["__main__"].__annotations__ = {}
         if safe:
             del sys.path[0]

@@ -24,6 +24,7 @@ from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
 from orch_core.curves.file_format import run_folder
+from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
 from orch_runtime.agent.folder import HOST, JobFolder
@@ -44,9 +45,10 @@ from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
+from orch_runtime.local import code_archive
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.protocol.agent.shutdown import Shutdown
-from orch_runtime.protocol.agent.worker_restarts import Process, inherited
+from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited
 from orch_runtime.protocol.job_summary import exit_code, summarize
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.rpc.leader_stream import LeaderStream, Whereabouts
@@ -89,6 +91,7 @@ class Agent:
 
     * `LeaderConnection` exchanges statuses and cluster states with the leader.
     * `Workers` and `Coordinators` manage the child processes.
+    * `CodeKeeper` provides the code and arguments for new workers.
     * `Shutdown` decides when and how the job ends on this host.
     * `EventReporter` passes events to the event log, telemetry and plugins.
     """
@@ -117,6 +120,11 @@ class Agent:
         self._pump = LogPump(display.output, display.announce)
         self._reporter = Reporter(part.host, part.agent, part.offer)
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
+        is_launched = part.has_workers and job.spec.cluster is not None and bool(job.spec.cluster.backend)
+        self._code = CodeKeeper(
+            folder.path, job, self.changed, self._report_event, self.in_background, watches=not is_launched
+        )
+        self._worker_variables = shared | self._code.variables
         self._fork_server: ForkClient | None = None
         # The fork server can start only orch's own worker program.
         if part.has_workers and not job.spec.mode and worker is worker_program and COLD_START not in shared:
@@ -124,8 +132,8 @@ class Agent:
                 self._spawner,
                 self._pump,
                 folder.log_of("nursery"),
-                lambda agent, control: fork_server_program(job.spec, agent, control),
-                fork_server_environment(shared, job.spec),
+                lambda agent, control: fork_server_program(self._code.spec, agent, control),
+                fork_server_environment(self._worker_variables, job.spec),
                 self.changed,
             )
         self._leader_connection = LeaderConnection(self._reporter, leaders, part.cluster_state)
@@ -138,8 +146,8 @@ class Agent:
             self._workers = Workers(
                 folder,
                 job,
-                worker,
-                shared,
+                lambda _: worker(self._code.spec),
+                self._worker_variables,
                 self._spawner,
                 self._pump,
                 self._fork_server,
@@ -179,6 +187,7 @@ class Agent:
                 finally:
                     listener.cancel()
                     await asyncio.wait([listener])
+                    await self._code.close()
             await self._end_coordinators()
         finally:
             self._clean_up()
@@ -271,6 +280,8 @@ class Agent:
         if self._leader_connection.is_led:
             closing.led_at = now
         self._leader_connection.look(now, self._report_event)
+        if cluster_state is not None:
+            self._follow_code(cluster_state)
         dues = [
             now + HEARTBEAT_S,
             None if self._fork_server is None else self._fork_server.reconcile(now),
@@ -282,10 +293,22 @@ class Agent:
         self._judge_coordinators(now)
         intent = closing.intent(cluster_state, now)
         situation = Situation(cluster_state, intent, self._leader_connection.heard_at, self._part.agent, closing.until)
-        dues.append(workers.reconcile(situation, now))
+        if self._code.is_ready or intent is not Intent.RUN:
+            dues.append(workers.reconcile(situation, now))
         self._report(now)
         self._display.show(self._snapshot())
         return [due for due in dues if due is not None]
+
+    def _follow_code(self, cluster_state: ClusterState) -> None:
+        """Make new workers run the version that the cluster state names, once this host has it."""
+        self._code.follow(cluster_state)
+        variables, before = self._code.variables, self._worker_variables.get(code_archive.VARIABLE)
+        if not self._code.is_ready:
+            return
+        self._worker_variables.update(variables)
+        if self._fork_server is not None and variables.get(code_archive.VARIABLE) != before:
+            # It has run the leading imports of another script.
+            self._fork_server.restart(fork_server_environment(self._worker_variables, self._job.spec))
 
     def _judge_coordinators(self, now: float) -> None:
         cluster_state = self._leader_connection.cluster_state
@@ -340,7 +363,7 @@ class Agent:
         status = closing.status(cluster_state, failure)
         job_continues = cluster_state is not None and not cluster_state.status.final
         summary = summarize(
-            self._job.spec,
+            self._code.spec,
             cluster_state,
             progress,
             status,

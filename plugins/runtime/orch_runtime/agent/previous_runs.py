@@ -6,8 +6,8 @@
     previous-1/ -2/ ...   the runs before that, oldest first; deleted after a run has finished
     previous.new/         staging directory that becomes previous/
 
-The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints and curves are not moved,
-because their names distinguish those of different runs.
+The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints, curves and code are not
+moved, because their names distinguish those of different runs.
 """
 
 import json
@@ -18,6 +18,7 @@ from pathlib import Path
 
 from orch_core.curves.file_format import FOLDER as CURVES
 from orch_runtime.checkpoints.manifests import MANIFEST
+from orch_runtime.local.code_versions import FOLDER as CODE
 
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
 OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
@@ -39,10 +40,11 @@ def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Pa
                 shutil.rmtree(entry, ignore_errors=True)
             return None
         leaving.mkdir(mode=0o700)
+    staying = (lock, CURVES, CODE)
     for entry in [*path.iterdir()]:
         if entry.name == DESCRIPTION:
             shutil.copy2(entry, leaving)
-        elif entry.name not in (lock, CURVES) and not entry.name.startswith(PREVIOUS) and not _has_checkpoints(entry):
+        elif entry.name not in staying and not entry.name.startswith(PREVIOUS) and not _has_checkpoints(entry):
             os.replace(entry, leaving / entry.name)
     numbers = sorted(int(entry.name.partition("-")[2]) for entry in path.glob(f"{PREVIOUS}-*"))
     if _has_finished(leaving) or _has_finished(previous):

@@ -32,7 +32,6 @@ from orch_runtime.coordinator.election_monitor import ElectionMonitor, Obstacles
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
-from orch_runtime.local.folder_archive import ARCHIVE
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.local.resource_limits import raise_file_limit
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
@@ -115,7 +114,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             rules=rules,
             first=_read(ClusterState, folder.parent / SAVED_STATE, "the cluster state in") if is_founder else None,
         )
-        service = Service(job, consensus, board, leader, folder.parent / ARCHIVE)
+        service = Service(job, consensus, board, leader, folder.parent)
         stack.push_async_callback(consensus.close)  # also if the start fails halfway
         await consensus.start()
         await start_server(service, _listening(row.address), stack, job.tls_token)

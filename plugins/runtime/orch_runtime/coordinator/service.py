@@ -27,7 +27,7 @@ from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
 from orch_runtime.coordinator.status_document import coordinators, status_json
 from orch_runtime.rpc import wire
-from orch_runtime.rpc.folder_transfer import send_archive
+from orch_runtime.rpc.folder_transfer import receive_code, send_requested
 from orch_runtime.rpc.tls_mismatch import difference
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
@@ -46,10 +46,10 @@ class Service(control_pb2_grpc.CoordinatorServicer):
     """The gRPC service through which workers, agents and the command line talk to one replica."""
 
     def __init__(
-        self, job: JobFile, consensus: Consensus, board: Publisher, leader: Leader, archive: Path | None = None
+        self, job: JobFile, consensus: Consensus, board: Publisher, leader: Leader, folder: Path | None = None
     ) -> None:
         self._job = job
-        self._archive = archive  # of the script's folder
+        self._folder = folder  # the job's folder on this host
         self._consensus = consensus
         self._board = board
         self._leader = leader
@@ -109,8 +109,14 @@ class Service(control_pb2_grpc.CoordinatorServicer):
 
     async def FetchFolder(self, request: pb.FolderRequest, context: Context) -> None:  # noqa: N802
         await self._authenticate(context)
-        if self._archive is not None:
-            await send_archive(self._archive, context)
+        if self._folder is not None:
+            await send_requested(self._folder, request, context)
+
+    async def StoreCode(self, chunks: AsyncIterator[pb.FolderChunk], context: Context) -> pb.StoreCodeReply:  # noqa: N802
+        await self._authenticate(context)
+        return pb.StoreCodeReply(
+            digest="" if self._folder is None else await receive_code(self._folder, chunks, context)
+        )
 
     async def _read(self, requests: AsyncIterator[pb.StatusUp], who: str) -> None:
         try:

@@ -65,6 +65,8 @@ def summarize(
         failure=failure,
         left=left,
         mode=spec.mode,
+        code="" if spec.code is None else spec.code.digest,
+        commit="" if spec.code is None else spec.code.commit,
     )
 
 

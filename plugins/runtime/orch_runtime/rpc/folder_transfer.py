@@ -1,24 +1,38 @@
-"""Both ends of the call with which a new agent downloads the archive of the script's folder from a coordinator."""
+"""Both ends of the calls that carry archives of the script's folder and of the code to and from coordinators."""
 
 import asyncio
 import logging
-from collections.abc import Sequence
+import random
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import grpc
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile
 from orch_core.network.calls import aio_channel
-from orch_runtime.local.folder_archive import digest
+from orch_runtime.local import code_versions
+from orch_runtime.local.folder_archive import ARCHIVE, SIZE_LIMIT, digest
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
 
 CHUNK_BYTES = 256 * 1024  # small enough not to delay the coordinator's other calls
 SILENCE_S = 20.0  # the longest wait for one chunk
+UPLOAD_S = 120.0
+STRAGGLER_S = 2.0  # the wait for the other coordinators once most have a version
 
 logger = logging.getLogger(__name__)
+
+
+async def send_requested(job_folder: Path, request: pb.FolderRequest, context: Any) -> None:
+    """Stream the archive that an authenticated caller has requested."""
+    try:
+        archive = code_versions.archive_path(job_folder, request.code) if request.code else job_folder / ARCHIVE
+    except ConfigurationError as error:
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, str(error))
+    await send_archive(archive, context)
 
 
 async def send_archive(archive: Path, context: Any) -> None:
@@ -31,15 +45,60 @@ async def send_archive(archive: Path, context: Any) -> None:
         await context.abort(grpc.StatusCode.NOT_FOUND, f"{archive} cannot be read: {error.strerror}")
 
 
-async def download_archive(addresses: Sequence[str], token: str, tls_token: str, sha256: str, archive: Path) -> None:
+async def receive_code(job_folder: Path, chunks: AsyncIterator[pb.FolderChunk], context: Any) -> str:
+    """Store the version of the code that an authenticated caller sends, and return its digest."""
+    data = bytearray()
+    async for chunk in chunks:
+        data += chunk.data
+        if len(data) > SIZE_LIMIT:
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "the code is too large")
+    try:
+        return await asyncio.to_thread(code_versions.save, job_folder, bytes(data))
+    except ConfigurationError as error:
+        await context.abort(grpc.StatusCode.FAILED_PRECONDITION, str(error))
+        raise
+
+
+async def upload_code(job: JobFile, job_folder: Path, sha256: str) -> None:
+    """Give the job's coordinators a version in `job_folder`. Raises ConfigurationError unless most of them store it."""
+    data = await asyncio.to_thread(code_versions.archive_path(job_folder, sha256).read_bytes)
+    uploads = [asyncio.create_task(_upload(one.address, job, data, sha256)) for one in job.coordinators]
+    stored, reasons = 0, []
+    try:
+        for upload in asyncio.as_completed(uploads):
+            if why := await upload:
+                reasons.append(why)
+            elif (stored := stored + 1) > len(uploads) / 2:
+                await asyncio.wait(uploads, timeout=STRAGGLER_S)
+                return
+    finally:
+        for task in uploads:
+            task.cancel()
+        await asyncio.gather(*uploads, return_exceptions=True)
+    raise ConfigurationError(f"the code could not be sent to the coordinators ({'; '.join(reasons)}): try again")
+
+
+async def fetch_code(job: JobFile, job_folder: Path, sha256: str) -> None:
+    """Bring a version of the code into `job_folder`, unless it is there. Raises ConfigurationError."""
+    submitted = "" if job.spec.cluster is None else job.spec.cluster.folder
+    if not await asyncio.to_thread(code_versions.find_nearby, job_folder, sha256, submitted):
+        addresses = random.sample([one.address for one in job.coordinators], len(job.coordinators))
+        archive = code_versions.archive_path(job_folder, sha256)
+        await download_archive(addresses, job.token, job.tls_token, sha256, archive, is_code=True)
+
+
+async def download_archive(
+    addresses: Sequence[str], token: str, tls_token: str, sha256: str, archive: Path, *, is_code: bool = False
+) -> None:
     """Write the archive with the digest `sha256` to `archive`, from the first coordinator that has it.
 
-    Raises ConfigurationError if none of them delivers it.
+    It is a version of the code, or else the script's folder. Raises ConfigurationError if none of them delivers it.
     """
     partial, reasons = archive.with_suffix(".part"), []
     for address in addresses:
         try:
-            await _download(address, token, tls_token, partial)
+            partial.parent.mkdir(mode=0o700, exist_ok=True)
+            await _download(address, token, tls_token, partial, sha256 if is_code else "")
             if digest(partial) == sha256:
                 partial.replace(archive)
                 return
@@ -50,13 +109,28 @@ async def download_archive(addresses: Sequence[str], token: str, tls_token: str,
             reasons.append(f"{address}: {str(error) or 'no answer'}")
         logger.info("event=folder-not-received why=%r", reasons[-1])
         partial.unlink(missing_ok=True)
-    raise ConfigurationError(f"the script's folder could not be fetched ({'; '.join(reasons)}): start this agent again")
+    what = "the job's code" if is_code else "the script's folder"
+    raise ConfigurationError(f"{what} could not be fetched ({'; '.join(reasons)}): start this agent again")
 
 
-async def _download(address: str, token: str, tls_token: str, path: Path) -> None:
+async def _upload(address: str, job: JobFile, data: bytes, sha256: str) -> str:
+    """Send an archive of the code to one coordinator, and return why that has failed, or ""."""
+    chunks = (pb.FolderChunk(data=data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
+    try:
+        async with aio_channel(address, job.tls_token) as channel:
+            stub = control_pb2_grpc.CoordinatorStub(channel)
+            reply = await stub.StoreCode(chunks, metadata=wire.metadata(job.token, "agent"), timeout=UPLOAD_S)
+    except grpc.aio.AioRpcError as error:
+        return f"{address}: {error.details()}"
+    return "" if reply.digest == sha256 else f"{address} has not stored it"
+
+
+async def _download(address: str, token: str, tls_token: str, path: Path, code: str) -> None:
     async with aio_channel(address, tls_token) as channel:
         stub = control_pb2_grpc.CoordinatorStub(channel)
-        call = stub.FetchFolder(pb.FolderRequest(version=wire.VERSION), metadata=wire.metadata(token, "agent"))
+        call = stub.FetchFolder(
+            pb.FolderRequest(version=wire.VERSION, code=code), metadata=wire.metadata(token, "agent")
+        )
         with path.open("wb") as file:
             while chunk := await asyncio.wait_for(call.read(), SILENCE_S):  # the end of the stream is false
                 file.write(chunk.data)

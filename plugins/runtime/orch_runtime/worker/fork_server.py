@@ -52,6 +52,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.network.hosts import leaves_host
 from orch_core.network.tls import prepare
 from orch_runtime.local import script_location
+from orch_runtime.worker import script_loader
 from orch_runtime.worker.forking import WorkerRequest, serve, unfit
 
 BARE = "--bare"
@@ -63,6 +64,8 @@ def main(argv: Sequence[str]) -> WorkerRequest:
     agent, number, *target = argv[bare:]
     control = socket.socket(fileno=int(number))
     control.set_inheritable(False)
+    with contextlib.suppress(OrchError):  # each worker will report it
+        script_loader.pin(target)
     found = _script_of(target)
     with _finding_modules_beside(found):
         load()

@@ -16,13 +16,16 @@ import time
 import traceback
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 from functools import partial
 
 from orch_core import failpoints, plugins
+from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.contracts.job import CodeVersion
+from orch_runtime.local import code_archive, local_ranks, setenv_race, stack_dumps, step_journal
 from orch_runtime.local import lifeline as lifelines
-from orch_runtime.local import local_ranks, setenv_race, stack_dumps, step_journal
 from orch_runtime.local.own_code import PACKAGES
 from orch_runtime.local.shared_memory import attach
 from orch_runtime.protocol.worker.member import is_failure
@@ -57,7 +60,7 @@ def main(argv: Sequence[str]) -> int:
     The control thread may exit earlier through :func:`leave`.
     """
     try:
-        setting = read_settings()
+        setting = _with_program(read_settings(), argv)
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), f"{setting.worker}.{setting.local_rank}")
     except ConfigurationError as error:
         print(f"orch: {error}", file=sys.stderr, flush=True)
@@ -88,6 +91,14 @@ def main(argv: Sequence[str]) -> int:
             ranks.await_exits()
         _end_soon(code)
     return code
+
+
+def _with_program(setting: WorkerSettings, argv: Sequence[str]) -> WorkerSettings:
+    """Return `setting` with the code and arguments that this process runs. The job file has those of the start."""
+    if not (version := os.environ.get(code_archive.VERSION_VARIABLE)):
+        return setting
+    args = tuple(argv[2 if setting.spec.module else 1 :])
+    return replace(setting, spec=replace(setting.spec, code=codec.decode(CodeVersion, version), args=args))
 
 
 def _activate_integrations(session: Session) -> None:

@@ -13,6 +13,7 @@ from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import NoteWriter
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
+from orch_runtime.worker.internals import pinned_imports
 from orch_runtime.worker.seeds import fingerprint
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.standalone import SummaryFile
@@ -52,6 +53,7 @@ class Reporter:
 
     def _announce(self, training: Training | None) -> None:
         self.has_announced = True
+        pinned_imports.end_setup()
         model: tuple[str, ...] = ()
         if training is not None:
             numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"

@@ -1,4 +1,7 @@
-"""Loading of the user's script or module as ``__main__``, in the way that Python itself does it."""
+"""Loading of the user's script or module as ``__main__``, in the way that Python itself does it.
+
+If the environment names a stored version of the code, the script and the modules of its project come from there.
+"""
 
 import builtins
 import importlib.machinery
@@ -9,10 +12,12 @@ import os
 import sys
 import types
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.local import script_location
+from orch_runtime.local import code_archive, script_location
+from orch_runtime.worker.internals import pinned_imports
 
 Program = Callable[[], None]
 
@@ -22,14 +27,30 @@ def program(argv: Sequence[str]) -> Program:
 
     Raises ConfigurationError or SyntaxError.
     """
+    pin(argv)
     if argv[:1] == ["-m"] and len(argv) > 1:
         run = _module(argv[1], argv[2:])
     elif argv:
         run = _script(script_location.script_path(argv[0]), argv[1:])
     else:
         raise ConfigurationError("there is no script to run: give its path, or -m and a module")
-    os.environ.pop(script_location.VARIABLE, None)  # it does not apply to jobs that the script starts
+    for name in (script_location.VARIABLE, code_archive.VARIABLE, code_archive.VERSION_VARIABLE):
+        os.environ.pop(name, None)  # they do not apply to jobs that the script starts
     return run
+
+
+def pin(argv: Sequence[str]) -> None:
+    """Make this process read the project of the script or module in `argv` from the version in the environment, if any.
+
+    Raises ConfigurationError.
+    """
+    if not argv or not (archive := os.environ.get(code_archive.VARIABLE)):
+        return
+    if argv[0] == "-m":
+        pinned_imports.install(Path(archive), script_location.module_folder())
+    else:
+        script = script_location.script_path(argv[0])
+        pinned_imports.install(Path(archive), os.path.dirname(os.path.realpath(script)), script)
 
 
 def _script(path: str, arguments: Sequence[str]) -> Program:

@@ -2,9 +2,9 @@
 
 import atexit
 import functools
+import io
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -60,6 +60,7 @@ class Session:
             "seed": spec.seed,
             "script": spec.script,
             "args": manifests.digest(spec.args),
+            **({} if spec.code is None else {"code": spec.code.digest, "commit": spec.code.commit}),
             "torch": torch.__version__,
             "keep_best": spec.keep_best,
             "per_worker_batches": spec.per_worker_batches,
@@ -280,6 +281,7 @@ class Session:
 def _source() -> str | None:
     """Return the digest of the running script's source file, or None if there is no such file."""
     try:
-        return manifests.digest(Path(sys.modules["__main__"].__file__ or "").read_bytes())
+        with io.open_code(sys.modules["__main__"].__file__ or "") as file:  # the pinned text, if there is one
+            return manifests.digest(file.read())
     except (AttributeError, OSError):
         return None  # for example, Python reads the script from a terminal

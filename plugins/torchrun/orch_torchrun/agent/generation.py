@@ -8,6 +8,7 @@ from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.api.agent import Child, ForkClient, Host, Journals, ProcessGroup
+from orch_runtime.api.jobs import code_versions
 from orch_runtime.api.rules import Process
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.descendants import Descendants
@@ -109,6 +110,8 @@ class LocalGeneration:
                 streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
                 mark=self._descendants.new_mark(rank.worker),
             )
+            if not order.executes:  # another program would pass them on to jobs that it starts
+                variables |= code_versions.variables(self._host.folder.path, spec.code)
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
             self.group.start(rank.worker, (*environment.PROCESS, *environment.label(spec)), variables, output)
 

@@ -72,12 +72,13 @@ class ForkClient:
         self._failed_starts = 0
         self._due_at = float("-inf")
         self._given_up = False
+        self._is_outdated = False  # the server has been killed, to be started again with another environment
         self._warned = False  # whether the cold-start warning has been logged
 
     def is_warming(self, now: float) -> bool:
         """Return whether the server is still importing, so that new workers should wait. `now` is monotonic time."""
         child = self._child
-        if child is None or not child.alive or self._ready_at is not None or self._failed_starts > 0:
+        if child is None or not (child.alive or self._is_outdated) or self._ready_at is not None or self._failed_starts:
             return False
         return now - self._worked_at < self._patience * WARMING_S
 
@@ -133,6 +134,14 @@ class ForkClient:
             return now < until and (now < self._forked_at + slow_s or any(pid and proc.wants_cpu(pid) for pid in pids))
 
         return PendingFork(worker, ours, self._spawner, forked, self._warn, slow_s, is_busy)
+
+    def restart(self, environment: Mapping[str, str]) -> None:
+        """Replace the server by one with another environment. New workers wait for it."""
+        self._environment = environment
+        if self._child is not None:
+            self._is_outdated, self._ready_at, self._worked_at = True, None, time.monotonic()
+            self._disconnect()
+            self._child.kill()
 
     def close(self) -> None:
         """Kill the fork server and do not restart it. Idempotent."""
@@ -191,6 +200,10 @@ class ForkClient:
         steady = self._ready_at is not None and time.monotonic() - self._ready_at >= STEADY_S
         self._ready_at = None
         if self._given_up:
+            return
+        if self._is_outdated:
+            self._is_outdated = False
+            self._start()
             return
         logger.warning("event=nursery-ended exit_code=%s", child.exit_code)
         if steady:

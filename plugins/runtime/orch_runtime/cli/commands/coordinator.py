@@ -129,6 +129,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_runtime.agent.folder import held, home
     from orch_runtime.agent.previous_runs import DESCRIPTION, OUTCOME
     from orch_runtime.agent.report.reporter import write_summary
+    from orch_runtime.cli import code_pinning
     from orch_runtime.coordinator.main import run_replica
     from orch_runtime.coordinator.status_document import unheard
     from orch_runtime.local.priority import raise_priority
@@ -138,6 +139,9 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     prepare_host(0, job.spec.workers + job.spec.servers, coordinators=1)
     folder = home() / f"{job.job}@{me}"
     with held(folder):
+        # The log may name any earlier version. The first leader's version becomes the job's.
+        spec, pinned = code_pinning.pin(job.spec, folder, tidies=False)
+        job = replace(job, spec=spec)
         try:
             (folder / OUTCOME).unlink(missing_ok=True)  # left by the previous run
             write_atomically(folder / DESCRIPTION, codec.encode(job), mode=0o600)
@@ -145,6 +149,8 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
             raise ConfigurationError(f"the folder {folder} cannot be used: {error.strerror or error}") from error
         logging.basicConfig(filename=folder / "coordinator.log", level=logging.INFO, format=LOG_FORMAT)
         click.echo(f"orch: coordinator {me} of job {job.job}, in {folder}", err=True)
+        for message in pinned:
+            click.echo(f"orch: {message}", err=True)
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), me)
         raise_priority(inherit=True)
         cluster_state = asyncio.run(run_replica(job, me, folder / "replica"))

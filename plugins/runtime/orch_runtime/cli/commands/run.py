@@ -31,7 +31,7 @@ def execute(options: RunOptions) -> int:
         from orch_runtime.cluster.submit import launch
 
         return launch.execute(options, options.on)
-    from orch_runtime.cli import old_checkpoints
+    from orch_runtime.cli import code_pinning, old_checkpoints
     from orch_runtime.cli.options import flags_after_script
     from orch_runtime.cli.output import resume_command
     from orch_runtime.local import resource_limits
@@ -50,10 +50,11 @@ def execute(options: RunOptions) -> int:
         old_checkpoints.tidy(folder.path, options.resumed)
         name = folder.path.name
         continued = resume_command.resumed("run", options, name)
-        job = folder.describe(options.spec(name), options.coordinators, continued, os.getcwd())
+        spec, pinned = code_pinning.pin(options.spec(name), folder.path)
+        job = folder.describe(spec, options.coordinators, continued, os.getcwd())
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
             hint = partial(flags_after_script.refused, options)
-            return run_agent(folder, job, options.summary, words=[*messages, *shown.words], hint=hint)
+            return run_agent(folder, job, options.summary, words=[*messages, *pinned, *shown.words], hint=hint)
     finally:
         folder.close()
 

@@ -33,6 +33,7 @@ from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
+from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
@@ -104,6 +105,8 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
             job = _description(wanted, cluster_state)
             claimed.write(job)
             summary = wanted.summary and wanted.summary.absolute()
+            if job.spec.code is not None:
+                runner.run(fetch_code(job, claimed.path, job.spec.code.digest))
             if job.spec.cluster is not None and job.spec.cluster.code and wanted.script is None:
                 sources = [one.address for one in job.coordinators]
                 installed = runner.run(sent_folder.install(job.spec, claimed.path, sources, job.token, job.tls_token))
@@ -129,9 +132,9 @@ def describe_host(spec: JobSpec, cluster_state: ClusterState, secret: str, *, in
 
 def _description(wanted: Joining, cluster_state: ClusterState) -> JobFile:
     """Return the content of this agent's job.json."""
-    spec = (
-        cluster_state.job if wanted.script is None else replace(cluster_state.job, script=wanted.script, module=False)
-    )
+    spec = cluster_state.job
+    if wanted.script is not None:  # the stored files of a module have no script that could take its place
+        spec = replace(spec, script=wanted.script, module=False, code=None if spec.module else spec.code)
     spec = spec if wanted.grace_s is None else replace(spec, grace_s=wanted.grace_s)
     whereabouts = "" if cluster_state.coordinators else wanted.whereabouts
     job = describe_host(spec, cluster_state, wanted.secret, insecure=wanted.insecure)

@@ -26,6 +26,7 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Offer
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
+from orch_runtime.cli import code_pinning
 from orch_runtime.cli.agent_runner import log_to, run_agent
 from orch_runtime.cli.job_dashboard import show_dashboard
 from orch_runtime.cli.options.network_options import check_addresses
@@ -37,6 +38,7 @@ from orch_runtime.cluster.join.join_job import LOOK_S, cluster_states, describe_
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.launcher_factory import RECEIVER
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
@@ -84,13 +86,18 @@ class PeerHost:
             cluster = ClusterSpec(
                 "", per_host=self.workers, coordinators=options.coordinators, folder=str(claimed.path), follows=follows
             )
-            state = found or _first_state(replace(self.spec, cluster=cluster), Replica(FOUNDER, agent, name, *ports))
-            job = self._description(state, founds=found is None)
+            if found is not None and _is_same_script(self.spec, found.job):
+                spec, words = replace(self.spec, code=found.job.code), list[str]()
+            else:
+                spec, words = code_pinning.pin(self.spec, claimed.path)
+            state = found or _first_state(replace(spec, cluster=cluster), Replica(FOUNDER, agent, name, *ports))
+            job = self._description(spec, state, founds=found is None)
             claimed.write(job)
-            words: Sequence[str] = ()
+            if spec.code is not None:
+                runner.run(fetch_code(job, claimed.path, spec.code.digest))
             if found is None:
                 shown = stack.enter_context(show_dashboard(options, claimed, job, address))
-                words = [*shown.words, f"the other hosts join at {self.endpoint}"]
+                words = [*words, *shown.words, f"the other hosts join at {self.endpoint}"]
                 if shown.receiver_for_hosts:
                     state = replace(state, dashboard=DashboardPlacement(agent, shown.receiver_for_hosts))
             elif state.dashboard is not None:
@@ -128,12 +135,10 @@ class PeerHost:
             await asyncio.wait([search])
         return search.result()
 
-    def _description(self, state: ClusterState, *, founds: bool) -> JobFile:
+    def _description(self, own: JobSpec, state: ClusterState, *, founds: bool) -> JobFile:
         """Return this host's job.json. As under torchrun, each host runs the script and flags of its own command."""
         theirs = state.job
-        spec = replace(
-            self.spec, cluster=theirs.cluster, consensus=theirs.consensus, step_timeout_s=theirs.step_timeout_s
-        )
+        spec = replace(own, cluster=theirs.cluster, consensus=theirs.consensus, step_timeout_s=theirs.step_timeout_s)
         job = describe_host(spec, state, self.secret, insecure=self.insecure)
         return saved_states.moved(replace(job, founder=FOUNDER if founds else ""), state.coordinators, state.revision)
 
@@ -145,6 +150,11 @@ async def _first_open_state(addresses: Sequence[str], secret: str, tls_token: st
             if (state := await anext(cluster_states(stream), None)) is not None and not state.is_ending:
                 return state
         await asyncio.sleep(LOOK_S)
+
+
+def _is_same_script(own: JobSpec, job: JobSpec) -> bool:
+    """Return whether a host's command names the job's script, in any folder, and so runs the job's stored code."""
+    return (own.module, os.path.basename(own.script)) == (job.module, os.path.basename(job.script))
 
 
 def _earlier_jobs(job: str, endpoint: str) -> tuple[list[str], float]:

@@ -20,6 +20,7 @@ from orch_core.contracts.launch import Launcher
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder
 from orch_runtime.agent.folder import JobFolder
+from orch_runtime.cli import code_pinning
 from orch_runtime.cli.options.launcher_options import On
 from orch_runtime.cli.options.network_options import warn
 from orch_runtime.cli.options.run_checks import visible_processes
@@ -52,9 +53,10 @@ def execute(options: RunOptions, on: On) -> int:
                 job = replace(job, spec=replace(job.spec, cluster=replace(spec.cluster, coordinators=0)))
         else:
             spec, sent = sent_folder.pack(spec, claimed.path) if on.sends_folder else (spec, "")
+            spec, pinned = code_pinning.pin(spec, claimed.path)
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
-            words += [_survival(spec), *([sent] if sent else [])]
+            words += [_survival(spec), *([sent] if sent else []), *pinned]
         submit_host_daemon.remember(claimed, job, options)
         submit_host_daemon.start(claimed, job, words)
     finally:

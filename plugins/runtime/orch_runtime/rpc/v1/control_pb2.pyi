@@ -88,10 +88,18 @@ class CommandReply(_message.Message):
     def __init__(self, version: _Optional[int] = ..., redirect: bool = ..., leader: _Optional[str] = ..., error: _Optional[str] = ..., revision: _Optional[int] = ...) -> None: ...
 
 class FolderRequest(_message.Message):
-    __slots__ = ("version",)
+    __slots__ = ("version", "code")
     VERSION_FIELD_NUMBER: _ClassVar[int]
+    CODE_FIELD_NUMBER: _ClassVar[int]
     version: int
-    def __init__(self, version: _Optional[int] = ...) -> None: ...
+    code: str
+    def __init__(self, version: _Optional[int] = ..., code: _Optional[str] = ...) -> None: ...
+
+class StoreCodeReply(_message.Message):
+    __slots__ = ("digest",)
+    DIGEST_FIELD_NUMBER: _ClassVar[int]
+    digest: str
+    def __init__(self, digest: _Optional[str] = ...) -> None: ...
 
 class FolderChunk(_message.Message):
     __slots__ = ("data",)

@@ -54,6 +54,11 @@ class CoordinatorStub(object):
                 request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderRequest.SerializeToString,
                 response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.FromString,
                 _registered_method=True)
+        self.StoreCode = channel.stream_unary(
+                '/orch_core.rpc.v1.Coordinator/StoreCode',
+                request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.SerializeToString,
+                response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StoreCodeReply.FromString,
+                _registered_method=True)
 
 
 class CoordinatorServicer(object):
@@ -81,7 +86,15 @@ class CoordinatorServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def FetchFolder(self, request, context):
-        """The archive of the script's folder, in a job that was started with --send-folder. Any replica answers.
+        """The archive of the script's folder, in a job that was started with --send-folder, or of a version of the code.
+        Any replica answers.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StoreCode(self, request_iterator, context):
+        """Give this replica the archive of a new version of the code.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,6 +122,11 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.FetchFolder,
                     request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderRequest.FromString,
                     response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.SerializeToString,
+            ),
+            'StoreCode': grpc.stream_unary_rpc_method_handler(
+                    servicer.StoreCode,
+                    request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.FromString,
+                    response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StoreCodeReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -219,6 +237,33 @@ class Coordinator(object):
             '/orch_core.rpc.v1.Coordinator/FetchFolder',
             orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderRequest.SerializeToString,
             orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StoreCode(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/orch_core.rpc.v1.Coordinator/StoreCode',
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.SerializeToString,
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StoreCodeReply.FromString,
             options,
             channel_credentials,
             insecure,

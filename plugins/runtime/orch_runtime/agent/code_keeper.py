@@ -1,0 +1,177 @@
+"""The part of an agent that follows the job's version of the code, and reports when the files on the disk differ."""
+
+import asyncio
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import CoordinatorAddress, JobFile
+from orch_runtime.local import code_versions
+from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.rpc.folder_transfer import fetch_code
+
+RETRY_S = 2.0
+CLOSE_S = 0.5  # the disk may hang
+LOOK_S = 2.0  # the least time between two looks at the files
+IDLE_RATIO = 100  # the pause after a look, as a multiple of its duration: a network file system may be slow
+
+ReportEvent = Callable[[str, str, float | None], None]
+
+logger = logging.getLogger(__name__)
+
+
+class CodeKeeper:
+    """The source of the code and script arguments for new workers: those that the newest cluster state names.
+
+    Use it only on the agent's event loop. The version in `job` must be in the job's folder already.
+
+    Args:
+        folder: The job's folder on this host.
+        job: The job's description.
+        changed: Called when a version has arrived.
+        report: Prints and records an event.
+        in_background: Queues a call that may block on the disk.
+        watches: Whether this agent reports edited files. Agents that a launcher has started would only repeat that.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        job: JobFile,
+        changed: Callable[[], None],
+        report: ReportEvent,
+        in_background: Callable[..., None],
+        *,
+        watches: bool,
+    ) -> None:
+        self.spec = job.spec  # with the code and arguments for new workers
+        self._folder, self._job, self._watches = folder, job, watches
+        self._changed, self._report, self._in_background = changed, report, in_background
+        self._directory = job.directory or os.curdir
+        self._followed: ClusterState | None = None
+        self._recorded: code_versions.Program | None = None
+        self._present = set() if job.spec.code is None else {job.spec.code.digest}
+        self._fetcher: asyncio.Task[None] | None = None
+        self._watcher: threading.Thread | None = None
+        self._watched, self._stop_watching = "", threading.Event()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether this host has the version that new workers must run."""
+        return self.spec.code is None or self.spec.code.digest in self._present
+
+    @property
+    def variables(self) -> dict[str, str]:
+        """The environment variables that make a new process run that version."""
+        return code_versions.variables(self._folder, self.spec.code)
+
+    def follow(self, cluster_state: ClusterState) -> None:
+        """Adopt the version and arguments of a new cluster state, and fetch the version if it is missing."""
+        spec, named = self.spec, cluster_state.job
+        if spec.code is None or named.code is None or cluster_state is self._followed:
+            return
+        self._followed = cluster_state
+        if not spec.mode:  # in a mode, each host may have a command line of its own
+            spec = self.spec = replace(spec, code=named.code, args=named.args)
+        assert spec.code is not None
+        program = code_versions.Program(cluster_state.started_at, spec.code, spec, self._directory)
+        if program != self._recorded:
+            self._recorded = program
+            self._in_background(code_versions.record, self._folder, program)
+        if cluster_state.coordinators:
+            self._job = replace(self._job, coordinators=_addresses(cluster_state))
+        if self.is_ready:
+            self._watch()
+        elif self._fetcher is None or self._fetcher.done():
+            self._fetcher = asyncio.create_task(self._fetch(), name="fetch-code")
+
+    async def close(self) -> None:
+        self._stop_watching.set()
+        if self._fetcher is not None:
+            self._fetcher.cancel()
+            await asyncio.wait([self._fetcher])
+        if self._watcher is not None:
+            self._watcher.join(CLOSE_S)
+
+    async def _fetch(self) -> None:
+        is_reported = False
+        while (code := self.spec.code) is not None and not self.is_ready:
+            try:
+                await fetch_code(self._job, self._folder, code.digest)
+                self._present.add(code.digest)
+            except ConfigurationError as error:
+                if not is_reported:
+                    self._report("code-missing", f"{error}; no worker starts here until it arrives", None)
+                is_reported = True
+                await asyncio.sleep(RETRY_S)
+        self._watch()
+        self._changed()
+
+    # ---------------------------------------------------------------- edited files
+
+    def _watch(self) -> None:
+        """Compare the files on the disk with the current version from now on, unless that is being done."""
+        code = self.spec.code
+        if not self._watches or code is None or code.digest == self._watched:
+            return
+        self._stop_watching.set()
+        self._watched, self._stop_watching = code.digest, threading.Event()
+        arguments = code.digest, self._stop_watching, asyncio.get_running_loop()
+        self._watcher = threading.Thread(target=self._await_edit, args=arguments, name="agent-code", daemon=True)
+        self._watcher.start()
+
+    def _await_edit(self, digest: str, stop: threading.Event, loop: asyncio.AbstractEventLoop) -> None:
+        try:
+            archive = CodeArchive.read(code_versions.archive_path(self._folder, digest))
+            files = EditedFiles(code_versions.project_folder(self.spec, self._directory), archive)
+        except (ConfigurationError, OSError) as error:
+            logger.warning("event=code-not-watched why=%r", str(error))
+            return
+        while True:
+            began = time.monotonic()
+            if edited := files.look():
+                break
+            if stop.wait(max(LOOK_S, IDLE_RATIO * (time.monotonic() - began))):
+                return
+        how = "start it again" if self.spec.mode else "run `orch update`"
+        text = (
+            f"{code_versions.listed(edited)} changed on the disk; the job keeps its own version of the code "
+            f"({digest[:12]}), also for new workers: to use the present one, {how}"
+        )
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(lambda: stop.is_set() or self._report("code-changed", text, None))
+
+
+class EditedFiles:
+    """The comparison of a stored version with the files in `folder`. It reads a file only if its status is new."""
+
+    def __init__(self, folder: Path, archive: CodeArchive) -> None:
+        self._folder, self._files = folder, archive.files
+        self._equal: dict[str, tuple[int, int, int]] = {}
+
+    def look(self) -> list[str]:
+        """Return the names of the files that differ, or were here at an earlier look and are gone."""
+        return [name for name in self._files if self._differs(name)]
+
+    def _differs(self, name: str) -> bool:
+        path = self._folder / name
+        try:
+            status = path.stat()
+            seen = status.st_ino, status.st_size, status.st_ctime_ns
+            if self._equal.get(name) != seen and path.read_bytes() != self._files[name]:
+                return True
+        except OSError as error:
+            return isinstance(error, FileNotFoundError) and name in self._equal
+        self._equal[name] = seen
+        return False
+
+
+def _addresses(cluster_state: ClusterState) -> tuple[CoordinatorAddress, ...]:
+    return tuple(CoordinatorAddress(replica.id, replica.address) for replica in cluster_state.coordinators)

@@ -1,0 +1,65 @@
+"""Pinning of a job's code when a command starts the job: storing it, comparing it, and deleting unused versions."""
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from orch_core.contracts.errors import OrchError
+from orch_core.contracts.job import CodeVersion, JobSpec
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.local import code_archive, code_versions
+from orch_runtime.local.code_archive import CodeArchive
+
+RUNS_KEPT = 3  # the newest runs keep their code even without a checkpoint
+
+
+def pin(spec: JobSpec, job_folder: Path, *, tidies: bool = True) -> tuple[JobSpec, list[str]]:
+    """Store the code of a new run in its locked folder, and return `spec` with the version, and messages for the user.
+
+    If the environment names a stored version, as for a replay, the run takes that one. With `tidies`, versions
+    that nothing names any more are deleted. Raises ConfigurationError.
+    """
+    if given := os.environ.pop(code_archive.VARIABLE, ""):
+        version, messages = CodeVersion(code_versions.save(job_folder, CodeArchive.read(Path(given)).encode())), []
+    elif spec.module or os.path.isfile(spec.script):
+        version, messages = code_versions.store(job_folder, spec, os.getcwd())
+    else:  # a program on the PATH, or a pipe
+        return spec, []
+    if spec.resume and (before := _resumed_version(spec, job_folder)) is not None and before.digest != version.digest:
+        messages.append(_difference(job_folder, before, version))
+    if tidies:
+        with suppress(OrchError, OSError):  # if the store does not answer, everything stays
+            _tidy(spec, job_folder, version)
+    return replace(spec, code=version), messages
+
+
+def _resumed_version(spec: JobSpec, job_folder: Path) -> CodeVersion | None:
+    """Return the version that has written the checkpoint to resume from, or else the newest one of the job."""
+    if manifests.step_of(spec.resume[-1]) is None:  # the workers search for the checkpoint
+        return next((program.code for program in reversed(code_versions.history(job_folder))), None)
+    with suppress(OrchError, OSError, KeyError):
+        manifest = manifests.read(find_checkpoints.store_of(job_folder, spec), spec.resume[-1])
+        return CodeVersion(manifest["code"], manifest["commit"])
+    return None
+
+
+def _difference(job_folder: Path, before: CodeVersion, now: CodeVersion) -> str:
+    files = code_versions.differences(job_folder, before.digest, now.digest)
+    facts = [files or f"version {before.digest[:12]} then, {now.digest[:12]} now"]
+    if before.commit and now.commit and before.commit != now.commit:
+        facts.append(f"commit {before.commit[:12]} then, {now.commit[:12]} now")
+    return f"the job resumes with the present code, which differs from what it ran before ({'; '.join(facts)})"
+
+
+def _tidy(spec: JobSpec, job_folder: Path, current: CodeVersion) -> None:
+    """Delete the versions that neither a recent run nor a run with a checkpoint has used."""
+    programs = code_versions.history(job_folder)
+    starts = [*dict.fromkeys(program.started_at for program in programs)]
+    if old := {*starts[:-RUNS_KEPT]}:
+        places = [*find_checkpoints.locations(job_folder), *([spec] if spec.checkpoint else [])]
+        stores = (find_checkpoints.store_of(job_folder, one) for one in {p.checkpoint: p for p in places}.values())
+        saved = {manifests.run_of(name) for store in stores for name in manifests.found(store)}
+        old -= {at for at in old if manifests.run_of(manifests.name_of(at, 0, 0)) in saved}
+    code_versions.keep_only(job_folder, [one for one in programs if one.started_at not in old], current.digest)

@@ -1,0 +1,56 @@
+"""The archive that holds one version of a job's Python files, and the variables that name it to a worker.
+
+The archive is a zip file without times, owners or compression, so the same files have the same digest on every host.
+"""
+
+import hashlib
+import io
+import json
+import zipfile
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts.errors import ConfigurationError
+
+VARIABLE = "ORCH_CODE"  # the path of the archive that a process runs
+VERSION_VARIABLE = "ORCH_CODE_VERSION"  # its `CodeVersion`, as JSON
+INDEX = "index.json"
+
+
+@dataclass(frozen=True, slots=True)
+class CodeArchive:
+    """The Python files of a project, by their paths relative to its folder."""
+
+    files: Mapping[str, bytes]
+    script: str = ""  # the file that runs as ``__main__``; "" for ``-m MODULE``
+    is_complete: bool = True  # false if a limit has left files out
+
+    @classmethod
+    def read(cls, path: Path) -> "CodeArchive":
+        """Read the archive at `path`, whose name is its digest. Raises ConfigurationError."""
+        try:
+            data = path.read_bytes()
+        except OSError as error:
+            raise ConfigurationError(f"the job's code cannot be read from {path}: {error.strerror}") from error
+        if hashlib.sha256(data).hexdigest() != path.stem:
+            raise ConfigurationError(f"the job's code in {path} is damaged: resume the job, which stores it again")
+        with zipfile.ZipFile(io.BytesIO(data)) as archive:
+            index = json.loads(archive.read(INDEX))
+            files = {name: archive.read(_entry_name(name)) for name in index["files"]}
+        return cls(files, index["script"], index["complete"])
+
+    def encode(self) -> bytes:
+        """Return the contents of the archive's file."""
+        names, out = sorted(self.files), io.BytesIO()
+        index = {"script": self.script, "complete": self.is_complete, "files": names}
+        with zipfile.ZipFile(out, "w") as archive:
+            archive.writestr(zipfile.ZipInfo(INDEX), json.dumps(index))
+            for name in names:
+                archive.writestr(zipfile.ZipInfo(_entry_name(name)), self.files[name])
+        return out.getvalue()
+
+
+def _entry_name(name: str) -> str:
+    """Return the name of a file in the zip file, which allows only UTF-8."""
+    return f"project/{name.encode(errors='backslashreplace').decode()}"

@@ -1,0 +1,194 @@
+"""The versions of a job's code in its folder, and the history of which version has trained which steps.
+
+::
+
+    code/DIGEST.zip       one version: see `code_archive`
+    code/history.jsonl    a `Program` for each run, and for each update within a run
+
+The folder stays in place from run to run. Only its owner can read it, because script arguments may contain passwords.
+"""
+
+import hashlib
+import os
+import re
+import subprocess
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.job import CodeVersion, JobSpec
+from orch_core.filesystem import write_atomically
+from orch_runtime.local import code_archive
+from orch_runtime.local.code_archive import CodeArchive
+
+FOLDER, HISTORY = "code", "history.jsonl"
+GIT_S = 5.0
+NAMES_SHOWN = 5
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """The code, arguments and settings with which one run of a job has trained from the step `code.since` on."""
+
+    started_at: float  # of the run; Unix time, seconds
+    code: CodeVersion
+    spec: JobSpec
+    directory: str  # the working directory
+
+
+def store(job_folder: Path, spec: JobSpec, directory: str) -> tuple[CodeVersion, list[str]]:
+    """Store the present code of a job that works in `directory`, and return its version and messages for the user.
+
+    Raises ConfigurationError.
+    """
+    from orch_runtime.local import project_files  # workers import this module, and do not need pathspec
+
+    folder = project_folder(spec, directory)
+    script = "" if spec.module else _script_file(spec, directory).name
+    package = spec.script.partition(".")[0]
+    home = job_folder.parent.resolve()
+    files, why = project_files.collect(
+        folder,
+        needed=(package, f"{package}.py") if spec.module else (),
+        excluded={home, Path(spec.checkpoint_url(str(home))).resolve()},
+    )
+    if script:
+        try:
+            files[script] = (folder / script).read_bytes()
+        except OSError as error:
+            raise ConfigurationError(f"the script {folder / script} cannot be read: {error.strerror}") from error
+    digest = save(job_folder, CodeArchive(files, script, is_complete=not why).encode())
+    limited = (
+        f"only {len(files):,} of the Python files in {folder} are pinned, so an edit of the others reaches new "
+        f"workers: {why}; list what the job does not import in {folder / '.gitignore'}"
+    )
+    return CodeVersion(digest, _commit(folder)), [limited] if why else []
+
+
+def save(job_folder: Path, data: bytes) -> str:
+    """Write an encoded archive into a job's folder, and return its digest. Raises ConfigurationError."""
+    digest = hashlib.sha256(data).hexdigest()
+    path = archive_path(job_folder, digest)
+    try:
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        write_atomically(path, data, mode=0o600)
+    except OSError as error:
+        raise ConfigurationError(f"the job's code cannot be stored in {path.parent}: {error.strerror}") from error
+    return digest
+
+
+def find_nearby(job_folder: Path, digest: str, submitted: str = "") -> bool:
+    """Return whether `job_folder` has an intact version, after copying it from another folder of the job if needed.
+
+    `submitted` is the job's folder on the submitting host. Raises ConfigurationError.
+    """
+    beside = job_folder.with_name(job_folder.name.partition("@")[0])
+    for folder in (job_folder, beside, *([Path(submitted)] if submitted else [])):
+        with suppress(OSError):
+            if hashlib.sha256(data := archive_path(folder, digest).read_bytes()).hexdigest() == digest:
+                return folder == job_folder or bool(save(job_folder, data))
+    return False
+
+
+def archive_path(job_folder: Path, digest: str) -> Path:
+    """Return the file of one version. Raises ConfigurationError if `digest` is not a SHA-256."""
+    if not re.fullmatch(r"[0-9a-f]{64}", digest):
+        raise ConfigurationError(f"{digest[:80]!r} is not the digest of a version of the code")
+    return job_folder / FOLDER / f"{digest}.zip"
+
+
+def variables(job_folder: Path, version: CodeVersion | None) -> dict[str, str]:
+    """Return the environment variables that make a process run `version`."""
+    if version is None:
+        return {}
+    return {
+        code_archive.VARIABLE: str(archive_path(job_folder, version.digest)),
+        code_archive.VERSION_VARIABLE: codec.encode(version).decode(),
+    }
+
+
+def project_folder(spec: JobSpec, directory: str) -> Path:
+    """Return the folder whose Python files are pinned: the one that comes first on the script's `sys.path`."""
+    return Path(directory).resolve() if spec.module else _script_file(spec, directory).parent
+
+
+def differences(job_folder: Path, old: str, new: str) -> str:
+    """Describe the files in which two versions differ, or return "" if one of them is not in `job_folder`."""
+    try:
+        before, after = (CodeArchive.read(archive_path(job_folder, digest)).files for digest in (old, new))
+    except ConfigurationError:
+        return ""
+    kinds = {
+        "changed": {name for name in before.keys() & after.keys() if before[name] != after[name]},
+        "added": after.keys() - before.keys(),
+        "removed": before.keys() - after.keys(),
+    }
+    return "; ".join(f"{kind}: {listed(names)}" for kind, names in kinds.items() if names)
+
+
+def listed(names: Collection[str]) -> str:
+    """Return the first few of some file names as text."""
+    more = len(names) - NAMES_SHOWN
+    return ", ".join(sorted(names)[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+
+
+# ---------------------------------------------------------------- the history
+
+
+def history(job_folder: Path) -> list[Program]:
+    """Return what the job has run, oldest first."""
+    programs = []
+    with suppress(FileNotFoundError):
+        for line in (job_folder / FOLDER / HISTORY).read_bytes().splitlines():
+            with suppress(MalformedMessage):
+                programs.append(codec.decode(Program, line))
+    return programs
+
+
+def trained(job_folder: Path, started_at: float, step: int) -> Program | None:
+    """Return the program with which the run that began at `started_at` has trained `step`, counted from 0."""
+    of_run = (program for program in reversed(history(job_folder)) if program.started_at == started_at)
+    return next((program for program in of_run if program.code.since <= step), None)
+
+
+def record(job_folder: Path, program: Program) -> None:
+    """Append `program` to the history, unless it is the newest entry. Only the folder's agent may call this."""
+    if (programs := history(job_folder))[-1:] != [program]:
+        _write_history(job_folder, [*programs, program])
+
+
+def keep_only(job_folder: Path, programs: Collection[Program], current: str) -> None:
+    """Reduce the history to `programs`, and delete all versions except theirs and `current`. Raises OSError."""
+    if len(programs) < len(history(job_folder)):
+        _write_history(job_folder, programs)
+    needed = {current, *(program.code.digest for program in programs)}
+    for path in (job_folder / FOLDER).iterdir():
+        if path.name != HISTORY and path.stem not in needed:
+            path.unlink()
+
+
+def _write_history(job_folder: Path, programs: Iterable[Program]) -> None:
+    (job_folder / FOLDER).mkdir(mode=0o700, exist_ok=True)
+    write_atomically(job_folder / FOLDER / HISTORY, b"".join(codec.encode(one) + b"\n" for one in programs), mode=0o600)
+
+
+def _script_file(spec: JobSpec, directory: str) -> Path:
+    path = Path(os.path.normpath(Path(directory, spec.script)))
+    if spec.cluster is not None and spec.cluster.code:  # `--send-folder` sends the folder of a link, not of its target
+        return path.parent.resolve() / path.name
+    return Path(directory, spec.script).resolve()
+
+
+def _commit(folder: Path) -> str:
+    """Return the commit that is checked out in the git repository of `folder`, or "" if there is none."""
+    if not any(os.path.exists(path / ".git") for path in (folder, *folder.parents)):
+        return ""
+    command = ["git", "-C", str(folder), "rev-parse", "--verify", "--quiet", "HEAD"]
+    try:
+        found = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_S, check=True)
+    except (OSError, subprocess.SubprocessError):
+        return ""
+    return found.stdout.decode(errors="replace").strip()

@@ -1,0 +1,261 @@
+"""Patches that make Python read a project's files from a stored version, under their original paths.
+
+Everything that reads source code for execution or display is covered: imports, also by path, `runpy`, `linecache` with
+its users `traceback`, `inspect` and `pdb`, and the processes that `multiprocessing` spawns. A plain ``open`` still
+reads the disk.
+
+A module that was added to the project since is not found. The exception is a file that the script has written itself
+before training began. Its path is noted beside the archive, for replacements that do not write it again.
+"""
+
+import _io
+import importlib.util
+import inspect
+import io
+import linecache
+import marshal
+import multiprocessing.spawn
+import os
+import pkgutil
+import sys
+import threading
+import time
+import traceback
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import machinery
+from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import IO, Any
+
+from orch_runtime.local.code_archive import CodeArchive
+
+CLOCK_REALTIME_COARSE = 5  # the clock from which Linux takes the times of files
+INIT = "__init__.py"
+
+_open_code, _get_code, _update_lines = io.open_code, SourceFileLoader.get_code, linecache.updatecache
+_preparation_data = multiprocessing.spawn.get_preparation_data
+
+
+class PinnedProject:
+    """A stored version of the code, placed in the folder `root`. `script` is the path of its ``__main__``, if any."""
+
+    def __init__(self, archive: Path, root: str, script: str) -> None:
+        self._archive, self._script, self.root = archive, script, os.path.realpath(root)
+        stored = CodeArchive.read(archive)
+        self._is_complete = stored.is_complete
+        self._sources = {os.path.join(self.root, name): source for name, source in stored.files.items()}
+        self.folders: dict[str, set[str]] = defaultdict(set)  # the names in each folder that has a stored file below it
+        for path in self._sources:
+            while path != self.root:
+                path, name = os.path.split(path)
+                self.folders[path].add(name)
+        if script and stored.script:
+            self._sources[_located(script)] = self._sources[os.path.realpath(script)] = stored.files[stored.script]
+        self._file_names = {os.path.basename(path) for path in self._sources}
+        self.generates_since: float | None = time.clock_gettime(CLOCK_REALTIME_COARSE)
+        self._reported: set[str] = set()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pin the same code in a spawned process, which unpickles this before it runs the script again."""
+        return install, (self._archive, self.root, self._script)
+
+    def source(self, path: object) -> bytes | None:
+        """Return the stored contents of a file, or None if it is not pinned."""
+        if not isinstance(path, str) or os.path.basename(path) not in self._file_names:
+            return None
+        return self._sources.get(_located(path))
+
+    def hides(self, path: str) -> bool:
+        """Return whether a Python file on the disk was added to the project after the version was stored."""
+        from orch_runtime.local import project_files
+
+        if not self._is_complete or not path.endswith(".py") or self.source(path) is not None:
+            return False
+        name = os.path.relpath(_located(path), self.root)
+        is_added = not name.startswith("../") and project_files.would_collect(Path(self.root), name)
+        return is_added and not self._is_generated(path)
+
+    def report_hidden(self, path: str) -> None:
+        if path not in self._reported:
+            self._reported.add(path)
+            print(
+                f"orch: {path} was added after the job's code was stored, so it is not imported; if the script "
+                "generates that file, list it in .gitignore",
+                file=sys.stderr,
+            )
+
+    def _is_generated(self, path: str) -> bool:
+        notes, line = self._archive.with_suffix(".generated"), os.fsencode(path) + b"\n"
+        with suppress(OSError):
+            if line in notes.read_bytes().splitlines(keepends=True):
+                return True
+        if self.generates_since is None or os.path.getmtime(path) < self.generates_since:
+            return False
+        with suppress(OSError), notes.open("ab") as file:
+            file.write(line)
+        return True
+
+
+_project: PinnedProject | None = None
+
+
+def install(archive: Path, root: str, script: str = "") -> None:
+    """Make this process read the Python files below `root` from `archive`. Raises ConfigurationError.
+
+    A later call replaces the version, for modules that are not imported yet.
+    """
+    global _project
+    is_first, _project = _project is None, PinnedProject(archive, root, script and os.path.abspath(script))
+    if is_first:
+        _patch()
+    for entry in [entry for entry in sys.path_importer_cache if os.path.realpath(entry) in _project.folders]:
+        del sys.path_importer_cache[entry]
+    for path in [path for path in linecache.cache if _stored(path) is not None]:
+        del linecache.cache[path]
+
+
+def end_setup() -> None:
+    """Record that training has begun, so that a module which appears from now on is not the script's own work."""
+    if _project is not None:
+        _project.generates_since = None
+
+
+def _patch() -> None:
+    sys.path_hooks.insert(0, _PinnedFinder)
+    pkgutil.iter_importer_modules.register(_PinnedFinder, _PinnedFinder.iter_modules)  # type: ignore[attr-defined]
+    io.open_code = _io.open_code = _open_stored  # type: ignore[assignment]
+    SourceFileLoader.get_code = _stored_code  # type: ignore[method-assign, assignment]
+    linecache.updatecache = _stored_lines
+    multiprocessing.spawn.get_preparation_data = lambda name: {**_preparation_data(name), "orch_code": _project}
+    # The default hooks are written in C, and read source lines from the disk.
+    if sys.excepthook is sys.__excepthook__:
+        sys.excepthook = traceback.print_exception
+    if threading.excepthook is threading.__excepthook__:
+        threading.excepthook = _print_thread_exception
+
+
+def _stored(path: object) -> bytes | None:
+    return None if _project is None else _project.source(path)
+
+
+def _located(path: str) -> str:
+    """Return the absolute path of a file with the links among its folders resolved, but not the file itself."""
+    folder, name = os.path.split(path)
+    return os.path.join(os.path.realpath(folder), name)
+
+
+# ---------------------------------------------------------------- finding modules
+
+
+class _PinnedFinder(FileFinder):
+    """The finder for one folder of the project, which prefers packages to modules to namespaces, as Python's does."""
+
+    def __init__(self, path: str) -> None:
+        if _project is None or not path or os.path.realpath(path) not in _project.folders:
+            raise ImportError("not a folder of the pinned project", path=path)
+        super().__init__(
+            path,
+            (machinery.ExtensionFileLoader, machinery.EXTENSION_SUFFIXES),
+            (SourceFileLoader, machinery.SOURCE_SUFFIXES),
+            (machinery.SourcelessFileLoader, machinery.BYTECODE_SUFFIXES),
+        )
+
+    def find_spec(self, fullname: str, target: ModuleType | None = None) -> ModuleSpec | None:
+        assert _project is not None
+        stem = os.path.join(self.path, fullname.rpartition(".")[2])
+        if _stored(init := os.path.join(stem, INIT)) is not None:
+            return importlib.util.spec_from_file_location(fullname, init, submodule_search_locations=[stem])
+        found = super().find_spec(fullname, target)
+        origin = None if found is None else found.origin
+        if origin is not None and not _project.hides(origin):
+            return found
+        if _stored(f"{stem}.py") is not None:
+            return importlib.util.spec_from_file_location(fullname, f"{stem}.py")
+        if os.path.realpath(stem) in _project.folders:
+            namespace = ModuleSpec(fullname, None)
+            namespace.submodule_search_locations = [stem]
+            return namespace
+        if origin is None:
+            return found
+        _project.report_hidden(origin)
+        return ModuleSpec(fullname, _EmptyLoader(fullname, origin)) if "." in fullname and _is_by_name() else None
+
+    def iter_modules(self, prefix: str = "") -> Iterator[tuple[str, bool]]:
+        """Yield the name of each module that this finder finds, and whether it is a package, for `pkgutil`."""
+        assert _project is not None
+        names = {*_project.folders.get(os.path.realpath(self.path), ())}
+        with suppress(OSError):
+            names.update(os.listdir(self.path))
+        for name in dict.fromkeys(inspect.getmodulename(name) or name for name in sorted(names)):
+            spec = None if "." in name or name == "__init__" else self.find_spec(name)
+            if spec is not None and spec.origin is not None:
+                yield prefix + name, spec.submodule_search_locations is not None
+
+
+class _EmptyLoader(SourceFileLoader):
+    """The loader of an added module in a package that lists its folder, and imports every file in it by name.
+
+    Such registries are common. An empty module leaves them as they were, whereas an error would end the job.
+    """
+
+    def exec_module(self, module: ModuleType) -> None:
+        pass
+
+
+def _is_by_name() -> bool:
+    """Return whether the import in progress is a call of `importlib.import_module`, and not a statement."""
+    frames = (frame.f_code for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    outer = (code for code in frames if code.co_filename != __file__ and not code.co_filename.startswith("<frozen"))
+    return next(outer, None) is importlib.import_module.__code__
+
+
+# ---------------------------------------------------------------- reading source
+
+
+def _open_stored(path: str) -> IO[bytes]:
+    source = _stored(path)
+    return _open_code(path) if source is None else io.BytesIO(source)
+
+
+def _stored_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
+    """Compile a pinned module, with a cache file of its own that is valid only for the same path and source.
+
+    Python's cache file belongs to the source on the disk, so it is neither read nor written.
+    """
+    path = os.fspath(loader.get_filename(fullname))
+    if (source := _stored(path)) is None:
+        return _get_code(loader, fullname)
+    if type(loader).source_to_code is not SourceFileLoader.source_to_code:  # it instruments the code
+        return loader.source_to_code(source, path)
+    cache = importlib.util.cache_from_source(path, optimization=f"orch{sys.flags.optimize}")
+    key = importlib.util.MAGIC_NUMBER + importlib.util.source_hash(os.fsencode(path) + b"\0" + source)
+    with suppress(OSError, EOFError, ValueError, TypeError):
+        if (cached := Path(cache).read_bytes()).startswith(key):
+            return marshal.loads(cached[len(key) :])  # type: ignore[no-any-return]
+    code = loader.source_to_code(source, path)
+    if not sys.dont_write_bytecode and os.path.exists(path):
+        loader.set_data(cache, key + marshal.dumps(code), _mode=os.stat(path).st_mode | 0o200)
+    return code
+
+
+def _stored_lines(filename: str, module_globals: dict[str, Any] | None = None) -> list[str]:
+    if (source := _stored(filename)) is None:
+        return _update_lines(filename, module_globals)
+    try:
+        lines = io.StringIO(importlib.util.decode_source(source)).readlines()
+    except (SyntaxError, UnicodeDecodeError):
+        return []
+    if lines and not lines[-1].endswith("\n"):
+        lines[-1] += "\n"
+    linecache.cache[filename] = (len(source), None, lines, filename)  # without a time, it is never checked
+    return lines
+
+
+def _print_thread_exception(raised: threading.ExceptHookArgs) -> None:
+    if raised.exc_type is not SystemExit:
+        text = "".join(traceback.format_exception(raised.exc_type, raised.exc_value, raised.exc_traceback))
+        name = threading.get_ident() if raised.thread is None else raised.thread.name
+        print(f"Exception in thread {name}:\n{text}", end="", file=sys.stderr, flush=True)
