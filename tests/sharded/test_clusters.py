@@ -91,8 +91,21 @@ def test_a_relay_dies_in_a_view_of_five_workers(tmp_path, monkeypatch):
         job.check()
 
 
-def test_workers_that_differ_only_in_local_rank_1_fail_the_job(tmp_path):
-    with Job(tmp_path, workers=2) as job:
+def test_workers_that_differ_only_in_local_rank_1_roll_back(tmp_path):
+    with Job(tmp_path, workers=2, options=["--checkpoint-every", "5"]) as job:
+        job.wait_step(15)
+        (job.controls / f"{(damaged := job.whole()[1])}.1.drifts").touch()
+        job.wait_replaced(damaged)
+        job.whole()
+        (job.controls / "stop").touch()
+        ended = job.finish()
+    assert (ended.code, ended.leftovers, ended.summary["restarts"]) == (0, (), 0)
+    assert "all workers return to checkpoint" in ended.output
+    check_summary({**ended.summary, "lost_steps": 0}, tmp_path)  # the repeated steps count as lost
+
+
+def test_workers_that_differ_only_in_local_rank_1_fail_a_job_without_checkpoints(tmp_path):
+    with Job(tmp_path, workers=2, options=["--checkpoint", "off"]) as job:
         (job.controls / f"{job.whole()[1]}.1.drifts").touch()
         ended = job.finish()
     assert ended.code == 1

@@ -14,6 +14,7 @@ from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, Step
+from orch_runtime.checkpoints import doubts
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.protocol.keep_best import Metric
@@ -30,6 +31,12 @@ WEIGHTS = "model/"  # the key prefix of parameters and buffers
 def found(store: CheckpointStore) -> list[str]:
     """Return the names of all complete checkpoints (those with a manifest) in `store`, oldest first."""
     return sorted(whole(store.list("")), key=age_of)
+
+
+def in_doubt(store: CheckpointStore) -> set[str]:
+    """Return the names of the checkpoints that may be damaged: see :mod:`orch_runtime.checkpoints.doubts`."""
+    keys = [*store.list("")]
+    return doubts.among(whole(keys), keys)
 
 
 def whole(keys: Iterable[str]) -> list[str]:
@@ -56,7 +63,7 @@ def halves(keys: Iterable[str]) -> dict[str, list[str]]:
     """Return the keys of each checkpoint that has no manifest, because it is being written or its writers died."""
     found: dict[str, list[str]] = {}
     for key in keys:
-        if not key.startswith(POOL):
+        if not key.startswith(POOL) and not doubts.is_mark(key):
             found.setdefault(key.partition("/")[0], []).append(key)
     return {name: inside for name, inside in found.items() if f"{name}/{MANIFEST}" not in inside}
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
-from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.checkpoints import doubts, manifests, tensor_pool
 from orch_runtime.checkpoints.concurrent_requests import for_each
 
 
@@ -61,6 +61,8 @@ class Runs:
     all: tuple[Run, ...] = ()
     damaged: str = ""
     newest_manifest: Mapping[str, Any] = field(default_factory=dict)  # also if its checkpoint is damaged
+    #: The manifests of the checkpoints that are in doubt, by name. Those belong to no run, and are used only if named.
+    in_doubt: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
     def __contains__(self, run: Run | None) -> bool:
         return run is not None and any(one.id == run.id for one in self.all)
@@ -95,6 +97,8 @@ class Runs:
 
         If `which` is a checkpoint, it becomes the only one that the returned run resumes from.
         """
+        if (manifest := self.in_doubt.get(which)) is not None and manifests.is_beginning(manifest):
+            return Run(manifests.run_of(which), which, (which,), manifest)
         for run in self.all:
             if which == run.id and run.names:
                 return run
@@ -139,7 +143,9 @@ def read(store: CheckpointStore) -> Runs:
     """Return the runs that have checkpoints in `store`. Errors of the store propagate."""
     contents = _Contents(store)
     runs = [contents.run(run) for run in sorted({manifests.run_of(name) for name in contents.names})]
-    return Runs(tuple(run for run in runs if run is not None), contents.damaged, contents.newest_manifest)
+    in_doubt = contents.read_in_doubt()
+    damaged = contents.damaged or next((f"checkpoint {name} may be damaged: {doubts.WHY}" for name in in_doubt), "")
+    return Runs(tuple(run for run in runs if run is not None), damaged, contents.newest_manifest, in_doubt)
 
 
 class _Contents:
@@ -149,7 +155,8 @@ class _Contents:
         self._store = store
         self._keys = {*store.list("")}
         self._manifests: dict[str, Mapping[str, Any]] = {}
-        self.names = sorted(manifests.whole(self._keys), key=manifests.age_of)
+        self._in_doubt = doubts.among(manifests.whole(self._keys), self._keys)
+        self.names = sorted({*manifests.whole(self._keys)} - self._in_doubt, key=manifests.age_of)
         self.damaged = ""
         self._newest = ""
         self.newest_manifest: Mapping[str, Any] = {}
@@ -167,6 +174,10 @@ class _Contents:
         names = names[: names.index(start) + 1] if start else []
         spoilt = manifests.spoilt(self._manifests[newer[0]]) if newer else ""
         return Run(run, latest.name, tuple(names), manifest, manifests.is_end(manifest), spoilt, tuple(newer))
+
+    def read_in_doubt(self) -> dict[str, Mapping[str, Any]]:
+        """Return the manifests of the intact checkpoints that are in doubt, by name and newest first."""
+        return {one.name: self._manifests[one.name] for one in self._good(sorted(self._in_doubt, key=manifests.age_of))}
 
     def _start(self, names: Sequence[str]) -> tuple[str, Sequence[str]]:
         """Return the checkpoint to resume from, and the checkpoints with non-finite weights that were passed over.

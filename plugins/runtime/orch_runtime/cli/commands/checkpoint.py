@@ -65,7 +65,8 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
         size = _size(row["bytes"], row["parts"], row["pooled_bytes"])
         text = f"{row['name']}  step {row['step']}  {size}  {at}"
         worth = "not finite" if row["finite"] is False else "best" if row["best"] else ""
-        click.echo("  ".join(filter(None, (text, _shown(row["metrics"]), worth))))
+        doubt = "in doubt: the workers' states differed" if row["in_doubt"] else ""
+        click.echo("  ".join(filter(None, (text, _shown(row["metrics"]), worth, doubt))))
     if not rows:
         click.echo(NONE_YET)
 

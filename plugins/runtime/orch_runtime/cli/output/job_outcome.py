@@ -25,6 +25,7 @@ from orch_runtime.cli.resume import find_checkpoints
 from orch_runtime.local.crash_note import last_step
 
 KILLED = "killed"  # all of the job's processes on this host died before writing a summary
+EVENTS_READ = 16  # of each kind, to find the checkpoint to resume from
 LEFT = "left"  # only this host has left the job
 COORDINATOR, LAUNCHER = "coordinator", "launcher"
 # Files that a running job writes. The latest modification time among them counts as the job's end.
@@ -180,14 +181,25 @@ def _failure(summary: Mapping[str, Any], path: Path) -> str:
     return "".join(str(event.get("text", "")) for event in last_events(path, 1, "failed"))
 
 
+def _reported_checkpoints(path: Path) -> list[str]:
+    """Return the newest checkpoints in the event log, oldest first, without those that a difference puts in doubt."""
+    differences = last_events(path, EVENTS_READ, "difference")
+    return [
+        word
+        for event in last_events(path, EVENTS_READ, "checkpoint")
+        for word in str(event.get("text", "")).split()
+        if (step := manifests.step_of(word)) is not None
+        and not any(event["at"] <= one["at"] and step > one["step"] for one in differences)
+    ]
+
+
 def _saved(path: Path, described: JobFile, *, has_failed: bool) -> Saved | None:
     """Return the checkpoint that `--resume` would use, or None.
 
     A checkpoint in a remote store is identified from the event log, to avoid waiting for the network.
     """
     if scheme_of(described.spec.checkpoint):
-        words = "".join(str(event.get("text", "")) for event in last_events(path, 1, "checkpoint")).split()
-        names = [word for word in words if manifests.step_of(word) is not None] or described.spec.resume[-1:]
+        names = _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:
         stored = next((stored for stored in find_checkpoints.of_folder(path) if stored.resumed() is not None), None)

@@ -7,7 +7,7 @@ from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.checkpoints import doubts, manifests, runs
 from orch_runtime.protocol.checkpoint.retention import best
 
 BEST = "best"
@@ -23,14 +23,17 @@ def listed(store: CheckpointStore, complain: Callable[[str], None]) -> list[dict
     A checkpoint whose manifest is damaged is skipped and reported to `complain`.
     """
     found: dict[str, Mapping[str, Any]] = {}
-    meant = runs.read(store).meant
+    meant, in_doubt = runs.read(store).meant, manifests.in_doubt(store)
     for name in sorted(manifests.found(store), key=lambda name: meant is not None and meant.contains(name)):
         try:
             found[name] = manifests.read(store, name)
         except MalformedMessage as error:
             complain(str(error))
-    top = _best({name: found[name] for name in found if meant is not None and meant.contains(name)})
-    return [_row(name, manifest) | {"best": name == top} for name, manifest in found.items()]
+    ours = [name for name in found if meant is not None and meant.contains(name) and name not in in_doubt]
+    top = _best({name: found[name] for name in ours})
+    return [
+        _row(name, manifest) | {"best": name == top, "in_doubt": name in in_doubt} for name, manifest in found.items()
+    ]
 
 
 def choose(store: CheckpointStore, wanted: str | None) -> str:
@@ -42,6 +45,8 @@ def choose(store: CheckpointStore, wanted: str | None) -> str:
     names, found = manifests.found(store), runs.read(store)
     if not names:
         raise ConfigurationError(NONE_YET)
+    if wanted is None and found.meant is None and names[-1] in found.in_doubt:
+        raise ConfigurationError(f"checkpoint {names[-1]} may be damaged: {doubts.WHY}; name it to use it all the same")
     if wanted is None:
         return names[-1] if found.meant is None else found.meant.latest
     chosen = find_one(store, found, wanted)
@@ -60,6 +65,7 @@ def find_one(store: CheckpointStore, found: runs.Runs, wanted: str) -> str | Non
     names = manifests.found(store)
     if wanted in names:
         return wanted
+    names = [name for name in names if name not in found.in_doubt]
     ours = [name for name in names if found.meant is not None and found.meant.contains(name)]
     if wanted == BEST:
         return _best({name: manifests.read(store, name) for name in ours})

@@ -36,6 +36,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     weighed: bool = False  # the script has called run.weigh(), so the shares need not add up to the shard count
     presence: int = 0  # bit i: parameter i had a gradient in one of its shards
     stop: bool = False
+    compares: bool = False  # it requests that the next step is checked: see `state_comparison.py`
     digests: tuple[int, ...] | None = None  # crc32 of each tensor of State(step), when this step is checked
     reset: tuple[Shard, ...] = ()  # shards whose strategy state was lost
     pass_us: int = 0  # the duration of one of its passes, in microseconds; 0 if unknown
@@ -109,6 +110,7 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         "cursor": None if part.cursor is None else part.cursor.row,
         **({"said": part.payload} if part.payload else {}),
         **({"forms": part.forms} if part.forms else {}),
+        **({"compares": True} if part.compares else {}),
         **({"misled": True} if part.misled else {}),
         **({"frozen": part.frozen} if part.frozen else {}),
         **({"leftovers": part.leftovers} if part.leftovers else {}),
@@ -137,6 +139,7 @@ def decode(raw: Any) -> BarrierPart:
             data_checksum=int(raw["taste"]),
             gradient_checksum=int(raw.get("learnt", 0)),  # older checkpoints have none of these
             inexact=str(raw.get("inexact", "")),
+            compares=bool(raw.get("compares")),
             misled=bool(raw.get("misled")),
             frozen=str(raw.get("frozen", "")),
             leftovers=str(raw.get("leftovers", "")),

@@ -4,6 +4,8 @@
 * Some older ones are kept, because training can go wrong long before anyone notices. Their spacing grows with age, so
   rolling back costs a small multiple of the problem's duration, not the whole run. They are optional, so they are kept
   only while the free space is at least the size of the kept checkpoints.
+* The newest one on which the members have agreed is kept, because a difference between their states may yet put all
+  later ones in doubt.
 * The best one is kept, if the user has chosen a metric.
 * A checkpoint with non-finite weights never displaces another. It is kept only while it is the newest, because it
   represents the job's current state if all workers die. If no checkpoint is finite, the first two rules apply to all.
@@ -16,6 +18,7 @@ Unless stated otherwise, functions take checkpoints in the order in which they w
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import islice
 
 from orch_core.contracts.checkpoint import Checkpoint
 from orch_runtime.protocol.keep_best import Metric
@@ -42,8 +45,11 @@ class Kept:
         return frozenset(one.name for one in (*self.needed, *self.spare))
 
 
-def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Kept:
-    """Select the checkpoints to keep. `free` is the store's free space in bytes, or None if unlimited."""
+def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None, agreed_at: int | None = None) -> Kept:
+    """Select the checkpoints to keep. `free` is the store's free space in bytes, or None if unlimited.
+
+    `agreed_at` is the global step at which the members' states were last equal, if they are compared.
+    """
     good = [one for one in found if one.is_finite] or found
     newest, before = good[-rule.last :], good[: -rule.last]
     non_finite = [one for one in found[-1:] if one not in newest]
@@ -53,6 +59,8 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None) -> Ke
     needed = [
         one for one in (next(resume_candidates(reversed(found)), None), best(found, rule.best)) if one is not None
     ]
+    if agreed_at is not None:
+        needed += islice(resume_candidates(one for one in reversed(found) if one.step <= agreed_at), 1)
     return Kept(_unique(needed), _unique(one for one in (*non_finite, *older, *newest) if one not in needed))
 
 

@@ -14,6 +14,7 @@ that of a flipped bit, and then it does not claim to be bit-exact.
 from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import chain
 
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import GlobalStep, WorkerId
@@ -76,8 +77,8 @@ def _heal(
 ) -> ClusterState:
     checkpoint, step = _checkpoint(cluster_state, agreed_at), difference.step
     where = f" in {difference.entry}" if difference.entry else ""
-    who = " and ".join(map(_listed, difference.groups[:NAMES_SHOWN]))
-    text = f"the states of {who} differ{where} at step {step}, and were last equal at step {agreed_at}"
+    most, others = _listed(difference.groups[0]), _listed(tuple(chain(*difference.groups[1:])))
+    text = f"the state of {others} differs from that of {most}{where} at step {step}; they agreed at step {agreed_at}"
     cluster_state = cluster_state.told(wall, "difference", text, step=agreed_at)
     previous = cluster_state.rollbacks[-1] if cluster_state.rollbacks else None
     before = None if previous is None else previous.damage

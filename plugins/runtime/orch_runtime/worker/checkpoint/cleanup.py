@@ -14,7 +14,7 @@ from typing import Any
 
 from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.errors import MalformedMessage
-from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.checkpoints import doubts, manifests, tensor_pool
 from orch_runtime.protocol.checkpoint.retention import Kept, Rule, keep
 
 RESERVE = 64 << 20  # bytes that a checkpoint leaves free for the coordinators' logs
@@ -52,10 +52,19 @@ class CheckpointCleanup:
     """The list of a job's checkpoints in one store, from which it deletes those that the retention rule drops.
 
     `run` is this run's id (:func:`manifests.run_of`). `origins` returns the checkpoints from which this run and its
-    predecessors were resumed.
+    predecessors were resumed. `agreed_at` returns the global step at which the members' states were last equal, or
+    None if there is only one member.
     """
 
-    def __init__(self, store: CheckpointStore, rule: Rule, run: str, origins: Callable[[], Sequence[str]]) -> None:
+    def __init__(
+        self,
+        store: CheckpointStore,
+        rule: Rule,
+        run: str,
+        origins: Callable[[], Sequence[str]],
+        agreed_at: Callable[[], int | None] = lambda: None,
+    ) -> None:
+        self._agreed_at = agreed_at
         self._store, self._rule, self._run, self._origins = store, rule, run, origins
         self._known: dict[str, Checkpoint] = {}  # in the order in which they were written
         self._kept = Kept((), ())
@@ -84,21 +93,25 @@ class CheckpointCleanup:
         self.add(name, manifest)
         self.tidy(name)
 
-    def tidy(self, newest: str, *, begins: bool = False) -> None:
+    def tidy(self, newest: str, *, begins: bool = False, is_compared: bool = False) -> None:
         """Delete the checkpoints that the retention rule drops, and incomplete ones older than `newest`.
 
         `newest` is being written or was just completed. `begins` means that its writing has not started yet; then
         abandoned files of other runs are deleted, too, and the pool is left alone, because it may have tensors that a
-        failed checkpoint has uploaded and `newest` can use.
+        failed checkpoint has uploaded and `newest` can use. `is_compared` means that the writers of `newest` have
+        compared their states. Checkpoints that are in doubt displace no others, and are deleted like incomplete ones.
         """
-        keys = [key for key in self._store.list("") if "/" in key]
+        everything = [*self._store.list("")]
+        keys = [key for key in everything if "/" in key]
         mine, others = self._divided([key for key in keys if not key.startswith(tensor_pool.POOL)])
-        whole = sorted(manifests.whole(mine), key=manifests.age_of)
+        in_doubt = doubts.among(manifests.whole(mine), everything)
+        whole = sorted({*manifests.whole(mine)} - in_doubt, key=manifests.age_of)
+        agreed_at = None if is_compared and newest not in in_doubt else self._agreed_at()
         self._known = {name: self._summary_of(name) for name in whole}
         users = self._sweeper.users(keys)
         last_two = [users.get(name, set()) for name in whole[-2:]]
         self.reusable = sum(map(tensor_pool.size_of, set.intersection(*last_two))) if last_two else 0
-        self._kept = keep(_with_pooled(self.there, users), self._rule, self._store.free())
+        self._kept = keep(_with_pooled(self.there, users), self._rule, self._store.free(), agreed_at)
         stay = self._kept.names
         dropped = {
             name

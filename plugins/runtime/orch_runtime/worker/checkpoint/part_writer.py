@@ -43,7 +43,7 @@ class Abandoned(Exception):
 class PartWriter:
     """The owner of the writer thread, which opens the checkpoint store and then works through a :class:`WriteQueue`.
 
-    `origins` returns the checkpoints that this job was resumed from.
+    `origins` returns the checkpoints that this job was resumed from. `agreed_at` is as for `CheckpointCleanup`.
     """
 
     def __init__(
@@ -57,10 +57,11 @@ class PartWriter:
         origins: Callable[[], Sequence[str]],
         pool: PoolWriter,
         before_part: Callable[[], None],
+        agreed_at: Callable[[], int | None],
     ) -> None:
         self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
         self._policy, self._news, self._origins, self._pool = policy, news, origins, pool
-        self._before_part = before_part
+        self._before_part, self._agreed_at = before_part, agreed_at
         self._thread: threading.Thread | None = None
         self._cleanup: CheckpointCleanup | None = None
         self._keys: list[str] = []  # of all saves under the newest name, if this process writes their manifests
@@ -136,7 +137,7 @@ class PartWriter:
             costs.is_spare = True
             return
         cleanup = self._cleanup = self._cleanup or CheckpointCleanup(
-            store, self._policy.keep, self._policy.run_id, self._origins
+            store, self._policy.keep, self._policy.run_id, self._origins, self._agreed_at
         )
         if part.is_first:
             cleanup.tidy(part.name, begins=True)
@@ -162,7 +163,7 @@ class PartWriter:
             for text in warnings(cleanup.there, manifest, self._policy.keep.best):
                 self._reporter.warn(text)
             _delete(store, part.name, replaced)
-            cleanup.tidy(part.name)
+            cleanup.tidy(part.name, is_compared=part.state_digest is not None)
 
     def _write_own(self, store: CheckpointStore, cleanup: CheckpointCleanup, part: Part) -> None:
         def check() -> None:

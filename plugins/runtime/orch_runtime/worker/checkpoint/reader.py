@@ -11,7 +11,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
-from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.checkpoints import doubts, manifests, runs
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.protocol.checkpoint.abandoned import is_abandoned
 from orch_runtime.protocol.checkpoint.part_writers import News
@@ -37,6 +37,7 @@ class CheckpointReader:
     ) -> None:
         self._connection, self._policy, self._news, self._ranks = connection, policy, news, ranks
         self.error = ""  # why :meth:`read` found nothing although a checkpoint may exist
+        self.in_doubt: set[str] = set()  # as of the last listing
 
     def read(
         self, names: Sequence[str], model: Mapping[str, Tensor], sharder: ScriptSharder | None = None
@@ -144,7 +145,10 @@ class CheckpointReader:
         while True:
             try:
                 store = self._connection.for_reading()
-                return store, manifests.found(store)
+                keys = [*store.list("")]
+                present = sorted(manifests.whole(keys), key=manifests.age_of)
+                self.in_doubt = doubts.among(present, keys)
+                return store, present
             except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
                 self.error = str(error) or type(error).__name__
                 logger.warning("event=checkpoints-unreadable why=%r", self.error)
@@ -156,11 +160,12 @@ class CheckpointReader:
         """Return the checkpoints in `names` that earlier runs wrote, followed by all of this run's, oldest first.
 
         This run's checkpoints are taken from the store, because the newest may never have been reported to a leader.
+        Those that a rollback has abandoned, or that are in doubt, are left out.
         """
         run_id, rollbacks = self._policy.run_id, self._news().rollbacks
         inherited = [name for name in names if name in present and manifests.run_of(name) != run_id]
         own = [name for name in present if manifests.run_of(name) == run_id and not is_abandoned(name, rollbacks)]
-        return inherited + sorted(own, key=manifests.age_of)
+        return inherited + sorted({*own} - self.in_doubt, key=manifests.age_of)
 
 
 def _check_model(stored: Stored, model: Mapping[str, Tensor]) -> None:

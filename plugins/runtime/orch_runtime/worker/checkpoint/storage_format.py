@@ -39,7 +39,7 @@ from torch import Tensor
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step
-from orch_runtime.checkpoints import manifests, tensor_pool
+from orch_runtime.checkpoints import doubts, manifests, tensor_pool
 from orch_runtime.checkpoints.concurrent_requests import for_each
 from orch_runtime.checkpoints.tensors import contents, parts, read
 from orch_runtime.checkpoints.tensors import pieces as pieces_of
@@ -94,6 +94,8 @@ class Part:
     fingerprints: Mapping[str, bytes] = field(default_factory=dict)  # of pooled tensors, if the script continues
     live: Collection[str] = ()  # the pooled tensors that are not copied, although the script continues
     ends_training: bool = False  # the script's loops are over, and nothing urges the process to exit
+    state_digest: int | None = None  # of this process's whole state, in a final checkpoint with several parts
+    agreed_at: int | None = None  # with `state_digest`: the global step at which the members' states were last equal
 
     @property
     def is_first(self) -> bool:
@@ -303,6 +305,8 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
         "apart": part.apart,
         "spoilt": _non_finite_weight(part) or pooled.spoilt,
     }
+    if part.state_digest is not None:
+        row["state_digest"] = part.state_digest
     if pooled.references is not None:
         row["references"] = pooled.references
     if part.ranks > 1:
@@ -334,6 +338,8 @@ def missing(store: CheckpointStore, part: Part, *, own_rank: bool = False) -> li
 def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
     """Write and return the manifest of a checkpoint whose parts are all in the store.
 
+    If the writers' states differ, the checkpoint is put in doubt before it exists.
+
     Raises MalformedMessage if a part was declined or deleted, or if the parts lack some of the sharded optimizer state.
     """
     keys = [part.key(index, "json", rank) for index in range(part.writers.count) for rank in range(part.ranks)]
@@ -349,6 +355,13 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
     manifest = {manifests.LAST: part.last, **part.manifest, "written_at": time.time(), "parts": rows}
     if any("references" in row for row in rows):
         manifest["format"] = manifests.POOLED_FORMAT
+    by_rank = (
+        {row["state_digest"] for row in rows[rank :: part.ranks] if "state_digest" in row} for rank in range(part.ranks)
+    )
+    if any(len(digests) > 1 for digests in by_rank):
+        before = (manifests.step_of(part.name) or 0) - 1
+        agreed_at = before if part.agreed_at is None else min(before, part.agreed_at)
+        doubts.mark(store, manifests.run_of(part.name), agreed_at, part.writers.view)
     _check_references(store, part.name, rows)
     store.put(f"{part.name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
     try:

@@ -25,7 +25,7 @@ from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_runtime.checkpoints import manifests
+from orch_runtime.checkpoints import doubts, manifests
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone
@@ -48,6 +48,7 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 
 ANOTHER_S = 10.0  # the wait for another worker that fails at the same time and writes the same state
+MARK_S = 3.0  # the wait for the store to record that checkpoints are in doubt
 CLAIM = "claim"  # the key that decides which of those workers writes
 
 logger = logging.getLogger(__name__)
@@ -83,6 +84,9 @@ class CheckpointWriter:
         self._policy = policy = policy or RetentionPolicy({}, Rule())
         self.measures = LoggedMetrics(policy.keep.best)
         self.origins: tuple[str, ...] = ()  # see Snapshot
+        self.agreed_at: int | None = None  # see `Comparisons`
+        self.digest_tensors: Callable[[], int] | None = None  # returns a checksum of the present state
+        self._has_peers = False
         changed = threading.Condition()
         self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)
         self._queue = WriteQueue(changed)
@@ -102,6 +106,7 @@ class CheckpointWriter:
             lambda: self.origins,
             self._pool,
             before_part,
+            lambda: self.agreed_at if self._has_peers else None,
         )
         self._names: Sequence[str] = ()
         self._script: Mapping[str, Any] = {}
@@ -133,6 +138,23 @@ class CheckpointWriter:
         """Wait until all queued parts are written, unless the store stalls or `at_most_s` seconds pass."""
         self._writer.close(at_most_s)
 
+    def put_in_doubt(self, after_step: int, last_view: ViewNumber) -> None:
+        """Mark this run's checkpoints after `after_step`, up to `last_view`, so that no job resumes from them.
+
+        Errors are only logged, and a store that hangs is not awaited, because the leader must learn of the difference.
+        """
+
+        def mark(store: CheckpointStore) -> None:
+            try:
+                doubts.mark(store, self._policy.run_id, after_step, last_view)
+            except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
+                logger.warning("event=checkpoints-not-marked why=%r", str(error) or type(error).__name__)
+
+        if self._connection.store is not None and not self._ranks.rank:
+            thread = threading.Thread(target=mark, args=(self._connection.store,), name="orch-marks", daemon=True)
+            thread.start()
+            thread.join(MARK_S)
+
     # ---------------------------------------------------------------- agreeing on a checkpoint
 
     @property
@@ -149,7 +171,7 @@ class CheckpointWriter:
 
         `is_mean` is true if the sync strategy computes a plain mean, and so keeps no state for shards.
         """
-        self._is_mean = is_mean
+        self._is_mean, self._has_peers = is_mean, len(plan.view.members) > 1
         self._schedule.view = plan.view.number
         if self._connection.store_id:
             self._agreement.enter(plan)
@@ -341,6 +363,8 @@ class CheckpointWriter:
         if due is not None:  # a member that has learned of the end later may have begun that save
             self._take_plain_names(due.view, state)
         part, size = self._final_part_of(writers, state)
+        if writers.count > 1 and self.digest_tensors is not None:  # no barrier follows, so the parts carry the digests
+            part = replace(part, state_digest=self.digest_tensors(), agreed_at=self.agreed_at)
         if copies:
             part = self._pool.fingerprinted(part, may_fail=False).copied(self._memory.take)
         else:

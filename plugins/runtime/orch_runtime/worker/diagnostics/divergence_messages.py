@@ -42,9 +42,9 @@ def _why(*places: Cursor | None) -> str:
 
 
 def what_differs(
-    results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: GlobalStep, check_every: int
+    results: Decision, entries: Sequence[str], workers: Sequence[WorkerId], step: GlobalStep, since: int
 ) -> str:
-    """Return the message for members whose states differ at the start of `step`.
+    """Return the message for members whose states differ at the start of `step`, and were equal at `since`.
 
     `entries` names the part of the state that each compared digest covers.
     """
@@ -58,7 +58,6 @@ def what_differs(
             f"the initial states differ {where}: {' and '.join(groups)} do not match; build the same model on every "
             f"worker, after orch.init(), and do not seed with a process id, the time or random numbers"
         )
-    since = max(0, step - check_every)
     return (
         f"the states of {' and '.join(groups)} differ {where}: they drifted apart between step {since} and {step}; "
         f"usually the code after the inner loop depends on a local loss, a clock or a counter of its own, instead of "

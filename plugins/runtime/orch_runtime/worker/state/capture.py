@@ -73,6 +73,10 @@ class Captured:
         digests = (zlib.crc32(json.dumps(value, sort_keys=True).encode()) for value in values)
         return [*digests_of([tensor for _, tensor in self._shared]), *digests]
 
+    def tensor_digest(self) -> int:
+        """Return one checksum of all compared tensors."""
+        return zlib.crc32(str(digests_of([tensor for _, tensor in self._shared])).encode())
+
     def entries(self) -> list[str]:
         """Return a label for each checksum in :meth:`digests`, for messages."""
         return [*(name for name, _ in self._shared), *self._others, "an optimizer's options, such as a learning rate"]

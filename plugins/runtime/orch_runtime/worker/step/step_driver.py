@@ -166,6 +166,11 @@ class StepDriver:
         return self._stepper.pass_us
 
     @property
+    def comparing_s(self) -> float:
+        """The seconds that this worker has spent on the digests with which the members compare their states."""
+        return self._end.comparison.spent_s
+
+    @property
     def members(self) -> int:
         """The number of members in the current view; 1 before there is a view."""
         return 1 if self._stepper.plan is None else len(self._stepper.plan.view.members)

@@ -14,7 +14,7 @@ from functools import partial
 from orch_core import failpoints, telemetry
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Resharding, planned_resharding
 from orch_core.contracts.errors import ViewBroken
-from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.step.barrier import BarrierPart
 from orch_runtime.dataplane.step.step_results import Decision, Results, means_of
@@ -22,7 +22,7 @@ from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.stepper import REHEARSED, Fetch, Pass, Stepper
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
-from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch, what_differs
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, describe_mismatch
 from orch_runtime.worker.sharded.local_agreement import combined_checksum
 from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.prepared import Prepared
@@ -30,6 +30,7 @@ from orch_runtime.worker.step import state_transfers
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
+from orch_runtime.worker.step.state_comparison import StateComparison
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
@@ -49,7 +50,6 @@ class StepWork:
     payload: str = ""  # the string that this worker sends in a gather
     found: list[str] = field(default_factory=list)  # the findings of its stream readers, which are sent to all members
     gathered: Sequence[str] = ()  # the payload or findings of every member
-    compared: tuple[Sequence[str], Sequence[WorkerId]] = ((), ())  # the names of the digests, and the members
     task: Pass | None = None  # the newest pass
     began: float = 0.0  # when that pass began, by time.perf_counter()
     data_checksum: int = 0  # a checksum of some of what shard 0 has read, if it was read here
@@ -91,6 +91,7 @@ class StepEnd:
         self._state = state
         self._links = links
         self._checkpoints = checkpoints
+        self.comparison = StateComparison(spec, bridge, prepared, state, checkpoints)
         self._warned_of_buffers = False
 
     # ---------------------------------------------------------------- around the reduction
@@ -105,15 +106,12 @@ class StepEnd:
         """Collect the values that this member sends in the barrier. `stop`: the script has called ``run.stop()``."""
         stepper, state, plan = self._stepper, self._state, self._stepper.plan
         assert plan is not None
-        digests, kind, irregular = None, state.cursor.kind, state.history.irregular
+        kind, irregular = state.cursor.kind, state.history.irregular
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
-        if is_step and state.global_step % self._spec.check_every == 0 and len(plan.view.members) > 1:
-            captured = state.comparable()
-            digests = (*captured.digests(), *state.owners.digests())
-            work.compared = [*captured.entries(), *state.owners.entries()], plan.view.workers
         return BarrierPart(
             stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
-            digests=digests,
+            digests=self.comparison.digests(plan) if is_step else None,
+            compares=is_step and self.comparison.requests,
             cursor=state.cursor,
             resharding=stepper.ordered,
             pass_us=stepper.cost,
@@ -202,7 +200,7 @@ class StepEnd:
         """Apply the step's results, unless the view has ended, in which case the next view finishes the step.
 
         `keep` means that a sink needs the results afterwards, and `beside` that they arrived outside the view. Raises
-        StatesDiffer if the members' cursors or state digests differ.
+        StatesDiffer if the members' cursors differ. If their states do, see :meth:`StateComparison.apply`.
         """
         plan, state, reducer = self._stepper.plan, self._state, self._state.reducer
         step, global_step, ended_in = results.step, state.global_step, ViewNumber(results.ended_in)
@@ -221,6 +219,7 @@ class StepEnd:
         ):
             return
         self._links.agree()
+        is_step = state.cursor.kind is ExchangeKind.STEP
         evaluated, work.gathered = None, [part.payload for part in results.parts]
         if state.cursor.kind is ExchangeKind.EVALUATION:
             evaluated = work.evaluated = LoggedMeans(results.totals).means
@@ -244,8 +243,8 @@ class StepEnd:
         self._report_reassignment(results)
         state.push_results()
         failpoints.reach("applied", step)
-        if results.difference is not None and plan is not None:
-            raise StatesDiffer(what_differs(results, *work.compared, global_step, self._spec.check_every))
+        if is_step:
+            self.comparison.apply(results, global_step, plan)
 
     def _leave_if_others_have_gradients(self, results: Decision) -> None:
         """End this worker, whose script has used omitted gradients, if a member has the real ones for its successor."""

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from torch import Tensor
 
@@ -18,7 +19,8 @@ from orch_core.contracts.cursor import Cursor, ExchangeKind, with_resharding
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD, JobSpec
-from orch_runtime.checkpoints import manifests
+from orch_core.contracts.rollback import Comparisons
+from orch_runtime.checkpoints import doubts, manifests
 from orch_runtime.dataplane.step.barrier import STATE_LOST
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.step.step_results import Results
@@ -145,6 +147,8 @@ class TrainingState:
         self.epoch = EpochLog()
         self.arrival = IncomingState()
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
+        self.comparisons = Comparisons()
+        checkpoints.digest_tensors = lambda: self.comparable().tensor_digest()
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
         self._versions: list[int] = []
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
@@ -343,6 +347,12 @@ class TrainingState:
         start = replace(start, grads=[None] * len(start.grads), omitted=(), habit="")
         return capture(self._prepared, start, self.owners.names)
 
+    def note_comparisons(self, **changes: Any) -> None:
+        """Update fields of `comparisons`, for the leader and for the retention of checkpoints."""
+        self.comparisons = replace(self.comparisons, **changes)
+        self._checkpoints.agreed_at = self.comparisons.agreed_at
+        self._bridge.tell(comparisons=self.comparisons)
+
     def snapshot(self, cursor: Cursor | None = None) -> Snapshot:
         """Return the whole state with which the open or next step begins, at `cursor` if given, else at the current
         one.
@@ -443,6 +453,7 @@ class TrainingState:
         ):
             return
         self._read(snapshot, whole=True)
+        self._note_damage(stored.name)
         for state in stored.shards.values():
             self.reducer.import_shard(state)
         self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
@@ -454,11 +465,22 @@ class TrainingState:
             same_seed = stored.facts["seed"] == self._seed
             self.arrival.left = PartialEpoch(history.cursor, history.training, same_seed, snapshot.decision)
 
+    def _note_damage(self, restored: str) -> None:
+        """Record what earlier differences between the members' states mean for a job that continues from `restored`."""
+        self.note_comparisons(agreed_at=self.global_step)
+        if restored in self._checkpoints.reader.in_doubt:  # the user has named it
+            self.exactness.why = f"checkpoint {restored} may be damaged: {doubts.WHY}"
+        for rollback in self._bridge.news.rollbacks:
+            if rollback.damage is not None:  # its finders may have had other stores, or it was found after training
+                self._checkpoints.put_in_doubt(rollback.step, rollback.view)
+                self.exactness.why = self.exactness.why or rollback.damage.inexact
+
     def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
         """Adopt `snapshot`; its tensors are installed later. `whole` means that it contains all optimizer state."""
         history = self.history = snapshot.history
         self.arrival = IncomingState(snapshot.state, history.training, check=partial(self._check_live, snapshot.live))
         self._release_in = RELEASE_AFTER
+        self.note_comparisons(began_at=snapshot.global_step, agreed_at=None)
         self.owners.have(snapshot.step, everything=whole)
         if history.cursor.shards != self.reducer.shards:
             self.reducer.cut(history.cursor.shards)

@@ -1,0 +1,33 @@
+"""The marks by which a store records that a difference between the workers' states puts checkpoints in doubt.
+
+::
+
+    RUN-in-doubt-after-000000100-7      the run's checkpoints with more than 100 steps, of view 7 or before
+
+A mark is an empty object whose key says everything. So it takes one atomic request to write, none to read beyond a
+listing, and it also covers checkpoints that are completed later. It outlives the job, whose coordinators do not.
+"""
+
+import re
+from collections.abc import Iterable
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_runtime.protocol.checkpoint.abandoned import is_beyond
+
+WHY = "the workers' states differed when it was written, or soon afterwards"
+_MARK = re.compile(r"([0-9a-f]+)-in-doubt-after-(\d+)-(\d+)")
+
+
+def mark(store: CheckpointStore, run: str, after_step: int, last_view: int) -> None:
+    """Put the checkpoints of `run` in doubt that have more than `after_step` steps and are of `last_view` or before."""
+    store.put_if_absent(f"{run}-in-doubt-after-{after_step:09d}-{last_view}", b"")
+
+
+def is_mark(key: str) -> bool:
+    return _MARK.fullmatch(key) is not None
+
+
+def among(names: Iterable[str], keys: Iterable[str]) -> set[str]:
+    """Return those of the checkpoints `names` that a mark among the store's `keys` puts in doubt."""
+    marks = [(found[1], int(found[2]), int(found[3])) for key in keys if (found := _MARK.fullmatch(key))]
+    return {name for name in names for run, *limits in marks if name.startswith(f"{run}-") and is_beyond(name, *limits)}

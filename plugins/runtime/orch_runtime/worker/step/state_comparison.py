@@ -1,0 +1,134 @@
+"""The comparison of the members' states by digests in a step's barrier, and a worker's response to a difference.
+
+Digests read the whole state and wait for the device, so the members compare only
+
+* every ``--check-every`` steps;
+* in the step that begins with the state of a checkpoint, so that the job knows where it can roll back to;
+* after a member has begun to serve a joiner, before copies of a damaged state can outnumber the intact ones;
+* after a worker has become a member.
+
+Only one member knows of the last two, so it requests a comparison in the barrier, which all make in the next step.
+:mod:`orch_runtime.protocol.leader.differences` decides what follows from a difference.
+"""
+
+import logging
+import re
+import threading
+import time
+from collections.abc import Sequence
+
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.rollback import StateDifference
+from orch_runtime.dataplane.step.barrier import NOT_HERE
+from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, what_differs
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.training_state import TrainingState
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+WRITING_S = 10.0  # the wait for a checkpoint that is being written, because the job may need it to roll back
+
+logger = logging.getLogger(__name__)
+
+
+class StateComparison:
+    """One worker's part in the comparisons. Call its methods in training steps only, on all local ranks."""
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        bridge: ControlBridge,
+        prepared: Prepared,
+        state: TrainingState,
+        checkpoints: CheckpointWriter,
+    ) -> None:
+        self._spec, self._bridge, self._prepared = spec, bridge, prepared
+        self._state, self._checkpoints = state, checkpoints
+        self._is_requested = False  # by the previous step's barrier
+        self._has_agreed = False  # as a member, with all others
+        self._has_announced_joiner = False
+        self._saves = 0  # the checkpoints that had begun before the previous step's barrier
+        self._entries: Sequence[str] = ()  # the names of the newest digests
+        self._members: dict[int, Sequence[WorkerId]] = {}  # of each view in which the open step has reached a barrier
+        self.spent_s = 0.0  # in all comparisons so far
+
+    def digests(self, plan: Plan) -> tuple[int, ...] | None:
+        """Return the digests of the state with which the open step began, or None if that step is not compared."""
+        state, self._members[plan.view.number] = self._state, plan.view.workers
+        is_due = self._is_requested or self._checkpoints.begun != self._saves
+        if len(plan.view.members) == 1 or not (is_due or state.global_step % self._spec.check_every == 0):
+            return None
+        began, captured = time.perf_counter(), state.comparable()
+        digests = (*captured.digests(), *state.owners.digests())
+        self._entries = [*captured.entries(), *state.owners.entries()]
+        took = time.perf_counter() - began
+        self.spent_s += took
+        logger.info("event=state-compared step=%d ms=%.2f total_s=%.4f", state.global_step, 1000 * took, self.spent_s)
+        return digests
+
+    @property
+    def requests(self) -> bool:
+        """Whether this member requests a comparison in the next step, unless there is one in the open step."""
+        return not self._has_agreed or (self._bridge.feeds.has_joiners and not self._has_announced_joiner)
+
+    def apply(self, results: Decision, step: GlobalStep, plan: Plan | None) -> None:
+        """Take in the barrier of the training step `step`, which has been applied. `plan` is None on a joiner.
+
+        If the states differ, this does not return. It raises StatesDiffer if the job can have no checkpoint to roll
+        back to.
+        """
+        members, self._members = self._members, {}
+        has_saved, self._saves = self._checkpoints.begun != self._saves, self._checkpoints.begun
+        has_joiners, is_wanted = self._bridge.feeds.has_joiners, any(part.compares for part in results.parts)
+        self._has_announced_joiner = has_joiners and (self._has_announced_joiner or is_wanted)
+        if len(results.parts) == 1:  # every later copy descends from the only one
+            self._is_requested = False
+            if has_saved and not has_joiners:
+                self._state.note_comparisons(agreed_at=step)
+            return
+        compared = sum(part.digests is not None for part in results.parts)
+        is_complete = compared == len(results.parts)
+        self._is_requested = not is_complete and (compared > 0 or is_wanted)
+        if compared and results.difference is not None:
+            self._respond(results, step, plan, members.get(results.ended_in, ()))
+        elif is_complete:
+            self._has_agreed = results.ended_in in members
+            self._state.note_comparisons(agreed_at=step)
+
+    def _respond(self, results: Decision, step: GlobalStep, plan: Plan | None, members: Sequence[WorkerId]) -> None:
+        """Record the difference in the checkpoint store, report it, and wait until the leader ends this process."""
+        if plan is None or not members:  # it was a joiner, and the members report the difference
+            self._bridge.give_way("the states of the members differ")
+        agreed_at = self._state.comparisons.agreed_at
+        difference = self._describe(results, members, step, agreed_at)
+        if not self._spec.checkpoint or step == 0:
+            raise StatesDiffer(difference.message)
+        if agreed_at is not None:
+            self._checkpoints.put_in_doubt(agreed_at, plan.view.number)
+        self._checkpoints.close(WRITING_S)
+        self._state.note_comparisons(difference=difference)
+        self._bridge.tell_now(doing="waits for a rollback, because the workers' states differ", paused=True)
+        threading.Event().wait()
+
+    def _describe(
+        self, results: Decision, workers: Sequence[WorkerId], step: GlobalStep, agreed_at: GlobalStep | None
+    ) -> StateDifference:
+        found = results.difference
+        assert found is not None
+        since = max(0, step - self._spec.check_every) if agreed_at is None else agreed_at
+        message = what_differs(results, self._entries, workers, step, since)
+        groups = tuple(tuple(workers[member] for member in group) for group in found.groups)
+        columns = zip(*(part.digests for part in results.parts if part.digests is not None), strict=False)
+        differing = [name for name, one in zip(self._entries, columns, strict=False) if len({*one} - {NOT_HERE}) > 1]
+        if found.index is None or not differing:
+            return StateDifference(step, "", groups, message)
+        is_narrow = any(all(_belongs_to(entry, name) for entry in differing) for name in self._prepared.names)
+        return StateDifference(step, differing[0], groups, message, is_narrow)
+
+
+def _belongs_to(entry: str, parameter: str) -> bool:
+    """Return whether a digest's name is that of `parameter`, or of its optimizer state, which is named after it."""
+    return re.search(rf"(^| ){re.escape(parameter)}(\W|$)", entry) is not None
