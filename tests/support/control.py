@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from types import TracebackType
 from typing import Self
 
@@ -47,7 +48,13 @@ class ControlPlane:
     """The coordinators of one test job, which have no leader until :meth:`elect` is called."""
 
     def __init__(
-        self, replicas: int = 3, *, workers: int = 1, min_workers: int = 1, decide: Decide = next_cluster_state.decide
+        self,
+        replicas: int = 3,
+        *,
+        workers: int = 1,
+        min_workers: int = 1,
+        decide: Decide = next_cluster_state.decide,
+        folder: Path | None = None,
     ) -> None:
         self.token = TOKEN
         ids = [CoordinatorId(f"c{i}") for i in range(replicas)]
@@ -58,6 +65,7 @@ class ControlPlane:
         self.consensus = FakeCluster(ids)
         self.coordinators: dict[str, Coordinator] = {}
         self._decide = decide
+        self._folder = folder  # which gets a job folder for each coordinator
         self._tasks: dict[str, list[asyncio.Task[None]]] = {}
 
     @property
@@ -91,7 +99,9 @@ class ControlPlane:
             started_at=self.job.started_at,
             rules=Rules(decide=self._decide),
         )
-        service = Service(self.job, consensus, board, leader)
+        if (folder := self._folder and self._folder / name) is not None:
+            folder.mkdir(exist_ok=True)
+        service = Service(self.job, consensus, board, leader, folder)
         stack = contextlib.AsyncExitStack()
         await start_server(service, self.address(name), stack)
         self.coordinators[name] = Coordinator(board, leader, service, stack)

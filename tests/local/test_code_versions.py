@@ -1,0 +1,92 @@
+"""Tests of which files a version of the code has, and of how versions are named, compared and found again."""
+
+import subprocess
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import CodeVersion, JobSpec
+from orch_runtime.local import code_versions, project_files
+from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.local.code_versions import Program
+
+SPEC = JobSpec("job", script="train.py")
+
+
+def write(folder, *names, text=""):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+@pytest.fixture
+def job(tmp_path):
+    write(tmp_path, "train.py", "jobs/job/lock")
+    return tmp_path / "jobs" / "job"
+
+
+def store(job):
+    version, messages = code_versions.store(job, SPEC, str(job.parent.parent))
+    return version, CodeArchive.read(code_versions.archive_path(job, version.digest)), messages
+
+
+def test_a_version_has_the_python_files_that_are_neither_ignored_nor_installed(tmp_path, job):
+    write(tmp_path, "a/b/c.py", "caf\udce9.py", "data.csv", "out/x.py", ".cache/x.py", "jobs/other/x.py")
+    write(tmp_path, "env/pyvenv.cfg", "env/x.py", "lib/site-packages/x.py")
+    write(tmp_path, ".gitignore", text="out/\ntrain.py")
+    _, archive, messages = store(job)
+    assert ({*archive.files}, archive.is_complete, messages) == ({"train.py", "a/b/c.py", "caf\udce9.py"}, True, [])
+
+
+def test_the_digest_depends_only_on_the_python_files(tmp_path, job):
+    first = store(job)[0].digest
+    write(tmp_path, "train.py", "outputs/model.pt")
+    assert store(job)[0].digest == first
+    write(tmp_path, "train.py", "new.py", text="1")
+    assert code_versions.differences(job, first, store(job)[0].digest) == "changed: train.py; added: new.py"
+
+
+def test_a_large_project_gets_a_message_and_keeps_its_packages(tmp_path, job, monkeypatch):
+    monkeypatch.setattr(project_files, "SIZE_LIMIT", 3 * project_files.ENTRY_BYTES)
+    write(tmp_path, "archive/old.py", "model/__init__.py", "model/layers.py")
+    _, archive, (message,) = store(job)
+    assert ({*archive.files}, archive.is_complete) == ({"train.py", "model/__init__.py", "model/layers.py"}, False)
+    assert "only 3 of the Python files" in message
+    assert "archive/old.py" in message
+
+
+def test_a_long_search_ends_with_a_message_that_names_the_folder(tmp_path, job, monkeypatch):
+    monkeypatch.setattr(project_files, "SEARCH_S", -1)
+    monkeypatch.setattr(project_files, "ENTRIES_UNTIMED", 10)
+    write(tmp_path, "model/__init__.py", *(f"images/{number}.png" for number in range(20)))
+    _, archive, (message,) = store(job)
+    assert {*archive.files} == {"train.py", "model/__init__.py"}
+    assert f"ended in {tmp_path / 'images'}" in message
+
+
+def test_a_version_names_the_commit_of_its_repository(tmp_path, job):
+    git = ["git", "-C", str(tmp_path), "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    assert store(job)[0].commit == ""
+    subprocess.run([*git, "commit", "-q", "--allow-empty", "--no-gpg-sign", "-m", "first"], check=True)
+    assert store(job)[0].commit == subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+
+
+def test_a_damaged_version_is_not_run(job):
+    path = code_versions.archive_path(job, store(job)[0].digest)
+    path.write_bytes(CodeArchive({"train.py": b"other"}, "train.py").encode())
+    with pytest.raises(ConfigurationError, match="is damaged"):
+        CodeArchive.read(path)
+
+
+def test_the_history_names_what_has_trained_each_step_of_each_run(job):
+    old = Program(1.0, CodeVersion("a"), SPEC, "/")
+    failed = replace(old, code=CodeVersion("b", since=10))
+    new = replace(old, code=CodeVersion("c", since=20), spec=replace(SPEC, args=("--lr", "1")))
+    resumed = Program(2.0, CodeVersion("d"), SPEC, "/")
+    for program in (old, old, failed, old, new, resumed):
+        code_versions.record(job, program)
+    assert len(code_versions.history(job)) == 5
+    assert [code_versions.trained(job, 1.0, step) for step in (0, 10, 19, 20)] == [old, old, old, new]
+    assert (code_versions.trained(job, 2.0, 30), code_versions.trained(job, 3.0, 30)) == (resumed, None)

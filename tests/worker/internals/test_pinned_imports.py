@@ -1,0 +1,156 @@
+"""Tests of what a script sees when it runs a stored version of its project, each in a new interpreter."""
+
+import os
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from orch_core.contracts.job import JobSpec
+from orch_runtime.local import code_versions
+
+RUN = "import sys; from orch_runtime.worker import script_loader; script_loader.program(sys.argv[1:])()"
+
+
+class Project:
+    def __init__(self, folder):
+        self.folder, self._job = folder / "project", folder / "home" / "job"
+        self._job.mkdir(parents=True)
+
+    def write(self, files):
+        for name, text in files.items():
+            (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (self.folder / name).write_text(textwrap.dedent(text))
+
+    def pin(self, files, *target):
+        self.write(files)
+        self._target = target or ("train.py",)
+        spec = JobSpec("job", script=self._target[-1], module=len(self._target) > 1)
+        self._variables = code_versions.variables(self._job, code_versions.store(self._job, spec, self.folder)[0])
+
+    def run(self, code=0):
+        return self.python("-P", "-c", RUN, *self._target, variables=self._variables, code=code)
+
+    def python(self, *words, variables=(), code=0):
+        variables = {**os.environ, "PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": "", **dict(variables)}
+        done = subprocess.run(
+            [sys.executable, *words], cwd=self.folder, env=variables, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == code, done.stderr
+        self.errors = done.stderr
+        return done.stdout.split()
+
+
+@pytest.fixture
+def project(tmp_path):
+    return Project(tmp_path)
+
+
+def test_edited_and_deleted_files_run_as_stored_under_their_own_paths(project):
+    script = """
+        import importlib.util, inspect, linecache, runpy
+        import beside, package.inner, namespace.deep.inner, gone.inner
+        spec = importlib.util.spec_from_file_location("any", "my-configs/one.py")
+        spec.loader.exec_module(by_path := importlib.util.module_from_spec(spec))
+        print(beside.V, package.inner.V, namespace.deep.inner.V, gone.inner.V, by_path.V)
+        print(runpy.run_path("my-configs/one.py")["V"], runpy.run_module("beside")["V"])
+        linecache.clearcache()
+        print(inspect.getsource(beside).strip(), inspect.getsource(gone.inner).strip(), __file__, beside.__file__)
+    """
+    edited = ["beside.py", "package/inner.py", "namespace/deep/inner.py", "my-configs/one.py"]
+    project.pin({"train.py": script, "package/__init__.py": "", **dict.fromkeys([*edited, "gone/inner.py"], "V=1")})
+    project.write(dict.fromkeys(edited, "V=2") | {"namespace/__init__.py": "raise SystemExit(3)"})
+    for name in ("train.py", "gone/inner.py"):
+        (project.folder / name).unlink()
+    (project.folder / "gone").rmdir()
+    paths = [str(project.folder / name) for name in ("train.py", "beside.py")]
+    assert project.run() == [*"1111111", "V=1", "V=1", *paths]
+    assert not (project.folder / "gone").exists()
+
+
+def test_a_module_is_pinned_with_its_package(project):
+    files = {"tool/__init__.py": "V=1", "tool/__main__.py": "from . import V; print(V, __package__)"}
+    project.pin(files, "-m", "tool")
+    project.write({"tool/__init__.py": "V=2", "tool/__main__.py": "("})
+    assert project.run() == ["1", "tool"]
+
+
+def test_a_linked_script_is_pinned_with_the_modules_beside_its_target(project):
+    project.write({"real/main.py": "import beside; print(1, beside.V)", "real/beside.py": "V=1"})
+    (project.folder / "train.py").symlink_to("real/main.py")
+    project.pin({})
+    project.write({"real/main.py": "(", "real/beside.py": "V=2"})
+    assert project.run() == ["1", "1"]
+
+
+def test_added_modules_are_not_imported_but_ignored_ones_are(project):
+    script = """
+        import colorsys, importlib, os, pkgutil
+        import local, registry
+        try:
+            import overrides
+        except ImportError:
+            print("absent")
+        print(local.V, hasattr(colorsys, "rgb_to_hsv"), *(one.name for one in pkgutil.iter_modules(registry.__path__)))
+        for name in sorted(name for name in os.listdir("registry") if name[0] != "_"):
+            importlib.import_module(f"registry.{name[:-3]}")
+    """
+    registry = {"registry/__init__.py": "", "registry/old.py": "print('registered')"}
+    project.pin({"train.py": script, ".gitignore": "local.py", "local.py": "V=1", **registry})
+    project.write({"overrides.py": "", "colorsys.py": "", "registry/new.py": "(", "local.py": "V=2"})
+    assert project.run() == ["absent", "2", "True", "old", "registered"]
+    assert "overrides.py was added after the job's code was stored" in project.errors
+
+
+def test_a_module_that_the_script_generates_before_training_is_found_by_replacements_too(project):
+    script = """
+        import importlib.util, pathlib
+        from orch_runtime.worker.internals import pinned_imports
+        if not pathlib.Path("generated.py").exists():
+            pathlib.Path("generated.py").write_text("V=1")
+        import generated
+        pinned_imports.end_setup()
+        pathlib.Path("late.py").write_text("")
+        importlib.invalidate_caches()
+        print(generated.V, importlib.util.find_spec("late"))
+    """
+    project.pin({"train.py": script})
+    assert project.run() == project.run() == ["1", "None"]
+
+
+def test_bytecode_is_not_shared_with_python_or_with_another_version(project):
+    project.pin({"train.py": "import beside; print(beside.V)", "beside.py": "V=1"})
+    project.write({"beside.py": "V=2"})
+    assert project.run() == ["1"]
+    assert project.python("train.py") == ["2"]
+    assert project.run() == ["1"]
+    assert len([*project.folder.glob("__pycache__/beside.*")]) == 2
+    project.pin({"beside.py": "V=3"})
+    assert project.run() == ["3"]
+
+
+def test_spawned_processes_run_the_stored_code(project):
+    script = """
+        import multiprocessing
+        def work():
+            import beside
+            print("stored", beside.V)
+        if __name__ == "__main__":
+            for method in ("spawn", "forkserver", "fork"):
+                child = multiprocessing.get_context(method).Process(target=work)
+                child.start()
+                child.join()
+    """
+    project.pin({"train.py": script, "beside.py": "V=1"})
+    project.write({"train.py": "(", "beside.py": "V=2"})
+    assert project.run() == ["stored", "1"] * 3
+
+
+def test_tracebacks_show_the_stored_text(project):
+    script = "import threading, beside\nt = threading.Thread(target=beside.fail)\nt.start(); t.join()\nbeside.fail()"
+    project.pin({"train.py": script, "beside.py": "def fail():\n    return 1 / 0  # stored"})
+    project.write({"train.py": "# edited\n" * 4, "beside.py": "# edited\n" * 2})
+    project.run(code=1)
+    assert project.errors.count("1 / 0  # stored") == 2
+    assert "edited" not in project.errors
