@@ -22,8 +22,8 @@ pytestmark = [
 def test_a_replacement_on_another_host_runs_the_code_with_which_the_job_started(tmp_path):
     project = tmp_path / "project"
     expected = run_plain(tmp_path, write_project(project), shards=2).summary["weights_sha256"]
-    write_project(project, f"import os; os.environ['EDITS'] = '1'\n{SCRIPT}")
     with Hosts("ab") as hosts, Launched(hosts["a"], project) as job:
+        write_project(project, f"import os; os.environ['EDITS'] = '1'\n{SCRIPT}")
         words = [*ORCH, "run", "--job", JOB, "--on", f"ssh:{hosts['b'].address}", "--summary", "summary.json"]
         for name, value in start_servers([hosts["b"]], tmp_path).items():
             words += ["--on-opt", f"{name}={value}"]

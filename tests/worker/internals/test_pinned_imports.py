@@ -15,19 +15,21 @@ RUN = "import sys; from orch_runtime.worker import script_loader; script_loader.
 
 class Project:
     def __init__(self, folder):
-        self.folder, self._job = folder / "project", folder / "home" / "job"
-        self._job.mkdir(parents=True)
+        self.folder, self.job = folder / "project", folder / "home" / "job"
+        self.job.mkdir(parents=True)
 
     def write(self, files):
         for name, text in files.items():
             (self.folder / name).parent.mkdir(parents=True, exist_ok=True)
             (self.folder / name).write_text(textwrap.dedent(text))
+            os.utime(self.folder / name, (1, 1))  # so that no file seems to be written by the next process
 
     def pin(self, files, *target):
         self.write(files)
         self._target = target or ("train.py",)
         spec = JobSpec("job", script=self._target[-1], module=len(self._target) > 1)
-        self._variables = code_versions.variables(self._job, code_versions.store(self._job, spec, self.folder)[0])
+        self.version, _ = code_versions.store(self.job, spec, self.folder)
+        self._variables = code_versions.variables(self.job, self.version)
 
     def run(self, code=0):
         return self.python("-P", "-c", RUN, *self._target, variables=self._variables, code=code)
@@ -117,6 +119,17 @@ def test_a_module_that_the_script_generates_before_training_is_found_by_replacem
     """
     project.pin({"train.py": script})
     assert project.run() == project.run() == ["1", "None"]
+
+
+def test_another_host_imports_the_modules_that_only_it_had_before_the_job(project):
+    script = "from importlib.util import find_spec; print(bool(find_spec('before')), bool(find_spec('after')))"
+    project.pin({"train.py": script})
+    project.write({"before.py": "", "after.py": ""})
+    for name, at in (("before.py", 99), ("after.py", 101)):
+        os.utime(project.folder / name, (at, at))
+    assert project.run() == ["False", "False"]
+    code_versions.note_job_start(project.job, project.version.digest, 100.0)
+    assert project.run() == ["True", "False"]
 
 
 def test_bytecode_is_not_shared_with_python_or_with_another_version(project):

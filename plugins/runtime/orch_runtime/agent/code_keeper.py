@@ -143,7 +143,8 @@ class CodeKeeper:
         how = "start it again" if self.spec.mode else "run `orch update`"
         text = (
             f"{code_versions.listed(edited)} changed on the disk; the job keeps its own version of the code "
-            f"({digest[:12]}), also for new workers: to use the present one, {how}"
+            f"({digest[:12]}), also for new workers: to use the present one, {how}. Data and configuration files, and "
+            "Python files outside the script's folder, are not pinned"
         )
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(lambda: stop.is_set() or self._report("code-changed", text, None))

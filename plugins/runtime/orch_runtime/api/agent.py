@@ -8,3 +8,4 @@ from orch_runtime.agent.spawn.fork_client import NAME, ForkClient
 from orch_runtime.agent.spawn.process import Child
 from orch_runtime.agent.spawn.process_group import ProcessGroup, World
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
+from orch_runtime.local import code_versions

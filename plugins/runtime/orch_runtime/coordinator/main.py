@@ -34,6 +34,7 @@ from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.local.resource_limits import raise_file_limit
+from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 from orch_runtime.rpc.v1 import control_pb2_grpc
 
@@ -43,6 +44,7 @@ GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED, WRONG_USE = 1, 2
 
 T = TypeVar("T")
+CODE_LOOK_S = 1.0
 
 logger = logging.getLogger(__name__)
 
@@ -131,11 +133,27 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             else:
                 tasks.append(group.create_task(_watch_end(service, stop), name="watch-end"))
                 tasks.append(group.create_task(_check_others(job, me), name="check-others"))
+                tasks.append(group.create_task(_keep_code(service, job, folder.parent), name="keep-code"))
             await stop.wait()
             logger.info("event=ending")
             for task in tasks:
                 task.cancel()
         return service.cluster_state
+
+
+async def _keep_code(service: Service, job: JobFile, job_folder: Path) -> None:
+    """Fetch the job's version of the code from the other coordinators, for hosts that join once those are gone.
+
+    Only a coordinator without an agent needs this. Its host may have other files than that of the first leader.
+    """
+    kept = ""
+    while True:
+        state = service.cluster_state
+        if state is not None and state.job.code is not None and state.job.code.digest != kept:
+            with contextlib.suppress(ConfigurationError):  # it is logged, and tried again
+                await fetch_code(job, job_folder, state.job.code.digest)
+                kept = state.job.code.digest
+        await asyncio.sleep(CODE_LOOK_S)
 
 
 def _listening(address: str) -> str:

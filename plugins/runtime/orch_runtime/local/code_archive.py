@@ -16,6 +16,8 @@ from orch_core.contracts.errors import ConfigurationError
 VARIABLE = "ORCH_CODE"  # the path of the archive that a process runs
 VERSION_VARIABLE = "ORCH_CODE_VERSION"  # its `CodeVersion`, as JSON
 INDEX = "index.json"
+GENERATED = ".generated"  # the suffix of a file beside the archive that lists the modules which the script has written
+JOB_START = ".start"  # the suffix of a file with the job's start time, on a host that has received the archive
 
 
 @dataclass(frozen=True, slots=True)

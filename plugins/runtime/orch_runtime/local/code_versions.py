@@ -3,6 +3,7 @@
 ::
 
     code/DIGEST.zip       one version: see `code_archive`
+    code/DIGEST.*         notes about which other modules a worker may import
     code/history.jsonl    a `Program` for each run, and for each update within a run
 
 The folder stays in place from run to run. Only its owner can read it, because script arguments may contain passwords.
@@ -91,6 +92,18 @@ def find_nearby(job_folder: Path, digest: str, submitted: str = "") -> bool:
             if hashlib.sha256(data := archive_path(folder, digest).read_bytes()).hexdigest() == digest:
                 return folder == job_folder or bool(save(job_folder, data))
     return False
+
+
+def note_job_start(job_folder: Path, digest: str, started_at: float) -> None:
+    """Let workers import the modules that this host had before the job began, and that a received version lacks.
+
+    Raises ConfigurationError.
+    """
+    path = archive_path(job_folder, digest).with_suffix(code_archive.JOB_START)
+    try:
+        write_atomically(path, repr(started_at).encode())
+    except OSError as error:
+        raise ConfigurationError(f"{path} cannot be written: {error.strerror}") from error
 
 
 def archive_path(job_folder: Path, digest: str) -> Path:

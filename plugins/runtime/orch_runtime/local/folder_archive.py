@@ -156,7 +156,7 @@ class IgnoreRules:
         """Return whether `path` is ignored, given that none of its parent folders is."""
         for base, for_files, for_folders in reversed(self.specs):
             spec = for_folders if is_folder else for_files
-            verdict = spec.check_file(path.relative_to(base).as_posix() + END).include
+            verdict = spec.check_file(_encodable(path.relative_to(base).as_posix()) + END).include
             if verdict is not None:
                 return verdict
         return False
@@ -164,10 +164,15 @@ class IgnoreRules:
     def _with(self, base: Path, file: Path) -> "IgnoreRules":
         if not file.is_file():
             return self
-        text = file.read_text(encoding="utf-8-sig", errors="surrogateescape")
+        text = _encodable(file.read_text(encoding="utf-8-sig", errors="surrogateescape"))
         lines = [re.sub(r"(?<!\\) +$", "", line) for line in text.splitlines()]
         for_files = _compile(line for line in lines if not line.endswith("/"))
         return IgnoreRules((*self.specs, (base, for_files, _compile(line.removesuffix("/") for line in lines))))
+
+
+def _encodable(text: str) -> str:
+    """Replace the bytes of a name that are not UTF-8, on which pathspec's faster backends fail."""
+    return text.encode(errors="surrogateescape").decode(errors="replace")
 
 
 def _compile(lines: Iterable[str]) -> GitIgnoreSpec:

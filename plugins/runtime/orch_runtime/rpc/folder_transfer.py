@@ -85,6 +85,8 @@ async def fetch_code(job: JobFile, job_folder: Path, sha256: str) -> None:
         addresses = random.sample([one.address for one in job.coordinators], len(job.coordinators))
         archive = code_versions.archive_path(job_folder, sha256)
         await download_archive(addresses, job.token, job.tls_token, sha256, archive, is_code=True)
+    if job_folder.name != job.job:
+        await asyncio.to_thread(code_versions.note_job_start, job_folder, sha256, job.started_at)
 
 
 async def download_archive(

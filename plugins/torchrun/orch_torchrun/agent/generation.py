@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_runtime.api.agent import Child, ForkClient, Host, Journals, ProcessGroup
-from orch_runtime.api.jobs import code_versions
+from orch_runtime.api.agent import Child, ForkClient, Host, Journals, ProcessGroup, code_versions
 from orch_runtime.api.rules import Process
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.descendants import Descendants

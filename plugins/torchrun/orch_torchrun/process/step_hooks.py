@@ -20,6 +20,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from orch_runtime.api.host import attach
 from orch_runtime.api.host import step_journal as timing
+from orch_runtime.api.process import pinned_imports
 from orch_torchrun import preloading
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.orders import RankOrder
@@ -67,6 +68,7 @@ class StepHooks:
         self._optimizer_ns = time.perf_counter_ns()
         if self._first is None and not _is_preparation():
             self._first = id(optimizer)
+            pinned_imports.end_setup()
             if self.at_start is not None and self._order.is_first_local:
                 preloading.warn_of_late_variables(self.at_start)
             with contextlib.suppress(Exception):  # an unusual optimizer or tensor must not fail the script

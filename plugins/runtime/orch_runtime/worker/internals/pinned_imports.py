@@ -4,8 +4,11 @@ Everything that reads source code for execution or display is covered: imports, 
 its users `traceback`, `inspect` and `pdb`, and the processes that `multiprocessing` spawns. A plain ``open`` still
 reads the disk.
 
-A module that was added to the project since is not found. The exception is a file that the script has written itself
-before training began. Its path is noted beside the archive, for replacements that do not write it again.
+A module that was added to the project since is not found. There are two exceptions, which are read from the disk:
+
+* A file that the script has written itself before training began. Its path is noted beside the archive, for
+  replacements that do not write it again.
+* On another host, a file from before the job's start. The submitting host may have only a part of the project.
 """
 
 import _io
@@ -30,7 +33,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import IO, Any
 
-from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.local.code_archive import GENERATED, JOB_START, CodeArchive
 
 CLOCK_REALTIME_COARSE = 5  # the clock from which Linux takes the times of files
 INIT = "__init__.py"
@@ -76,7 +79,7 @@ class PinnedProject:
             return False
         name = os.path.relpath(_located(path), self.root)
         is_added = not name.startswith("../") and project_files.would_collect(Path(self.root), name)
-        return is_added and not self._is_generated(path)
+        return is_added and not self._is_older_than_job(path) and not self._is_generated(path)
 
     def report_hidden(self, path: str) -> None:
         if path not in self._reported:
@@ -87,12 +90,21 @@ class PinnedProject:
                 file=sys.stderr,
             )
 
+    def _is_older_than_job(self, path: str) -> bool:
+        try:
+            return os.path.getmtime(path) < float(self._archive.with_suffix(JOB_START).read_text())
+        except (OSError, ValueError):
+            return False
+
     def _is_generated(self, path: str) -> bool:
-        notes, line = self._archive.with_suffix(".generated"), os.fsencode(path) + b"\n"
+        notes, line = self._archive.with_suffix(GENERATED), os.fsencode(path) + b"\n"
         with suppress(OSError):
             if line in notes.read_bytes().splitlines(keepends=True):
                 return True
-        if self.generates_since is None or os.path.getmtime(path) < self.generates_since:
+        try:
+            if self.generates_since is None or os.path.getmtime(path) < self.generates_since:
+                return False
+        except OSError:
             return False
         with suppress(OSError), notes.open("ab") as file:
             file.write(line)
