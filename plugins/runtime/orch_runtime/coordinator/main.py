@@ -40,11 +40,11 @@ from orch_runtime.rpc.v1 import control_pb2_grpc
 
 PARENT_CHECK_S = 0.25
 LINGER_S = 5.0
+CODE_LOOK_S = 1.0
 GRACE_S = 0.2  # time that open calls get to finish at shutdown
 FAILED, WRONG_USE = 1, 2
 
 T = TypeVar("T")
-CODE_LOOK_S = 1.0
 
 logger = logging.getLogger(__name__)
 

@@ -9,6 +9,7 @@
 The folder stays in place from run to run. Only its owner can read it, because script arguments may contain passwords.
 """
 
+import glob
 import hashlib
 import os
 import re
@@ -16,6 +17,7 @@ import subprocess
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 
 from orch_core.contracts import codec
@@ -86,8 +88,8 @@ def find_nearby(job_folder: Path, digest: str, submitted: str = "") -> bool:
 
     `submitted` is the job's folder on the submitting host. Raises ConfigurationError.
     """
-    beside = job_folder.with_name(job_folder.name.partition("@")[0])
-    for folder in (job_folder, beside, *([Path(submitted)] if submitted else [])):
+    whole = Path(submitted) if submitted else job_folder.with_name(job_folder.name.partition("@")[0])
+    for folder in chain((job_folder, whole), whole.parent.glob(f"{glob.escape(whole.name.partition('@')[0])}@*")):
         with suppress(OSError):
             if hashlib.sha256(data := archive_path(folder, digest).read_bytes()).hexdigest() == digest:
                 return folder == job_folder or bool(save(job_folder, data))

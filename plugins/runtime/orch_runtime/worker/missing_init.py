@@ -7,6 +7,7 @@ refused. Otherwise the script continues, and fails only if it ends without havin
 
 import ast
 import importlib.util
+import io
 import os
 import re
 import sys
@@ -156,7 +157,8 @@ def _sources(path: Path, package: str, seen: set[Path]) -> Iterator[ast.Module]:
         return
     seen.add(path)
     try:
-        source = path.read_bytes()
+        with io.open_code(str(path)) as file:  # the pinned text, if there is one
+            source = file.read()
         is_library = len(seen) > 1 and not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
         if is_library and b"orch_core" not in source:
             return
