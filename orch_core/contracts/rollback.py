@@ -25,6 +25,7 @@ class Comparisons:
     began_at: GlobalStep = GlobalStep(0)  # the global step of the first state that this process had
     agreed_at: GlobalStep | None = None  # of the newest state that was equal on all members, or read from a checkpoint
     difference: StateDifference | None = None  # once set, the worker waits to be replaced
+    saved: tuple[str, ...] = ()  # its newest complete checkpoints; the leader may miss one that another follows at once
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,7 @@ class Damage:
 
     step: GlobalStep  # this and `entry` are those of the `StateDifference`
     entry: str
+    number: int = 1  # counts the job's rollbacks after a difference
     suspects: tuple[WorkerId, ...] = ()  # their agents count a fault against their devices
     in_a_row: int = 1  # rollbacks without progress in between, including this one
     inexact: str = ""  # why the rollback may not give the weights of an undisturbed run

@@ -1,25 +1,22 @@
-"""A script in which one worker's state is damaged once, as by faulty hardware.
+"""A script in which the state of w1.1 is damaged, as by faulty hardware.
 
-    flips_a_bit.py WHAT STEP [ALWAYS]
-
-WHAT is weight, moment or mean (the reduced gradient). With ALWAYS, every worker in slot w1 does it again.
+FLIP is weight, moment or mean (the reduced gradient), and FLIP_STEP the step. With ALWAYS, its successors do the same.
 """
 
 import os
-import sys
 
 import torch
 import torch.nn.functional as F
 
 import orch_core as orch
 
-WHAT, STEP, ALWAYS = sys.argv[1], int(sys.argv[2]), len(sys.argv) > 3
-STEPS = 40
+WHAT, STEP = os.environ.get("FLIP"), int(os.environ.get("FLIP_STEP", "0"))
+WORKER = os.environ.get("ORCH_WORKER", "")
+IS_FAULTY = WORKER.startswith("w1.") if "ALWAYS" in os.environ else WORKER == "w1.1"
 
 
 def flip(what, tensor):
-    is_due = (what, run.step, os.environ.get("RANK")) == (WHAT, STEP, "1")
-    if is_due and (ALWAYS or os.environ["ORCH_WORKER"] == "w1.1"):
+    if IS_FAULTY and (what, run.step) == (WHAT, STEP):
         tensor.data.view(-1).view(torch.int32)[0] ^= 1 << 22
 
 
@@ -30,7 +27,7 @@ model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 run.prepare(model, optimizer)
 
-for _ in run.epochs(STEPS // 10):
+for _ in run.epochs(4):
     for batch in run.batches(dataset, batch_size=12):
         optimizer.zero_grad()
         for x, y in batch:
@@ -41,3 +38,4 @@ for _ in run.epochs(STEPS // 10):
         optimizer.step()
         flip("weight", model.weight)
         flip("moment", optimizer.state[model.weight]["exp_avg"])
+    run.save("last.pt", model.state_dict())

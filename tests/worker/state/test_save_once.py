@@ -123,3 +123,13 @@ def test_a_full_disk_is_a_sentence_that_names_the_file(tmp_path, monkeypatch):
     with pytest.raises(ConfigurationError, match=r"m\.pt'\) could not write the file: No space left on device$"):
         FileSaver(None).save(tmp_path / "m.pt", {"x": torch.zeros(10_000)}, 1)
     assert os.listdir(tmp_path) == []
+
+
+def test_after_a_rollback_the_repeated_steps_write_their_files_again(tmp_path):
+    path = tmp_path / "m.pt"
+    FileSaver(tmp_path).save(path, "damaged", 9)
+    FileSaver(tmp_path, generation=1).save(path, "from before training", -1)
+    assert torch.load(path) == "damaged"
+    FileSaver(tmp_path, generation=1).save(path, "healed", 5)
+    FileSaver(tmp_path).save(path, "from an old worker", 10)
+    assert torch.load(path) == "healed"

@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_runtime.protocol.checkpoint.abandoned import is_beyond
+from orch_runtime.protocol.leader.abandoned_checkpoints import is_beyond
 
 WHY = "the workers' states differed when it was written, or soon afterwards"
 _MARK = re.compile(r"([0-9a-f]+)-in-doubt-after-(\d+)-(\d+)")

@@ -19,7 +19,7 @@ from itertools import chain
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.rollback import Comparisons, Damage, StateDifference
-from orch_runtime.protocol.checkpoint.abandoned import step_and_view
+from orch_runtime.protocol.leader.abandoned_checkpoints import step_and_view
 from orch_runtime.protocol.leader.failure_detector import Observed, silent_at
 from orch_runtime.protocol.leader.rollback import roll_back
 
@@ -50,7 +50,8 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     assert difference is not None
     agreed_at = max(heard.status.comparisons.agreed_at or GlobalStep(0) for heard in finders)
     may_write = {*members} - {heard.status.worker for heard in finders}
-    if may_write and not _checkpoint(cluster_state, agreed_at) and now < min(h.moved_at for h in finders) + REPORTS_S:
+    is_early = now < min(heard.moved_at for heard in finders) + REPORTS_S
+    if may_write and is_early and not _checkpoint(cluster_state, agreed_at, observed):
         return cluster_state
     return _heal(cluster_state, difference, agreed_at, observed, wall)
 
@@ -58,7 +59,10 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
 def respond_at_end(
     cluster_state: ClusterState, digests: Mapping[WorkerId, str], step: GlobalStep, observed: Observed, wall: float
 ) -> ClusterState:
-    """Roll back or fail the job, whose members have finished `step` global steps with different `digests`."""
+    """Roll back or fail the job, whose members have finished `step` global steps with different `digests`.
+
+    Without a checkpoint to return to, this waits for those that the members are still writing.
+    """
     by_digest: defaultdict[str, list[WorkerId]] = defaultdict(list)
     for worker, digest in digests.items():
         by_digest[digest].append(worker)
@@ -69,13 +73,22 @@ def respond_at_end(
         "that differ"
     )
     agreed_at = max(_comparisons(worker, observed).agreed_at or GlobalStep(0) for worker in digests)
+    is_early = all(observed.workers[w].at < observed.workers[w].phase_since + REPORTS_S for w in digests)
+    may_write = cluster_state.job.checkpoint and step_and_view(_checkpoint(cluster_state, step, observed))[0] < step
+    if agreed_at and is_early and may_write and not _checkpoint(cluster_state, agreed_at, observed):
+        return cluster_state
     return _heal(cluster_state, StateDifference(step, "", groups, message), agreed_at, observed, wall)
+
+
+def healed(cluster_state: ClusterState) -> int:
+    """Return how often the job has rolled back because the members' states differed."""
+    return max((one.damage.number for one in cluster_state.rollbacks if one.damage is not None), default=0)
 
 
 def _heal(
     cluster_state: ClusterState, difference: StateDifference, agreed_at: GlobalStep, observed: Observed, wall: float
 ) -> ClusterState:
-    checkpoint, step = _checkpoint(cluster_state, agreed_at), difference.step
+    checkpoint, step = _checkpoint(cluster_state, agreed_at, observed), difference.step
     where = f" in {difference.entry}" if difference.entry else ""
     most, others = _listed(difference.groups[0]), _listed(tuple(chain(*difference.groups[1:])))
     text = f"the state of {others} differs from that of {most}{where} at step {step}; they agreed at step {agreed_at}"
@@ -93,7 +106,9 @@ def _heal(
     if not checkpoint or cluster_state.stop or (is_by_age and not difference.is_narrow):
         return _fail(cluster_state, difference, agreed_at, wall)
     suspects = _minority(difference, observed)
-    damage = Damage(step, difference.entry, suspects, in_a_row, MAY_LACK_STATE if is_by_age else "")
+    damage = Damage(
+        step, difference.entry, healed(cluster_state) + 1, suspects, in_a_row, MAY_LACK_STATE if is_by_age else ""
+    )
     back_to = step_and_view(checkpoint)[0]
     text = f"all workers return to checkpoint {checkpoint}, and repeat {step - back_to} steps"
     if suspects:
@@ -110,9 +125,12 @@ def _fail(
     return replace(cluster_state, failure=failure, checkpoints=good)
 
 
-def _checkpoint(cluster_state: ClusterState, agreed_at: GlobalStep) -> str:
+def _checkpoint(cluster_state: ClusterState, agreed_at: GlobalStep, observed: Observed) -> str:
     """Return the newest checkpoint on which a difference after `agreed_at` casts no doubt, or "" if there is none."""
-    return next((name for name in reversed(cluster_state.named_checkpoints) if step_and_view(name)[0] <= agreed_at), "")
+    ours = (heard.status for heard in observed.workers.values() if heard.status.generation == cluster_state.generation)
+    names = [*(name for status in ours for name in status.comparisons.saved), *cluster_state.named_checkpoints]
+    good = [name for name in reversed(names) if step_and_view(name)[0] <= agreed_at]
+    return max(good, key=lambda name: step_and_view(name)[0], default="")
 
 
 def _comparisons(worker: WorkerId, observed: Observed) -> Comparisons:

@@ -13,8 +13,8 @@ from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
 from orch_runtime.checkpoints import doubts, manifests, runs
 from orch_runtime.local.local_ranks import LocalRanks
-from orch_runtime.protocol.checkpoint.abandoned import is_abandoned
 from orch_runtime.protocol.checkpoint.part_writers import News
+from orch_runtime.protocol.leader.abandoned_checkpoints import is_abandoned
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.storage_format import OtherModel, Stored, described, load

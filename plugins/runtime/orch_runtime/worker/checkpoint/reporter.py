@@ -46,9 +46,11 @@ class CheckpointReporter:
     def __init__(self, update_status: UpdateStatus, read_unwritten: ReadUnwritten) -> None:
         self._update_status, self._read_unwritten = update_status, read_unwritten
         self._warnings: tuple[str, ...] = ()
+        self.on_saved: Callable[[str], None] = lambda name: None
 
     def saved(self, name: str, order: int) -> None:
         """Report that the checkpoint `name` is complete and fulfils the save request numbered `order`."""
+        self.on_saved(name)
         self._update_status(saved=(name, order))
 
     def unsaved(self, order: int, why: str) -> None:

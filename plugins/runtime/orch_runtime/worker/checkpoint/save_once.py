@@ -2,7 +2,8 @@
 
 All members call it, and the first to get the lock writes. It then records the step and the ordinal of the call, so that
 the others skip it. If the writer is killed, the kernel releases its lock and the next member overwrites the unfinished
-file: all writers on a host use the same temporary name, so no file is left behind.
+file: all writers on a host use the same temporary name, so no file is left behind. After a rollback the calls are
+repeated and write again, because the earlier files may have a damaged state.
 
 The lock is per host. Members on several hosts that share a file system write the same contents once per host, each host
 through its own temporary file.
@@ -27,15 +28,17 @@ from orch_core.filesystem import write_atomically
 from orch_runtime.local import local_ranks
 from orch_runtime.worker.sharded import whole_tensors
 
+Call = tuple[int, int, int]  # the generation, the step, and the ordinal within the step
+
 
 class FileSaver:
     """A worker's writer for ``run.save``.
 
-    `folder` is the job folder, which holds the locks, or None for a lone worker.
+    `folder` is the job folder, which holds the locks, or None for a lone worker. `generation` is the worker's.
     """
 
-    def __init__(self, folder: Path | None) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path | None, generation: int = 0) -> None:
+        self._folder, self._generation = folder, generation
         self._calls: dict[str, tuple[int, int]] = {}  # per target: the step of the last call, and its ordinal there
 
     def save(self, path: object, obj: Any, step: int) -> None:
@@ -52,16 +55,17 @@ class FileSaver:
         call = (step, ordinal + 1 if last == step else 0)
         self._calls[str(target)] = call
         ranks = local_ranks.current()
+        generation = self._generation if step >= 0 else 0  # a call before training has nothing to correct
         if sharded := whole_tensors.sharded_in(obj):
             whole_tensors.meet(ranks, str(target), sharded)
-        with nullcontext() if sharded and ranks.rank else self._turn(target, call) as mark:
+        with nullcontext() if sharded and ranks.rank else self._turn(target, (generation, *call)) as mark:
             if sharded:
                 obj = whole_tensors.gathered(ranks, obj, sharded, is_wanted=mark is not None)
             if mark is not None:
                 _write(target, obj, mark)
 
     @contextmanager
-    def _turn(self, target: Path, call: tuple[int, int]) -> Iterator[str | None]:
+    def _turn(self, target: Path, call: Call) -> Iterator[str | None]:
         """Lock `target`, and yield the mark for the temporary file, or None if another process has done this call."""
         if self._folder is None:
             yield ""
@@ -90,20 +94,21 @@ def _locked(folder: Path, target: Path) -> Iterator[int]:
         os.close(record)
 
 
-def _last(record: int) -> tuple[tuple[int, int], str]:
-    """Read the (step, ordinal) of the newest save and this host's mark for temporary files from a lock file.
+def _last(record: int) -> tuple[Call, str]:
+    """Read the call of the newest save and this host's mark for temporary files from a lock file.
 
     A record that was truncated by a kill counts as no save.
     """
     try:
-        step, ordinal, *mark = json.loads(os.pread(record, 100, 0))
-        return (int(step), int(ordinal)), "".join(mark)
+        step, ordinal, *rest = json.loads(os.pread(record, 100, 0))  # earlier releases wrote fewer values
+        return (int(rest[1]) if rest[1:] else 0, int(step), int(ordinal)), "".join(rest[:1])
     except (ValueError, TypeError):
-        return (-2, 0), ""
+        return (0, -2, 0), ""
 
 
-def _note(record: int, call: tuple[int, int], mark: str) -> None:
-    os.pwrite(record, json.dumps([*call, mark]).encode().ljust(64), 0)
+def _note(record: int, call: Call, mark: str) -> None:
+    generation, step, ordinal = call
+    os.pwrite(record, json.dumps([step, ordinal, mark, generation]).encode().ljust(64), 0)
 
 
 def _write(target: Path, obj: Any, mark: str = "") -> None:

@@ -138,6 +138,10 @@ class CheckpointWriter:
         """Wait until all queued parts are written, unless the store stalls or `at_most_s` seconds pass."""
         self._writer.close(at_most_s)
 
+    def when_saved(self, callback: Callable[[str], None]) -> None:
+        """Have the writer thread call `callback` with the name of each checkpoint that it completes."""
+        self._reporter.on_saved = callback
+
     def put_in_doubt(self, after_step: int, last_view: ViewNumber) -> None:
         """Mark this run's checkpoints after `after_step`, up to `last_view`, so that no job resumes from them.
 

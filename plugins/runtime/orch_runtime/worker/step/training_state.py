@@ -7,6 +7,7 @@ cannot disturb it.
 
 import logging
 import sys
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -51,6 +52,7 @@ from orch_runtime.worker.view.control_bridge import ControlBridge
 RELEASE_AFTER = 3  # steps; until then a join's last results and the previous view's buffers may be in use
 EVALUATED_BEFORE = "a step ran out of memory after an evaluation, whose last bits a repeated job may not reproduce"
 MOST_REMARKS = 8
+SAVED_KEPT = 3  # a difference puts at most the newest two checkpoints in doubt
 
 logger = logging.getLogger(__name__)
 
@@ -147,7 +149,8 @@ class TrainingState:
         self.epoch = EpochLog()
         self.arrival = IncomingState()
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
-        self.comparisons = Comparisons()
+        self.comparisons, self._comparisons_lock = Comparisons(), threading.Lock()
+        checkpoints.when_saved(lambda name: self.note_comparisons(saved=(*self.comparisons.saved, name)[-SAVED_KEPT:]))
         checkpoints.digest_tensors = lambda: self.comparable().tensor_digest()
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
         self._versions: list[int] = []
@@ -348,10 +351,11 @@ class TrainingState:
         return capture(self._prepared, start, self.owners.names)
 
     def note_comparisons(self, **changes: Any) -> None:
-        """Update fields of `comparisons`, for the leader and for the retention of checkpoints."""
-        self.comparisons = replace(self.comparisons, **changes)
-        self._checkpoints.agreed_at = self.comparisons.agreed_at
-        self._bridge.tell(comparisons=self.comparisons)
+        """Update fields of `comparisons`, for the leader and for the retention of checkpoints, from any thread."""
+        with self._comparisons_lock:
+            self.comparisons = replace(self.comparisons, **changes)
+            self._checkpoints.agreed_at = self.comparisons.agreed_at
+            self._bridge.tell(comparisons=self.comparisons)
 
     def snapshot(self, cursor: Cursor | None = None) -> Snapshot:
         """Return the whole state with which the open or next step begins, at `cursor` if given, else at the current

@@ -1,0 +1,64 @@
+"""Tests of checkpoints that a difference between the workers' states has put in doubt."""
+
+import pytest
+
+from orch_checkpoint_local.store import LocalStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.checkpoints import doubts, manifests
+from orch_runtime.cli.resume import auto_resume
+from orch_runtime.cli.resume.checkpoint_choice import choose, listed
+from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup
+from orch_testing.checkpoint import write_empty
+
+STARTED_AT = 1_000.0
+RUN = manifests.run_of(manifests.name_of(STARTED_AT, 0, 0))
+
+
+@pytest.fixture
+def store(tmp_path):
+    return LocalStore(tmp_path / "job")
+
+
+def test_a_checkpoint_in_doubt_is_used_only_if_it_is_named(store, tmp_path):
+    good = write_empty(store, STARTED_AT, 2)
+    doubts.mark(store, RUN, 2, 1)
+    bad = write_empty(store, STARTED_AT, 4)  # completed after the mark
+    assert find_in(str(tmp_path), "job", "train.py").names == (good,)
+    assert find_in(str(tmp_path), "job", "train.py", bad).names == (bad,)
+    with pytest.raises(ConfigurationError, match="has no checkpoint 4"):
+        find_in(str(tmp_path), "job", "train.py", "4")
+    assert [choose(store, None), choose(store, bad)] == [good, bad]
+    assert [row["in_doubt"] for row in listed(store, print)] == [False, True]
+
+
+def test_a_mark_leaves_later_views_and_other_runs_alone():
+    names = [manifests.name_of(started_at, 4, view) for started_at, view in ((1_000.0, 1), (1_000.0, 2), (2_000.0, 1))]
+    assert doubts.among(names, [f"{RUN}-in-doubt-after-000000002-1"]) == {names[0]}
+
+
+def test_a_job_whose_only_checkpoint_is_in_doubt_neither_resumes_nor_silently_begins_anew(store, tmp_path):
+    write_empty(store, STARTED_AT, 4)
+    doubts.mark(store, RUN, 0, 1)
+    with pytest.raises(ConfigurationError, match="may be damaged"):
+        find_in(str(tmp_path), "job", "train.py")
+    with pytest.raises(ConfigurationError, match="may be damaged"):
+        auto_resume.find(tmp_path / "home", str(tmp_path), "job", "train.py", ())
+
+
+def test_the_newest_agreed_checkpoint_stays_until_a_later_one_is_agreed(store):
+    names, agreed_at = [write_empty(store, STARTED_AT, step) for step in (1, 2, 3, 4)], [2]
+    cleanup = CheckpointCleanup(store, Rule(last=1), RUN, tuple, lambda: agreed_at[-1])
+    cleanup.tidy(names[-1])
+    assert manifests.found(store) == [names[1], names[3]]
+    agreed_at.append(4)
+    cleanup.tidy(names[-1])
+    assert manifests.found(store) == [names[3]]
+
+
+def test_a_checkpoint_in_doubt_displaces_no_other(store):
+    names = [write_empty(store, STARTED_AT, step) for step in (1, 2, 3)]
+    doubts.mark(store, RUN, 1, 1)
+    CheckpointCleanup(store, Rule(last=1), RUN, tuple).tidy(names[-1])
+    assert manifests.found(store) == [names[0], names[2]]

@@ -1,0 +1,135 @@
+"""Tests of the leader's and the agents' response to members whose states differ."""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import IncarnationState
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.rollback import Comparisons, StateDifference
+from orch_core.contracts.status import Phase
+from orch_runtime.protocol.agent.device_pool import FAULTS, DevicePool
+from orch_runtime.protocol.leader.differences import REPORTS_S
+from tests.protocol.test_next_cluster_state import A, B, C, done, running
+
+AT_50, AT_100, AT_150 = (f"a-step-{step:09d}-1" for step in (50, 100, 150))
+
+
+def saved(*workers, names=(AT_50, AT_100, AT_150)):
+    job = running(*workers, checkpoint="there")
+    job.cluster_state = replace(job.cluster_state, checkpoints=names)
+    return job
+
+
+def differ(job, *, step=150, agreed_at=100, entry="weight", began_at=0, is_narrow=True, finders=None):
+    """Report that the second member, which has started at `began_at`, differs from the others."""
+    odd = job.members[1]
+    groups = (tuple(worker for worker in job.members if worker != odd), (odd,))
+    difference = StateDifference(step, entry, groups, "the script is to blame", is_narrow)
+    for worker in finders or job.members:
+        comparisons = Comparisons(began_at if worker == odd else 0, agreed_at, difference)
+        job.says(worker, applied=step, generation=job.cluster_state.generation, comparisons=comparisons)
+    return job.decides()
+
+
+def restarted(job):
+    """Let the next generation of workers form a view from the rollback's checkpoint."""
+    generation, applied = job.cluster_state.generation, job.cluster_state.rollbacks[-1].step - 1
+    workers = [f"{slot}.{generation + 1}" for slot in job.cluster_state.wanted_slots]
+    for worker in workers:
+        job.says(worker, Phase.READY, applied=applied, generation=generation)
+    job.decides().goes_on(*workers, applied=applied, generation=generation)
+    assert job.members == tuple(workers)
+    assert not job.cluster_state.is_rolling_back
+    return job
+
+
+def test_a_difference_rolls_back_to_the_last_checkpoint_on_which_the_members_agreed():
+    state = differ(saved(A, B, C)).cluster_state
+    (rollback,) = state.rollbacks
+    assert (state.failure, rollback.checkpoint, state.checkpoints) == (None, AT_100, (AT_50, AT_100))
+    assert (rollback.damage.suspects, rollback.damage.inexact) == ((B,), "")
+    assert {slot.state for slot in state.places} == {IncarnationState.GONE}
+    assert [(event.kind, event.step) for event in state.events[-2:]] == [("difference", 100), ("rollback", 100)]
+
+
+def test_a_rollback_counts_its_steps_and_no_restart():
+    state = restarted(differ(saved(A, B, C))).cluster_state
+    assert (state.restarts, state.lost_steps, state.status) == (0, 51, JobStatus.RUNNING)
+
+
+def test_two_members_roll_back_and_neither_is_suspected():
+    assert differ(saved(A, B)).cluster_state.rollbacks[-1].damage.suspects == ()
+
+
+def test_the_same_difference_after_a_rollback_fails_the_job():
+    state = differ(restarted(differ(saved(A, B, C)))).cluster_state
+    assert (state.status, state.failure.kind, state.generation) == (JobStatus.FAILED, "drift", 1)
+    assert state.failure.message == "the script is to blame; the same difference has returned after a rollback"
+
+
+def test_the_third_rollback_in_a_row_fails_the_job():
+    job = restarted(differ(restarted(differ(saved(A, B, C))), entry="bias"))
+    assert "2 rollbacks in a row have not helped" in differ(job).cluster_state.failure.message
+
+
+def test_differences_with_progress_in_between_all_heal():
+    job = saved(A, B, C)
+    for step in (200, 300, 400, 500):
+        name = f"a-step-{step:09d}-{job.view.number}"
+        job.cluster_state = replace(job.cluster_state, checkpoints=(*job.cluster_state.checkpoints, name))
+        job = restarted(differ(job, step=step + 50, agreed_at=step))
+    assert (job.cluster_state.generation, job.cluster_state.failure) == (4, None)
+
+
+def test_without_an_agreed_checkpoint_the_job_fails_and_lists_no_damaged_one():
+    state = differ(saved(A, B, names=(AT_150,))).cluster_state
+    assert (state.status, state.rollbacks, state.checkpoints) == (JobStatus.FAILED, (), ())
+
+
+def test_the_leader_waits_for_a_member_that_may_still_complete_the_agreed_checkpoint():
+    job = differ(saved(A, B, names=()), finders=[B])
+    assert job.cluster_state.failure is None
+    job.says(A, applied=150, saved=(AT_100, 1)).decides(REPORTS_S / 100)
+    assert job.cluster_state.rollbacks[-1].checkpoint == AT_100
+
+
+def test_a_replacement_that_has_drifted_broadly_fails_the_job_because_a_rollback_would_hide_the_cause():
+    state = differ(saved(A, B, C), began_at=70, is_narrow=False).cluster_state
+    assert (state.status, state.rollbacks) == (JobStatus.FAILED, ())
+
+
+def test_a_replacement_that_differs_in_one_parameter_rolls_back_without_the_claim_of_exactness():
+    assert "run.keep" in differ(saved(A, B, C), began_at=70).cluster_state.rollbacks[-1].damage.inexact
+
+
+def test_different_final_states_roll_back():
+    job = saved(A, B, C)
+    for worker, digest in ((A, "good"), (B, "bad"), (C, "good")):
+        job.says(worker, Phase.DONE, done=done(150, digest), comparisons=Comparisons(agreed_at=100))
+    state = job.decides().cluster_state
+    assert (state.finished, state.rollbacks[-1].checkpoint, state.rollbacks[-1].damage.suspects) == (None, AT_100, (B,))
+
+
+def test_a_device_whose_workers_were_damaged_repeatedly_goes_out_of_service():
+    pool = DevicePool("agent", "host", wanted=1)
+    for number in range(FAULTS):
+        assert not pool.out_of_service
+        pool.give(worker := f"w0.{number + 1}")
+        if number % 2:  # the agent may reap the worker before or after it learns of the rollback
+            pool.count_damage([worker, "w7.1"], 0.0)
+        pool.release(worker)
+        for _ in range(FAULTS):  # every later cluster state repeats the suspects
+            pool.count_damage([worker, "w7.1"], 0.0)
+    assert "its state differed" in pool.out_of_service[0].why
+
+
+def test_different_final_states_wait_for_an_agreed_checkpoint_of_which_the_leader_misses_the_report():
+    job = saved(A, B, names=())
+
+    def ends(names):
+        for worker, digest in ((A, "good"), (B, "bad")):
+            comparisons = Comparisons(agreed_at=100, saved=names)
+            job.says(worker, Phase.DONE, done=done(150, digest), comparisons=comparisons)
+        return job.decides().cluster_state
+
+    assert (ends(()).failure, job.cluster_state.finished) == (None, None)
+    assert ends((AT_100, AT_150)).rollbacks[-1].checkpoint == AT_100

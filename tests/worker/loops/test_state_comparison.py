@@ -1,0 +1,77 @@
+"""Tests of when the members compare their states, and of what they record when the states differ."""
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from orch_checkpoint_local.store import LocalStore
+from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer
+from orch_runtime.worker.step import state_comparison
+from tests.worker.loops.threaded_job import STEPS, Job, door, joins, strategy  # noqa: F401 - fixtures
+
+
+def rarely_compared(happened, **options):
+    """Return a job of two workers in which no step but the first is due for a periodic comparison."""
+    job = Job([], happened=happened, **options)
+    job.spec = replace(job.spec, workers=2, check_every=1000)
+    job.add("w0.1")
+    job.add("w1.1")
+    return job
+
+
+def damage(run):
+    if run._session.setting.worker == "w1.1":
+        with torch.no_grad():
+            run._session.prepared.parameters[0][0, 0] += 1
+
+
+def test_an_ordinary_step_computes_no_digest(monkeypatch):
+    steps, digests = [], state_comparison.StateComparison.digests
+
+    def noted(self, plan):
+        found = digests(self, plan)
+        steps.extend([self._state.global_step] * (found is not None))
+        return found
+
+    monkeypatch.setattr(state_comparison.StateComparison, "digests", noted)
+    rarely_compared(lambda *_: None).finish()
+    assert steps == [0, 0]
+
+
+def test_the_members_compare_their_states_when_one_serves_a_joiner(door):  # noqa: F811
+    follows = joins("w2.1", reluctant=True)
+
+    def happened(job, where, run):
+        if (where, run.step) == ("outer", 1):
+            damage(run)
+        if run.step <= 4:
+            follows(job, where, run)
+
+    with pytest.raises(StatesDiffer, match=r"w0\.1 and w1\.1 differ in 0\.weight"):
+        rarely_compared(happened, door=door).finish()
+
+
+def test_the_members_compare_their_states_after_a_worker_has_joined():
+    def happened(job, where, run):
+        if (where, run.step) == ("outer", 1):
+            damage(run)
+        if (where, run.step) == ("outer", 3):
+            job.add_and_wait("w2.1", late=True)
+
+    with pytest.raises(StatesDiffer, match=r"and w1\.1 differ in 0\.weight"):
+        rarely_compared(happened).finish()
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_final_checkpoint_of_differing_states_is_in_doubt(tmp_path, is_damaged):
+    def happened(job, where, run):
+        if (where, run.step) == ("outer", STEPS - 1) and is_damaged:
+            damage(run)
+
+    rarely_compared(happened, checkpoint=str(tmp_path), checkpoint_every_steps=1000).finish()
+    store = LocalStore(tmp_path / "test")
+    (final,) = manifests.found(store)
+    assert manifests.in_doubt(store) == ({final} if is_damaged else set())
+    assert (runs.read(store).next is None) == is_damaged
