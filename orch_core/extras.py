@@ -28,6 +28,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("checkpoint", "gs"): "checkpoint-obstore",
     ("checkpoint", "az"): "checkpoint-obstore",
     ("loader", "streams"): "streams",
+    ("guard", "default"): "guard",
     ("telemetry", "otlp"): "otlp",
     ("dashboard", "panel"): "dashboard",
     ("launch", "k8s"): "kubernetes",

@@ -30,6 +30,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cluster_state import View
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.exporter import Dashboard, Exporter, ProcessResource
+from orch_core.contracts.guard import Guard
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue
@@ -75,6 +76,21 @@ def orch_make_sync(options: Mapping[str, OptionValue]) -> GradientSync[Any] | No
 
     Returns:
         The strategy. None is an error.
+    """
+
+
+@hookspec(firstresult=True)
+def orch_make_guard(options: Mapping[str, OptionValue]) -> Guard | None:
+    """Create the guard that judges each training step (group ``orch.guard``, `--guard NAME`).
+
+    Called once per worker process, before its first step. `orch run` also calls it to check the options, and discards
+    the result.
+
+    Args:
+        options: The validated and converted value of every option that ``orch_add_options`` declares.
+
+    Returns:
+        The guard. None is an error.
     """
 
 
@@ -252,7 +268,7 @@ def orch_make_workers(host: Any) -> object | None:
 
 @hookspec(firstresult=True)
 def orch_add_options() -> Sequence[Option] | None:
-    """Declare the options that `--sync-opt KEY=VALUE` accepts for this sync plugin.
+    """Declare the options that `--sync-opt KEY=VALUE` or `--guard-opt KEY=VALUE` accepts for this plugin.
 
     Called when the command line is parsed, and again in each process that calls the plugin's factory hook.
 

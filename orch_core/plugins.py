@@ -26,6 +26,7 @@ from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
 from orch_core.contracts.consensus import Consensus, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, OrchError, PluginError
 from orch_core.contracts.exporter import Dashboard, Exporter, ProcessResource
+from orch_core.contracts.guard import DEFAULT_GUARD, Guard
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue, convert
@@ -47,6 +48,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "command": "orch_make_command",
     "panel": "orch_make_panel",
     "loader": "orch_make_loader",
+    "guard": "orch_make_guard",
 }
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
@@ -145,6 +147,15 @@ class Plugins:
     def count_servers(self, name: str, given: Mapping[str, str]) -> int:
         """Return the number of parameter servers that a sync strategy needs with the options `given`."""
         return int(self._call("sync", name, "orch_count_servers", options=self.convert("sync", name, given)) or 0)
+
+    def make_guard(self, name: str, given: Mapping[str, str]) -> Guard | None:
+        """Create a guard with the options `given`, or return None if `name` is empty.
+
+        The default guard may be missing, unless it has options. Raises PluginError.
+        """
+        if not name or (name == DEFAULT_GUARD and not given and not self.has("guard", name)):
+            return None
+        return cast("Guard", self._make("guard", name, options=self.convert("guard", name, given)))
 
     def make_checkpoint_store(self, url: str) -> CheckpointStore:
         return cast("CheckpointStore", self._make("checkpoint", scheme_of(url) or LOCAL, url=url))

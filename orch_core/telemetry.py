@@ -310,6 +310,9 @@ _SEVERITIES = {
     "refused": _logs.SeverityNumber.WARN,
     "restart": _logs.SeverityNumber.WARN,
     "stuck": _logs.SeverityNumber.WARN,
+    "spike": _logs.SeverityNumber.WARN,
+    "non-finite": _logs.SeverityNumber.WARN,
+    "skipped": _logs.SeverityNumber.WARN,
 }
 
 

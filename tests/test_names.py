@@ -1,7 +1,7 @@
 """One name chain per plugin: folder, distribution, package, entry point and flag all say the same.
 
 The store of a URL is found by its scheme. So a package of stores has an entry point for each scheme instead.
-A plugin that adds a command is named after the command alone.
+A plugin that adds a command is named after the command alone, and the default plugin of a kind after the kind.
 """
 
 import re
@@ -35,7 +35,7 @@ def test_there_are_plugins() -> None:
 def test_folder_dist_package_and_entry_point_are_one_name(folder: Path) -> None:
     kind, _, name = folder.name.partition("_")
     if not name:
-        kind, name = "command", folder.name
+        kind, name = (kind, "default") if kind in FACTORIES else ("command", folder.name)
     assert kind in FACTORIES
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     assert project["name"] == f"orch-{folder.name.replace('_', '-')}"

@@ -11,6 +11,7 @@ import pytest
 from opentelemetry.metrics import NoOpMeter
 
 from orch_core import telemetry
+from orch_core.contracts import guard
 from orch_runtime.worker import journal
 
 TREE = Path(__file__).parents[1]
@@ -127,7 +128,8 @@ def test_the_page_tells_of_every_event() -> None:
     assert len(literal) > 5
     variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}
     assert all(f'"{kind}"' in code for kind in variable)
-    assert {named(row[0])[0] for row in rows("Events")} == {f"orch.{kind}" for kind in literal | variable}
+    found = {guard.SPIKE, guard.NON_FINITE, guard.SKIPPED}
+    assert {named(row[0])[0] for row in rows("Events")} == {f"orch.{kind}" for kind in literal | variable | found}
 
 
 def test_a_span_in_a_span_is_its_child_and_events_have_names(seen: dict) -> None:

@@ -17,6 +17,7 @@ class Checkpoint:
     # values from evaluations of this state, or logged in post-backward code
     measured: Mapping[str, float] = field(default_factory=dict)
     logged: Mapping[str, float] = field(default_factory=dict)  # values logged by the passes before the checkpoint
+    reported: tuple[int, ...] = ()  # the last steps before it that the guard has reported
 
 
 def scheme_of(place: str) -> str:

@@ -184,7 +184,7 @@ class Failure:
     """An error that ends a job with exit code 1 or 2. Only a job's first failure is recorded."""
 
     worker: WorkerId
-    kind: str  # "script" | "configuration" | "strategy" | "exit" | "poison" | "drift" | "device"
+    kind: str  # "script" | "guard" | "configuration" | "strategy" | "exit" | "poison" | "drift" | "device"
     message: str  # one sentence
     traceback: str = ""
     step: GlobalStep | None = None
@@ -193,6 +193,7 @@ class Failure:
     exit_code: int = 1  # of `orch run`
     at: float = 0.0  # time.time() when it was raised
     local_rank: int | None = None  # the process that has failed, in a worker that has several
+    remedy: tuple[str, ...] = ()  # options of `orch run` with which a resumed job gets past it
 
 
 @dataclass(frozen=True, slots=True)
@@ -235,6 +236,7 @@ class Finished:
     stopped: bool = False  # by run.stop(), a `break` or `orch stop`, before the last step
     cursor: Cursor | None = None  # the data position of the step that would come next
     cuts: Reshardings = ()  # each shard count that was used, with its first step
+    skipped_steps: str = ""  # in the format of --skip-steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +267,8 @@ class Event:
     took_s: float | None = None  # the duration of whatever this event ends, such as a partition
     stacks: str = ""  # thread stacks of a stuck worker; the cluster state keeps only the newest event's
     ends: tuple[str, ...] = ()  # `Partition.ends`, for events about a network partition
+    shard: Shard | None = None  # this and `samples`: what the guard holds responsible
+    samples: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -402,6 +406,7 @@ class ClusterState:
     past_views: tuple[PastView, ...] = ()  # the views before `views`, oldest first
     recutting: Recutting | None = None  # None without `--recut-after`
     rollbacks: tuple[Rollback, ...] = ()  # the newest ones, oldest first
+    findings_from: int = 0  # the guard's findings about earlier steps have become events
 
     @property
     def is_large(self) -> bool:

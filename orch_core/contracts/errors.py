@@ -11,6 +11,7 @@
     ├── Unreachable             no coordinator, leader or store is available: retry later
     ├── LeadershipLost          stop leading; another replica may write the cluster state now
     ├── ViewBroken              leave the view and wait for the next one; never reaches a script
+    ├── BadStep                 the guard stops the job; exit 1
     └── StrategyError           a sync strategy violates its contract; exit 1
 """
 
@@ -56,6 +57,24 @@ class LeadershipLost(OrchError):
 
 class ViewBroken(OrchError):
     """An internal signal that the current view's communication group is closed. It never reaches a script."""
+
+
+class BadStep(OrchError):
+    """The error with which the guard ends a job, because of a step or of weights that are not finite.
+
+    `shard` and `samples` are those at fault, if known. `remedy` has options of `orch run` that get past the step.
+    """
+
+    def __init__(
+        self,
+        message: str,
+        step: int,
+        shard: int | None = None,
+        samples: tuple[int, ...] = (),
+        remedy: tuple[str, ...] = (),
+    ) -> None:
+        super().__init__(message)
+        self.step, self.shard, self.samples, self.remedy = step, shard, samples, remedy
 
 
 class StrategyError(OrchError):

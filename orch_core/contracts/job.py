@@ -130,6 +130,9 @@ class JobSpec:
     procs_per_worker: int = 1  # the processes between which PyTorch shards one worker's copy of the model
     recut_after_s: float | None = None  # use fewer shards once workers have been missing this long; None: never
     code: CodeVersion | None = None  # None: workers read the files on the disk
+    guard: str = ""  # the plugin that judges each step; "": none
+    guard_options: Mapping[str, str] = field(default_factory=dict)
+    skip_steps: str = ""  # steps that change nothing, such as "7,248-300"
 
     @property
     def coordinators_move(self) -> bool:

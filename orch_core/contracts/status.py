@@ -14,6 +14,7 @@ from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Train
 from orch_core.contracts.cursor import Cursor, Fallback
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.device_messages import OutOfService
+from orch_core.contracts.guard import Finding
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.rollback import Comparisons
 
@@ -93,6 +94,7 @@ class WorkerStatus:
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
     generation: int = 0  # in which its agent has started it: see `ClusterState.generation`
     comparisons: Comparisons = field(default_factory=Comparisons)
+    findings: tuple[Finding, ...] = ()  # of its guard, until the cluster state has them
 
     @property
     def global_step(self) -> GlobalStep:

@@ -53,3 +53,4 @@ class Summary:
     procs_per_worker: int = 1
     code: str = ""  # the digest of the Python files with which the job has ended; "" under plain Python
     commit: str = ""  # see `CodeVersion.commit`
+    skipped_steps: str | None = None  # in the format of --skip-steps; None unless training has ended

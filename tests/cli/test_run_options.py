@@ -28,6 +28,7 @@ class FakePlugins(Plugins):
         installed = {
             "consensus": ["raft"],
             "sync": ["allreduce", "topk"],
+            "guard": [],
             "dashboard": ["panel"],
             "telemetry": ["otlp"],
         }
@@ -96,6 +97,7 @@ def test_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
         shards=4,
         fixed_shards=False,
         checkpoint=said.asked.checkpoint,
+        guard="default",
     )
 
 
@@ -160,6 +162,7 @@ def test_everything_given(tmp_path: Path) -> None:
         step_timeout_s=2.5,
         sync="topk",
         sync_options={"ratio": "0.5"},
+        guard="default",
         script="train.py",
         args=("x",),
     )
@@ -293,6 +296,9 @@ def test_a_wrong_variable_is_named(monkeypatch: pytest.MonkeyPatch, name: str, v
         (["--job", "x y", "train.py"], ["--job", "'x y'"]),
         (["--job", "../up", "train.py"], ["--job", "'../up'"]),
         (["--job", "", "train.py"], ["--job", "''"]),
+        (["--skip-steps", "9-3", "train.py"], ["'9-3'", "7,248-300"]),
+        (["--guard", "off", "--guard-opt", "spikes=skip", "train.py"], ["no effect with --guard off"]),
+        (["--guard-opt", "spikes=skip", "train.py"], ["pip install"]),
         (["--sync-opt", "ratio", "train.py"], ["'ratio'", "NAME=VALUE"]),
         (["--sync-opt", "=3", "train.py"], ["'=3'", "NAME=VALUE"]),
         (["--sync-opt", "k=3", "train.py"], ["'allreduce' has no options", "'k'"]),

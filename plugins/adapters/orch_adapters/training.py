@@ -432,6 +432,9 @@ class Training:
 
     def run_trial(self, samples: Sequence[Sequence[Any]], run_pieces: RunPieces) -> None:
         """Test with `samples` whether batches may be divided. All workers must call this, and all get the result."""
+        if self.run.step_is_skipped:  # its samples would prove nothing
+            self._step_passes = {}
+            return
         loader, before, began = self._loader, self.evidence, time.monotonic()
         assert loader is not None
         trial = Trial(

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 RUNNING, DETACHED, UNREADABLE = "running", "detached", "unreadable"
 LOWER_IS_BETTER: Final = frozenset({"loss", "error", "err", "perplexity", "ppl", "mse", "rmse", "mae", "nll", "wer"})
 HIGHER_IS_BETTER: Final = frozenset({"accuracy", "acc", "f1", "auc", "auroc", "bleu", "iou", "reward", "psnr"})
+BAD_STEPS_MARKED = 200  # of each kind, in one run
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,9 +40,9 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A failure or a resume in the course of a job."""
+    """A failure, a resume, or a step that the guard has reported in the course of a job."""
 
-    kind: Literal["failure", "resume"]
+    kind: Literal["failure", "resume", "spike", "non-finite", "skipped"]
     step: int
     time: float  # Unix time, seconds
     text: str
@@ -103,6 +104,7 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
     if summary is None:
         steps = max([steps, *(int(curve.step[-1]) + 1 for curve in recorded.steps.values())])
     marks = [mark for run in runs for mark in run.failures(longest)]
+    marks += [mark for run in runs for mark in run.bad_steps()]
     marks += [Mark("resume", one.step, one.time, f"resumed from step {one.step}") for one in recorded.resumes]
     metrics = {name: _metric(name, curve, described.spec.keep_best) for name, curve in columns(recorded).items()}
     return Job(
@@ -149,6 +151,12 @@ class _Run:
         summary = job_outcome.read_summary(path)
         end = job_outcome.outcome(path, summary)
         return cls(path, started_at, float((summary or {}).get("wall_s", max(0.0, end.at - started_at))), end)
+
+    def bad_steps(self) -> Iterator[Mark]:
+        """Yield the run's spikes, non-finite steps and skipped steps."""
+        for kind in ("spike", "non-finite", "skipped"):
+            for event in job_outcome.last_events(self.path, BAD_STEPS_MARKED, kind):
+                yield Mark(kind, int(event["step"]), float(event["at"]), str(event["text"]))
 
     def failures(self, curve: Curve | None) -> Iterator[Mark]:
         """Yield the run's failures. The step of a worker's death is looked up by its time in `curve`."""

@@ -300,6 +300,16 @@ class StreamLoader(Loader):
         samples = range(start + cuts[shard], start + cuts[shard + 1])
         return ShardSamples(self._stream.epoch, self.order.number(start), shard, samples, start, slice=self.slice)
 
+    def describe(self, task: ShardSamples) -> str:
+        """Name the samples by their positions in the loop's reading order, and in their lanes if there are several."""
+        batch, first, last = self.order.draw(task.start), task.samples[0], task.samples[-1]
+        positions = f"positions {first}-{last} of the stream in epoch {task.epoch}"
+        if (lanes := len(batch.before.lanes)) == 1:
+            return positions
+        takes = batch.within(first - task.start, last + 1 - task.start)
+        in_lanes = ", ".join(f"{take.start}-{take.stop - 1} of lane {take.lane}" for take in takes)
+        return f"{positions} (of its {lanes} lanes, samples {in_lanes})"
+
     def load(self, task: ShardSamples) -> Any:
         batch = self.order.draw(task.start)
         takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)

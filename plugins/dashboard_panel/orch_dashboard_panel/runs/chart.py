@@ -1,4 +1,4 @@
-"""The chart of one metric, with a line for each selected job and marks for failures and resumes."""
+"""The chart of one metric, with a line for each selected job and marks for failures, resumes and bad steps."""
 
 import html
 from collections.abc import Sequence
@@ -17,7 +17,7 @@ from orch_jobs.curve_table import EVALUATED
 POINTS_PER_LINE, POINTS_PER_CHART = 4000, 100_000  # zooming in fetches more
 FEW_POINTS = 60  # a line with no more than these also gets dots
 HEIGHT = 270
-MARKERS: Final = {"failure": "x", "resume": "triangle"}
+MARKERS: Final = {"failure": "x", "resume": "triangle", "spike": "diamond", "non-finite": "square", "skipped": "circle"}
 X_TOOLTIPS: Final = {STEP: "$snap_x{0,0}", ELAPSED: "$snap_x{0,0.0} s", CLOCK: "$snap_x{%F %T}"}
 DURATION: Final = """const span = Math.max(...ticks.map(Math.abs))
 const [size, unit] = span > 10800 ? [3600, "h"] : span > 300 ? [60, "min"] : [1, "s"]

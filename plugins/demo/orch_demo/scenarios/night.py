@@ -72,9 +72,17 @@ class Night:
         saved_s, timeout_s = (HURRY_S, HURRY_S) if stage.short else (SAVED_S, TIMEOUT_S)
         place = ["--checkpoint", "disk"] if small else []
         self.has_page = any(found.kind == "dashboard" for found in plugins.installed().available())
+        only_warn = ["--guard-opt", "non-finite=warn"] if plugins.installed().has("guard", "default") else []
         self.words = [
             *("run", "--auto-resume", "--job", NAME, "--workers", str(WORKERS), "--step-timeout", str(timeout_s)),
-            *("--checkpoint-every", f"{saved_s}s", *place, *(["--dashboard"] if self.has_page else []), "night.py"),
+            *(
+                "--checkpoint-every",
+                f"{saved_s}s",
+                *place,
+                *only_warn,
+                *(["--dashboard"] if self.has_page else []),
+                "night.py",
+            ),
         ]
         self.curve: list[tuple[float, float]] = []  # when the job was at which step
         self.told = Counter[str]()  # phrases that `orch status` should print for the failures

@@ -13,6 +13,7 @@ from orch_core.contracts.checkpoint import Checkpoint, CheckpointStore
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.guard import format_steps
 from orch_core.contracts.ids import GlobalStep, Step
 from orch_runtime.checkpoints import doubts
 from orch_runtime.checkpoints.concurrent_requests import for_each
@@ -193,7 +194,13 @@ def known(name: str, manifest: Mapping[str, Any]) -> Checkpoint:
         is_beginning(manifest),
         manifest.get("measured", {}),
         manifest.get("logged", {}),
+        reported=tuple(manifest["header"].get("guard", {}).get("reported", ())),
     )
+
+
+def skipped_steps(manifest: Mapping[str, Any]) -> str:
+    """Return the steps before the checkpoint that were skipped, in the format of ``--skip-steps``."""
+    return format_steps(manifest["header"].get("guard", {}).get("skipped", ()))
 
 
 def metric(manifest: Mapping[str, Any]) -> Metric | None:

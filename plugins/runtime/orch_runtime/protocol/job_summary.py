@@ -65,6 +65,7 @@ def summarize(
         failure=failure,
         left=left,
         mode=spec.mode,
+        skipped_steps=finished.skipped_steps if finished else None,
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,
     )

@@ -123,6 +123,16 @@ class Run:
         return self._session.step
 
     @property
+    def step_is_skipped(self) -> bool:
+        """Whether the current step is skipped, by the guard or by ``--skip-steps``. Read it in post-backward code.
+
+        Prepared optimizers then change nothing by themselves. Use this to leave out other updates, such as that of a
+        moving average of the weights. See docs/reference/guard.md.
+        """
+        steps = self._session.steps
+        return steps.started and steps.guard.is_skipped
+
+    @property
     def epoch(self) -> int:
         """The number of the current epoch, counted from 0."""
         return self._session.loops.position.epoch

@@ -3,6 +3,7 @@
 import logging
 import os
 import re
+import shlex
 import traceback
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import NamedTuple
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
-from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun, StrategyError
+from orch_core.contracts.errors import BadStep, ConfigurationError, NeedsTorchrun, StrategyError
 from orch_core.contracts.ids import GlobalStep, Shard, process_name
 from orch_core.filesystem import write_atomically
 from orch_runtime import torchrun_hint
@@ -94,6 +95,9 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
 def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings, at: float) -> Failure:
     """Build the failure report for an exception, to be sent to the leader and written to a file."""
     message = _sentence(error)
+    if isinstance(error, BadStep):  # no line of the script is to blame
+        step, shard = GlobalStep(error.step), None if error.shard is None else Shard(error.shard)
+        return Failure(setting.worker, "guard", message, "", step, shard, error.samples, at=at, remedy=error.remedy)
     if _is_for_torchrun(error):
         command = torchrun_hint.for_job(setting.spec, error.processes if isinstance(error, NeedsTorchrun) else 0)
         message = f"{message.removesuffix('.')}. To run the script unchanged: {command}"
@@ -109,6 +113,13 @@ def report(error: BaseException, where: ScriptPosition, setting: WorkerSettings,
         at=at,
         local_rank=ranks.rank if (ranks := local_ranks.current()).size > 1 else None,
     )
+
+
+def for_plain_python(error: BadStep) -> str:
+    """Return the text with which the guard ends a script that runs without `orch run`."""
+    options = zip(error.remedy[::2], error.remedy[1::2], strict=False)
+    variables = " ".join(f"ORCH_{flag[2:].replace('-', '_').upper()}={shlex.quote(value)}" for flag, value in options)
+    return f"orch: {error}" + (f"\norch: to get past it, run the script with {variables}" if variables else "")
 
 
 def write_failure(folder: Path, failure: Failure) -> None:
@@ -134,7 +145,7 @@ def user_traceback(error: BaseException) -> str:
 
 def shown(failure: Failure) -> str:
     """Return the text that a worker prints for a failure."""
-    if failure.kind == "configuration":
+    if failure.kind in ("configuration", "guard"):
         return f"orch: {failure.message}" + (f"\n{failure.traceback}" if failure.traceback else "")
     return failure.traceback or failure.message
 

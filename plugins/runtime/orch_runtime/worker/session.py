@@ -11,7 +11,7 @@ import torch
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import OrchError, PluginError
+from orch_core.contracts.errors import BadStep, OrchError, PluginError
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import JobStatus
 from orch_runtime.checkpoints import manifests
@@ -64,6 +64,9 @@ class Session:
             "torch": torch.__version__,
             "keep_best": spec.keep_best,
             "per_worker_batches": spec.per_worker_batches,
+            "guard": spec.guard,
+            "guard_options": dict(spec.guard_options),
+            "skip_steps": spec.skip_steps,
         }
         curves = CurveRecorder(setting, bridge)
         self._checkpoints = CheckpointWriter(
@@ -106,8 +109,11 @@ class Session:
             if isinstance(error, PluginError):  # no line of the script is to blame
                 print(f"orch: {error}", file=sys.stderr)
                 return
-            script_errors.add_hints(error, session.loops.where)
-            previous(kind, error, trace)
+            if isinstance(error, BadStep):
+                print(script_errors.for_plain_python(error), file=sys.stderr)
+            else:
+                script_errors.add_hints(error, session.loops.where)
+                previous(kind, error, trace)
             session.save_before_failing(error)
 
         sys.excepthook = explain

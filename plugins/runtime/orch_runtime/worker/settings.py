@@ -4,13 +4,14 @@ import os
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from orch_core.contracts import codec, device_messages, rollback
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.device_messages import DeviceBrief
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.guard import DEFAULT_GUARD, parse_steps
 from orch_core.contracts.ids import JobName, SlotId, WorkerId, is_server, process_name, slot_and_incarnation, worker_id
 from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
 from orch_core.plugins import checkpoint_location
@@ -133,7 +134,24 @@ def _alone(environment: Mapping[str, str]) -> WorkerSettings:
         script=sys.argv[0],
         args=tuple(sys.argv[1:]),
     )
+    spec = _with_guard(spec, environment)
     return WorkerSettings(spec=spec, summary=Path(summary) if summary else None)
+
+
+def _with_guard(spec: JobSpec, environment: Mapping[str, str]) -> JobSpec:
+    """Return `spec` with the settings of ORCH_GUARD, ORCH_GUARD_OPT and ORCH_SKIP_STEPS."""
+    guard, steps = environment.get("ORCH_GUARD") or DEFAULT_GUARD, environment.get("ORCH_SKIP_STEPS", "")
+    pairs = [word.partition("=") for word in environment.get("ORCH_GUARD_OPT", "").split()]
+    if not all(name and equals for name, equals, _ in pairs):
+        raise ConfigurationError(f"ORCH_GUARD_OPT is {environment['ORCH_GUARD_OPT']!r}: give NAME=VALUE NAME=VALUE ...")
+    if guard == "off" and pairs:
+        raise ConfigurationError("ORCH_GUARD_OPT has no effect with ORCH_GUARD=off: unset one of them")
+    try:
+        parse_steps(steps)
+    except ValueError as error:
+        raise ConfigurationError(f"ORCH_SKIP_STEPS is {steps!r}: {error}") from error
+    options = {name: value for name, _, value in pairs}
+    return replace(spec, guard="" if guard == "off" else guard, guard_options=options, skip_steps=steps)
 
 
 def _interval(text: str) -> tuple[int, float]:

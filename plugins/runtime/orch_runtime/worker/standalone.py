@@ -38,10 +38,11 @@ def standalone_bridge(setting: WorkerSettings) -> ControlBridge:
     def decide() -> None:
         nonlocal resuming, printed
         reading = bridge.read()
-        for warning in reading.told.warnings:
+        warnings = (*reading.told.warnings, *(finding.text for finding in reading.told.findings))
+        for warning in warnings:
             if warning not in printed:
                 print(f"orch: {warning}", file=sys.stderr, flush=True)
-        printed = reading.told.warnings
+        printed = warnings
         if reading.told.done is not None:
             bridge.end()
         elif reading.told.stops is not None:

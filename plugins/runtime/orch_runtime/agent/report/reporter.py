@@ -202,6 +202,7 @@ def _export(event: Event, number: int | None) -> None:
         "worker": event.worker,
         "view": event.view,
         "step": event.step,
+        "shard": event.shard,
         "took_s": event.took_s,
         "stacks": event.stacks or None,
         "ends": ",".join(event.ends) or None,

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from orch_core.contracts.guard import DEFAULT_GUARD, parse_steps
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_runtime.cli.options import run_checks as checks
@@ -74,6 +75,31 @@ def declared() -> list[click.Parameter]:
             help="An option of that plugin. Can be given several times.",
             multiple=True,
             callback=_checked_by(checks.sync_options),
+        ),
+        _option(
+            "--guard",
+            "NAME|off",
+            "Plugin that judges each step. The default one stops the job once its weights are not finite, and reports "
+            "spikes.",
+            default=DEFAULT_GUARD,
+            envvar="ORCH_GUARD",
+            callback=lambda ctx, param, name: "" if name == "off" else name,
+        ),
+        click.Option(
+            ["--guard-opt", "guard_options"],
+            metavar="K=V",
+            help="An option of that plugin, such as non-finite=skip. Can be given several times.",
+            multiple=True,
+            envvar="ORCH_GUARD_OPT",
+            callback=_checked_by(checks.sync_options),
+        ),
+        _option(
+            "--skip-steps",
+            "STEPS",
+            "Let these steps change nothing, such as 7,248-300. Can be given several times.",
+            multiple=True,
+            envvar="ORCH_SKIP_STEPS",
+            callback=_checked_by(_skip_steps),
         ),
         _option(
             "--coordinators",
@@ -255,6 +281,16 @@ def _step_timeout(option: str, value: str) -> float:
         return checks.seconds(option, float(value))
     except ValueError:
         checks.refuse(f"{option} must be a number of seconds or off, not {value!r}")
+
+
+def _skip_steps(option: str, values: tuple[str, ...]) -> str:
+    """Return the values of ``--skip-steps`` as one."""
+    text = ",".join(values)
+    try:
+        parse_steps(text)
+    except ValueError as error:
+        checks.refuse(f"{option} is {text!r}: {error}")
+    return text
 
 
 def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:

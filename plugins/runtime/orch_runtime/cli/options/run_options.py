@@ -14,6 +14,7 @@ import click
 
 from orch_core import plugins
 from orch_core.contracts.errors import PluginError
+from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.extras import install_command
@@ -151,14 +152,15 @@ class RunCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
-        name = _value_of("--sync", ctx.meta["split"].own) or DEFAULTS.sync
-        try:
-            declared = plugins.installed().options("sync", name)
-        except PluginError:
-            return  # --help must work even if the plugin cannot be loaded
-        if declared:
-            with formatter.section(f"Options of --sync {name}, as --sync-opt NAME=VALUE"):
-                formatter.write_dl([(option.name, f"{option.help}  [{option.default}]") for option in declared])
+        for kind, default in (("sync", DEFAULTS.sync), ("guard", DEFAULT_GUARD)):
+            name = _value_of(f"--{kind}", ctx.meta["split"].own) or default
+            try:
+                declared = plugins.installed().options(kind, name)
+            except PluginError:
+                continue  # --help must work even if the plugin cannot be loaded
+            if declared:
+                with formatter.section(f"Options of --{kind} {name}, as --{kind}-opt NAME=VALUE"):
+                    formatter.write_dl([(option.name, f"{option.help}  [{option.default}]") for option in declared])
 
 
 def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
@@ -179,6 +181,11 @@ def split_run(argv: Sequence[str], takes_value: frozenset[str]) -> Split:
             return Split(tuple(argv[:at]), word, False, tuple(argv[at + 1 :]))
         at += 2 if _with_dashes(word) in takes_value else 1
     return Split(tuple(argv), None, False, ())
+
+
+def split_own(argv: Sequence[str]) -> tuple[str, ...]:
+    """Return orch's own options, with which the arguments of `orch run` begin."""
+    return split_run(argv, _takes_value(declared())).own
 
 
 def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
@@ -235,6 +242,10 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     if on is not None:
         installed.load("launch", on.backend)
     servers = installed.count_servers(asked.sync, asked.sync_options)
+    if asked.guard_options and not asked.guard:
+        checks.refuse("--guard-opt has no effect with --guard off: leave one of them out")
+    if asked.guard_options or asked.guard != DEFAULT_GUARD:
+        installed.make_guard(asked.guard, asked.guard_options)
     if options.dashboard_port is not None:
         installed.load("dashboard", DASHBOARD_PLUGIN)
     if asked.telemetry:

@@ -419,7 +419,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         exact = "" if summary.bit_exact else f" (not bit-exact: {summary.inexact})"
         rows.append(("weights", f"sha256 {summary.weights_sha256}{exact}"))
         processes = f" --procs-per-worker {summary.procs_per_worker}" if summary.procs_per_worker > 1 else ""
-        rows.append(("repeat with", f"--seed {summary.seed} --shards {summary.cuts}{processes}"))
+        skipped = f" --skip-steps {summary.skipped_steps}" if summary.skipped_steps else ""
+        rows.append(("repeat with", f"--seed {summary.seed} --shards {summary.cuts}{processes}{skipped}"))
     rows.append(("folder", str(folder)))
     return render(rows, width)
 
@@ -446,6 +447,8 @@ def failure_text(failure: Failure, log: Path) -> str:
 
     The text is printed last, because the earlier output mostly shows consequences of this failure.
     """
+    if failure.kind == "guard":  # all workers have found it, and the message names the step and the samples
+        return f"orch: {_one_line(failure.message)}\n"
     lines = []
     traceback = _clean_lines(failure.traceback).strip("\n")
     if traceback and failure.kind != "configuration":

@@ -25,7 +25,7 @@ SHOWN_KINDS: Final = frozenset(
     {
         "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
         "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected", "recut",
-        "difference", "rollback",
+        "difference", "rollback", "spike", "non-finite", "skipped",
     }
 )  # fmt: skip
 LIMIT = 50  # maximum number of entries; the oldest are dropped

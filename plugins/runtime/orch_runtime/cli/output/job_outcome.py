@@ -54,6 +54,7 @@ class End:
     command: str  # the command that resumes the job, or "" if it finished
     part: str = ""  # in a multi-host job, the folder's owner: "agent", "coordinator" or "launcher"
     mode: str = ""  # see `JobSpec.mode`
+    by_guard: bool = False  # the guard has stopped the job, and `command` has any options that get past that
 
     def json(self) -> dict[str, Any]:
         return asdict(self)
@@ -72,6 +73,8 @@ class End:
         if self.checkpoint is not None:
             whose = ", by an earlier run of this job" if self.checkpoint.earlier else ""
             saved, way = f"saved: step {self.checkpoint.step}{whose}", "to continue"
+            if self.by_guard:
+                saved += f", in the last good checkpoint {self.checkpoint.name}"
         if self.part:  # another host may have newer checkpoints
             way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
         return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
@@ -83,14 +86,16 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     `summary` is read from the folder if it is not given. Raises ConfigurationError.
     """
     described = folder.read_description(path)
-    ended = outcome(path, summary)
+    summary = read_summary(path) if summary is None else summary
+    ended, failure = outcome(path, summary), (summary or {}).get("failure") or {}
+    by_guard, remedy = failure.get("kind") == "guard", failure.get("remedy", ())
     has_failed = ended.how == JobStatus.FAILED
-    saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed)
+    saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed, good=by_guard)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
-    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes)
+    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes, more=remedy)
     if ended.how == KILLED and described.on:
         command = resume_command.attaching(described)
-    return replace(ended, checkpoint=saved, command=command)
+    return replace(ended, checkpoint=saved, command=command, by_guard=by_guard)
 
 
 def outcome(path: Path, summary: Mapping[str, Any] | None = None) -> End:
@@ -193,8 +198,8 @@ def _reported_checkpoints(path: Path) -> list[str]:
     ]
 
 
-def _saved(path: Path, described: JobFile, *, has_failed: bool) -> Saved | None:
-    """Return the checkpoint that `--resume` would use, or None.
+def _saved(path: Path, described: JobFile, *, has_failed: bool, good: bool = False) -> Saved | None:
+    """Return the checkpoint that `--resume` would use, or None. With `good`, only one with finite weights counts.
 
     A checkpoint in a remote store is identified from the event log, to avoid waiting for the network.
     """
@@ -208,6 +213,8 @@ def _saved(path: Path, described: JobFile, *, has_failed: bool) -> Saved | None:
     if stored is None or (found := stored.resumed()) is None:
         return None
     name = found.names[-1]
+    if good and stored.runs.next is not None and name in stored.runs.next.newer:
+        return None
     run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
     is_ours = manifests.run_of(name) == run or name in described.spec.resume
     if found.has_finished and not (is_ours and has_failed):

@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.job import JobFile
-from orch_runtime.cli.options.run_options import RunOptions, script_words
+from orch_runtime.cli.options.run_options import RunOptions, script_words, split_own
 
 RESUME = "--resume"
 REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
@@ -32,10 +32,16 @@ def as_typed() -> tuple[str, ...]:
     return tuple(click.get_current_context().find_root().obj or ())
 
 
-def typed(job: JobFile, *, resumes: bool = True) -> str:
-    """Return a shell command that resumes a job, for the user to copy. If `resumes` is false, omit `--resume`."""
+def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> str:
+    """Return a shell command that resumes a job, for the user to copy. If `resumes` is false, omit `--resume`.
+
+    `more` has further options of `orch run`. They come last, so that they override the job's own.
+    """
     spec = job.spec
     words = job.again or ("run", RESUME, "--job", spec.name, *script_words(spec.script, spec.args, module=spec.module))
+    if more and words[0] == "run":
+        own = split_own(words[1:])
+        words = (words[0], *own, *more, *words[1 + len(own) :])
     if not resumes:
         words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
     program = _program()

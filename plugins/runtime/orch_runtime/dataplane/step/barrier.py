@@ -51,6 +51,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     misled: bool = False  # it has once sent a gradient too early: see `overlap.py`
     frozen: str = ""  # a hexadecimal mask of parameters that may leave the buckets: see `trained_parameters.py`
     leftovers: str = ""  # what its script has done with the previous step's gradients: see `leftover_gradients.py`
+    measured: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # for the guard
 
 
 EMPTY_PART = BarrierPart()
@@ -109,6 +110,7 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         "inexact": part.inexact,
         "cursor": None if part.cursor is None else part.cursor.row,
         **({"said": part.payload} if part.payload else {}),
+        **({"measured": [[shard, dict(values)] for shard, values in part.measured.items()]} if part.measured else {}),
         **({"forms": part.forms} if part.forms else {}),
         **({"compares": True} if part.compares else {}),
         **({"misled": True} if part.misled else {}),
@@ -143,6 +145,7 @@ def decode(raw: Any) -> BarrierPart:
             misled=bool(raw.get("misled")),
             frozen=str(raw.get("frozen", "")),
             leftovers=str(raw.get("leftovers", "")),
+            measured={Shard(int(shard)): _floats(values) for shard, values in raw.get("measured", ())},
             forms=str(raw.get("forms", "")),
             payload=str(raw.get("said", "")),
             cursor=None if raw["cursor"] is None else Cursor.of(raw["cursor"]),

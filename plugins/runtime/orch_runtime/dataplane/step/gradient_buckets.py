@@ -89,13 +89,13 @@ class GradientBuckets:
                 flat.mul_(weight.factor)
             yield partial(self.strategy.reduce, step.layout.bucket(bucket, flat))
 
-    def apply(self, steps: Sequence[OpenStep], decision: Decision) -> list[str]:
+    def apply(self, steps: Sequence[OpenStep], decision: Decision, *, drops_staged: bool = False) -> list[str]:
         """Commit the state that the rounds of `steps` have staged, and follow the parameters that the script trains.
 
         Return the names of the state that restarts because of that.
         """
         staged: dict[StateKey, Tensor] = {}
-        for step in steps:
+        for step in () if drops_staged else steps:
             for rounds in step.buckets:
                 for key, value in rounds.staged():
                     staged.setdefault(key, value)

@@ -233,6 +233,7 @@ class GradientReducer:
         weight: float | None = None,
         carried: Callable[[], Tensor] | None = None,
         release: Release = lambda positions: None,
+        measured: Callable[[], Mapping[str, float]] | None = None,
     ) -> None:
         """Take the results of a pass, and run the strategy's coroutines for its shard up to their first rounds.
 
@@ -246,6 +247,7 @@ class GradientReducer:
             weight: Replaces `share` for gradients and logged values; :meth:`write` divides by the sum of all weights.
             carried: Returns the bytes for the shard's next pass. It is called only if they have to be sent.
             release: Called with the positions of gradients that have been taken, so that their memory can be freed.
+            measured: Returns the guard's measurements of the pass. It is called after the rounds.
 
         Raises:
             ConfigurationError: If a gradient is sparse.
@@ -255,7 +257,7 @@ class GradientReducer:
         if not counts.factor:
             release(range(len(grads)))
             grads = [None] * len(grads)  # a weight of zero discards any gradient, even NaN
-        contribution = Contribution(dict(logged or {}), self.layout.presence(grads), weight=counts)
+        contribution = Contribution(dict(logged or {}), self.layout.presence(grads), weight=counts, measured=measured)
 
         def bring_in() -> None:
             step = self._open
@@ -496,6 +498,17 @@ class GradientReducer:
         for step in self._all_rounds:
             step.write(gradients, results, parameters, keep=keep)
 
+    def write_zeros(
+        self, results: Decision, parameters: Sequence[Tensor], left: Sequence[Tensor | None], *, keep: bool = False
+    ) -> None:
+        """Do what :meth:`write` would if the mean gradient were zero. The zeros take the memory of the mean."""
+        self.write(results, parameters, [None] * len(left), keep=keep)
+        for parameter, before in zip(parameters, left, strict=True):
+            if before is not None:
+                parameter.grad = before
+            elif parameter.grad is not None:
+                parameter.grad = parameter.grad.detach().zero_()
+
     def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor]) -> tuple[str, ...]:
         """Set the buffers to the step's results, and return the names of those that took only shard 0's value."""
         if not isinstance(results, Results) or not present_buffers:
@@ -512,12 +525,14 @@ class GradientReducer:
         assert isinstance(sent, tuple)
         return sent
 
-    def apply(self, results: Decision, *, keep: bool = False) -> list[str]:
+    def apply(self, results: Decision, *, keep: bool = False, drops_staged: bool = False) -> list[str]:
         """Close the step: commit the strategy's staged state, and drop the contributions. `keep` retains the sums.
 
+        With `drops_staged` the strategy's state stays as it was before the step.
         Return the names of the strategy's state that restarts, because the set of trained parameters has changed.
         """
-        lost = [] if self._open.layout is None else self._buckets.apply(self._all_rounds, results)
+        has_sums = self._open.layout is not None
+        lost = self._buckets.apply(self._all_rounds, results, drops_staged=drops_staged) if has_sums else []
         self.decision = results
         self.results = results if keep and isinstance(results, Results) else None
         if isinstance(results, Results) and not keep:
@@ -539,7 +554,10 @@ class GradientReducer:
 
     @property
     def state_shards_when_applied(self) -> tuple[Shard, ...]:
-        """The value that :attr:`state_shards` will have if the open step is applied with its current contributions."""
+        """The value that :attr:`state_shards` will have if the open step is applied with its current contributions.
+
+        If the staged state is dropped, this holds only while :attr:`has_shard_state` is true.
+        """
         if self._open.layout is None:
             return self.state_shards
         staged = any(bucket.stages_shard_state for step in self._all_rounds for bucket in step.buckets)

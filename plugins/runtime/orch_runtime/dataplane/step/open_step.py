@@ -1,6 +1,6 @@
 """The open step on one member: its shards' contributions and the rounds of all buckets, until the step is applied."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -32,6 +32,7 @@ class Contribution:
     weight: Weight = UNWEIGHTED
     counts: Mapping[str, float] | None = None  # in an evaluation, the weight of each logged sum
     uncovered: Sequence[Tensor | None] = ()  # by parameter: the gradients that the layout has no place for, if any
+    measured: Callable[[], Mapping[str, float]] | None = None  # reads the guard's measurements, after the rounds
 
 
 class OpenStep:
@@ -145,6 +146,7 @@ class OpenStep:
             logged=logged,
             shares=shares,
             counts=counts,
+            measured={shard: read() for shard in shards if (read := self.contributions[shard].measured)},
             weighed=weighed,
             presence=bits,
             reset=reset,

@@ -6,6 +6,7 @@
   only while the free space is at least the size of the kept checkpoints.
 * The newest one on which the members have agreed is kept, because a difference between their states may yet put all
   later ones in doubt.
+* The one before each step that the guard has lately reported is kept, so that `orch replay` soon reaches that step.
 * The best one is kept, if the user has chosen a metric.
 * A checkpoint with non-finite weights never displaces another. It is kept only while it is the newest, because it
   represents the job's current state if all workers die. If no checkpoint is finite, the first two rules apply to all.
@@ -61,7 +62,8 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None, agree
     ]
     if agreed_at is not None:
         needed += islice(resume_candidates(one for one in reversed(found) if one.step <= agreed_at), 1)
-    return Kept(_unique(needed), _unique(one for one in (*non_finite, *older, *newest) if one not in needed))
+    spare = (*non_finite, *older, *_before_reported(found), *newest)
+    return Kept(_unique(needed), _unique(one for one in spare if one not in needed))
 
 
 def resume_candidates(newest_first: Iterable[Checkpoint]) -> Iterator[Checkpoint]:
@@ -88,6 +90,14 @@ def best(found: Iterable[Checkpoint], metric: Metric | None) -> Checkpoint | Non
         if known := [score for score in scores if score is not None]:
             return finite[scores.index(max(known))]
     return None
+
+
+def _before_reported(found: Sequence[Checkpoint]) -> Iterator[Checkpoint]:
+    """Yield the checkpoint from which to repeat each step that the newest one lists as reported, if there is one."""
+    for step in found[-1].reported if found else ():
+        before = next(resume_candidates(one for one in reversed(found) if one.step <= step), None)
+        if before is not None and before.is_finite:
+            yield before
 
 
 def _spread(older: Sequence[Checkpoint], newest: Sequence[Checkpoint], count: int) -> list[Checkpoint]:

@@ -47,6 +47,7 @@ from orch_runtime.protocol.leader import (
     device_faults,
     differences,
     fleet_placement,
+    guard_events,
     hang_detector,
     log_recovery,
     recutting,
@@ -173,6 +174,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
     )
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
+    new = guard_events.take_in(new, observed, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
         again = now + until - wall

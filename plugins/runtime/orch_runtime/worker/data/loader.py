@@ -19,6 +19,8 @@ from orch_runtime.worker.data.samples import ShardSamples
 from orch_runtime.worker.data.sampling import BatchOrder
 from orch_runtime.worker.sharded.slicing import UNSLICED
 
+SAMPLES_NAMED = 256  # in a message
+
 
 class Loader(ABC):
     """The source of samples for a script's loop over one data set. A shard's samples must be equal on every worker.
@@ -84,6 +86,11 @@ class Loader(ABC):
     def is_far(self) -> bool:
         """Whether seeking to the current batch would take long."""
         return False
+
+    def describe(self, task: ShardSamples) -> str:
+        """Name the samples of a shard of the open batch for a message, so that the user can find them in the data."""
+        named, more = ", ".join(map(str, task.samples[:SAMPLES_NAMED])), len(task.samples) - SAMPLES_NAMED
+        return f"sample{'s' * (len(task.samples) > 1)} {named}" + (f" and {more} more" if more > 0 else "")
 
     def batches_before(self, start: int) -> int | None:
         """Return how many batches precede the one at `start` if all epochs are like this one, or None if unknown."""

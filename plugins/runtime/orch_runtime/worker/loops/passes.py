@@ -78,8 +78,14 @@ class Passes:
 
         See :meth:`StepDriver.run_step`.
         """
+        self._steps.work.locate = self._locate
         yield from self._steps.run_step(lambda shard: not self._share(shard))
         self._loader.go_past(self._steps.work.gathered)
+
+    def _locate(self, shard: Shard) -> tuple[Sequence[Any], str]:
+        """Return the samples of any shard of this step, and their description for a message."""
+        task = self._loader.task(self.start, self._shards, shard)
+        return task.samples, self._loader.describe(task)
 
     def _share(self, shard: Shard) -> float:
         """Return the shard's weight in the mean: 1 for a shard of average size, 0 for one without samples."""

@@ -112,6 +112,10 @@ def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
         data_checksum=combined_checksum([part.data_checksum for part in parts]),
         leftovers=max(part.leftovers for part in parts),
         saves=min(part.saves for part in parts),
+        measured={
+            shard: {name: sum(part.measured[shard].get(name, 0.0) for part in parts) for name in values}
+            for shard, values in first.measured.items()
+        },
         inexact=next((part.inexact for part in parts if part.inexact), ""),
     )
 

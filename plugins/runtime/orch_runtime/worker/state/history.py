@@ -3,8 +3,11 @@
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
+import msgspec
+
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor, Reshardings
+from orch_core.contracts.guard import Finding, StepRanges
 
 PLENTY = 2**48  # samples: more than any stream has
 
@@ -51,6 +54,17 @@ class Progress:
         return sum(lane.read for lane in self.lanes)
 
 
+class GuardRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The guard's part of the training state. Every step replaces it, for which a dataclass is too slow."""
+
+    guard: str = ""  # the plugin to which `history` belongs
+    history: bytes = b""  # in MessagePack
+    skipped: StepRanges = ()
+    skipped_in_a_row: int = 0  # by the plugin
+    reported: tuple[int, ...] = ()  # the last steps that the plugin has objected to
+    suspect: Finding | None = None  # a non-finite step that may yet reach the weights
+
+
 @dataclass(slots=True)
 class History:
     """The script's position in training, its loop settings and its last logged values. Equal on all members."""
@@ -65,6 +79,7 @@ class History:
     means: dict[str, float] = field(default_factory=dict)  # logged by the previous step's passes
     outer: dict[str, float] = field(default_factory=dict)  # logged by its post-backward code
     stream: Progress | None = None  # the progress of the newest loop over a stream
+    guard: GuardRecord = field(default_factory=GuardRecord)
 
     @classmethod
     def first(cls, shards: int) -> "History":

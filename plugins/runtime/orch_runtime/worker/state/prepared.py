@@ -190,12 +190,14 @@ class Prepared:
         return any(buffer.name.endswith("running_mean") for buffer in self.buffers)
 
     @property
+    def scaler(self) -> torch.amp.GradScaler | None:
+        """The script's GradScaler, if it has one that is enabled."""
+        return next((one for one in self.others if isinstance(one, torch.amp.GradScaler) and one.is_enabled()), None)
+
+    @property
     def loss_scale(self) -> float:
         """The factor by which the script's GradScaler multiplies losses, or 1.0 without an enabled scaler."""
-        for other in self.others:
-            if isinstance(other, torch.amp.GradScaler) and other.is_enabled():
-                return other.get_scale()
-        return 1.0
+        return 1.0 if (scaler := self.scaler) is None else scaler.get_scale()
 
     def sharded_like(self, tensor: Tensor) -> str | None:
         """Return the name of a parameter that is sharded like the DTensor `tensor`, or None if there is none."""

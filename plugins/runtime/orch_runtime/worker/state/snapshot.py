@@ -18,7 +18,7 @@ from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_runtime.dataplane.step.barrier import STATE_LOST
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.wire.peer_group import Blob
-from orch_runtime.worker.state.history import History, Progress
+from orch_runtime.worker.state.history import GuardRecord, History, Progress
 from orch_runtime.worker.state.live_tensors import NONE, LiveTensors
 
 VERSION = 6
@@ -98,6 +98,8 @@ class Snapshot:
             "strategy": self.strategy.header,
             "own": len(self.state.tensors),
         }
+        if guard := msgspec.to_builtins(history.guard):
+            header["guard"] = guard
         return Blob(header, [*self.state.tensors, *self.strategy.tensors])
 
     @classmethod
@@ -122,6 +124,7 @@ class Snapshot:
                 {str(name): float(value) for name, value in raw["means"].items()},
                 {str(name): float(value) for name, value in raw["outer"].items()},
                 msgspec.convert(raw.get("stream"), Progress | None),
+                guard=msgspec.convert(raw.get("guard", {}), GuardRecord),
             )
             return cls(
                 step,

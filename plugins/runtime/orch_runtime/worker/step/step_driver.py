@@ -76,6 +76,7 @@ from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
 from orch_runtime.worker.step.step_end import StepEnd, StepWork
+from orch_runtime.worker.step.step_guard import StepGuard
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 
@@ -89,7 +90,8 @@ logger = logging.getLogger(__name__)
 class StepDriver:
     """The executor of one worker's steps, state transfers and view changes. Call it from the script's thread only."""
 
-    gradients: GradientCollection  # this and `_end` exist after start()
+    gradients: GradientCollection  # this, `guard` and `_end` exist after start()
+    guard: StepGuard
     _end: StepEnd
 
     def __init__(
@@ -205,8 +207,17 @@ class StepDriver:
                 f"script with its own gradient exchange under `orch torchrun`"
             )
         recut_checks.check_script(self._spec, self.carried, has_owners=bool(state.owners.names))
+        self.guard = StepGuard(self._spec, bridge, prepared, state, self.gradients, remember_error)
         self._end = StepEnd(
-            self._spec, bridge, self._stepper, prepared, self.gradients, state, self._links, self._checkpoints
+            self._spec,
+            bridge,
+            self._stepper,
+            prepared,
+            self.gradients,
+            state,
+            self._links,
+            self._checkpoints,
+            self.guard,
         )
         names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
         self._checkpoints.start(names, prepared, models=prepared.layout(), options=options_of(prepared))
@@ -297,6 +308,7 @@ class StepDriver:
         epoch ends with this batch. Returns the global step, or None if there are no more steps.
         """
         state, self.is_in_pass = self._state, False
+        self.guard.end_step()
         state.move_to(cursor)
         with self._bridge as stepper:
             stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip, starts_epoch=cursor.is_epoch_start)
@@ -337,6 +349,7 @@ class StepDriver:
         """
         if self.applied is None or self.applied < 0:
             return
+        self.guard.end_step()
         self.epoch.leave_batches()
         self._state.leave_batches()  # a resumed job may continue here, without another batch
         if whole and self.history.irregular:
@@ -562,7 +575,8 @@ class StepDriver:
             return
         buffers, carried = self._prepared.buffer_tensors(), partial(self.carried.sent, shard)
         release = partial(self.gradients.release, grads)
-        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release)
+        measured = self.guard.measure(grads)
+        self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release, measured)
         with self._bridge as stepper:
             stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
         failpoints.reach("contributed", self._state.reducer.step)
@@ -707,6 +721,7 @@ class StepDriver:
 
         `cursor` is where the next batch would begin.
         """
+        self.guard.end_training()
         self.history.cursor = self._final_cursor = cursor
         self.is_in_pass = False
         with self._bridge as stepper:
@@ -742,4 +757,5 @@ class StepDriver:
             stopped=self.over in ("stop", "left"),
             cursor=self.cursor,
             cuts=history.cuts,
+            skipped_steps=self.guard.skipped_steps,
         )

@@ -31,6 +31,7 @@ from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
 from orch_runtime.worker.step.state_comparison import StateComparison
+from orch_runtime.worker.step.step_guard import ORDINARY, Locate, OpenedStep, Ruling, StepGuard
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
@@ -54,6 +55,7 @@ class StepWork:
     began: float = 0.0  # when that pass began, by time.perf_counter()
     data_checksum: int = 0  # a checksum of some of what shard 0 has read, if it was read here
     rehearsed: bool = False  # shard 0 was read in a joiner's trial pass
+    locate: Locate = lambda shard: ((), "no samples")  # for the guard
     passes: int = 0
     bytes_sent: int = 0
     waits: list[tuple[int, int]] = field(default_factory=list)  # waits for members, by time.perf_counter_ns()
@@ -84,6 +86,7 @@ class StepEnd:
         state: TrainingState,
         links: MemberLinks,
         checkpoints: CheckpointWriter,
+        guard: StepGuard,
     ) -> None:
         self._spec = spec
         self._bridge, self._stepper = bridge, stepper
@@ -92,6 +95,7 @@ class StepEnd:
         self._links = links
         self._checkpoints = checkpoints
         self.comparison = StateComparison(spec, bridge, prepared, state, checkpoints)
+        self._guard = guard
         self._warned_of_buffers = False
 
     # ---------------------------------------------------------------- around the reduction
@@ -208,7 +212,10 @@ class StepEnd:
             raise StatesDiffer(describe_mismatch(results, plan.view.workers, global_step))
         if self._prepared.leftovers.has_missed:
             self._leave_if_others_have_gradients(results)
+        ruling = self._judge(results, work)
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
+        if ruling.drops_staged_state and not reducer.has_shard_state:
+            shards = reducer.state_shards
         costs, stop = results.costs, results.stop
         if beside:
             with self._bridge as stepper:
@@ -232,9 +239,10 @@ class StepEnd:
                 state.owners.take(values)
             self._end_exchange(work)
         else:
-            self._write_results(results, keep=keep)
-        state.report_restarted(reducer.apply(results, keep=keep))
-        self._checkpoints.decide(results.saves, ended_in, state.global_step, evaluated)
+            self._write_results(results, ruling, keep=keep)
+        state.report_restarted(reducer.apply(results, keep=keep, drops_staged=ruling.drops_staged_state))
+        saves = self._checkpoints.followed if self._guard.holds_checkpoints else results.saves
+        self._checkpoints.decide(saves, ended_in, state.global_step, evaluated)
         if self._stepper.shards != reducer.shards:
             state.reshard()
         with self._bridge as stepper:
@@ -245,6 +253,14 @@ class StepEnd:
         failpoints.reach("applied", step)
         if is_step:
             self.comparison.apply(results, global_step, plan)
+
+    def _judge(self, results: Decision, work: StepWork) -> Ruling:
+        """Return the guard's ruling, if the open step is a training step. Raises BadStep."""
+        if self._state.cursor.kind is not ExchangeKind.STEP:
+            return ORDINARY
+        plan = self._stepper.plan
+        workers = plan.view.workers if plan is not None and plan.view.number == results.ended_in else ()
+        return self._guard.judge(results, OpenedStep(work.locate, workers))
 
     def _leave_if_others_have_gradients(self, results: Decision) -> None:
         """End this worker, whose script has used omitted gradients, if a member has the real ones for its successor."""
@@ -258,21 +274,27 @@ class StepEnd:
         self._state.history.cursor = replace(work.before, shards=shards, evaluations=evaluations)
         self._bridge.tell(cursor=self._state.cursor)
 
-    def _write_results(self, results: Decision, *, keep: bool) -> None:
-        """Advance the cursor, and write the mean gradients, buffers and logged means for the post-backward code."""
+    def _write_results(self, results: Decision, ruling: Ruling, *, keep: bool) -> None:
+        """Advance the cursor, and write the mean gradients, buffers and logged means for the post-backward code.
+
+        A skipped step shows its own logged means, but adds nothing to those over several steps.
+        """
         state, reducer, before, totals = self._state, self._state.reducer, self._state.cursor, results.totals
         means = means_of(totals)
         state.history.cursor = before.after_iteration()
         self._bridge.applied(means, state.cursor)
         state.history.means, state.history.outer = means, {}
-        self._checkpoints.measures.step(state.global_step - 1, means)
-        state.epoch.totals.add(totals, before.size / results.shards)
+        self._checkpoints.measures.step(state.global_step - 1, {} if ruling.skips else means)
+        counted = dict.fromkeys(totals, (0.0, 0.0)) if ruling.skips else totals
+        state.epoch.totals.add(counted, before.size / results.shards)
         self._gradients.leave_pass()
         self._prepared.leftovers.apply(part.leftovers for part in results.parts)
-        state.carried.apply(reducer.carried(results))
-        self._gradients.write_mean(lambda parameters, left: reducer.write(results, parameters, left, keep=keep))
+        state.carried.apply(() if ruling.skips and not state.carried.holds_results else reducer.carried(results))
+        write = reducer.write_zeros if ruling.skips else reducer.write
+        self._gradients.write_mean(lambda parameters, left: write(results, parameters, left, keep=keep))
         if names := reducer.write_buffers(results, self._prepared.buffer_tensors()):
             self._warn_of_changed_buffers(names)
+        self._guard.apply(ruling)
 
     def _warn_of_changed_buffers(self, names: tuple[str, ...]) -> None:
         if self._links.is_first and not self._warned_of_buffers:

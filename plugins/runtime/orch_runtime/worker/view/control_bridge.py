@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from orch_core import cgroups
 from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
+from orch_core.contracts.guard import Finding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.rollback import Comparisons
@@ -96,6 +97,7 @@ class Told(Struct, frozen=True):
     device: torch.device | None = None  # the accelerator that has the model's parameters, if any
     unwritten: tuple[str, str] | None = None  # the tag of the newest save that failed on a local rank above 0, and why
     comparisons: Comparisons = Comparisons()
+    findings: tuple[Finding, ...] = ()  # the guard's newest ones
 
 
 @dataclass(frozen=True, slots=True)

@@ -123,6 +123,7 @@ class ControlThread:
         self._parent = os.getppid()
         self._signals: socket.socket | None = None
         self._failure: Failure | None = None
+        self._findings_from = 0  # see `ClusterState`
         self._stream: LeaderStream | None = None
         self._sequence = 0
         self._announced = False
@@ -559,6 +560,7 @@ class ControlThread:
         """Pass a new cluster state from the leader on to the script's thread and the state machine."""
         me, view = self._setting.worker, cluster_state.view
         self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
+        self._findings_from = cluster_state.findings_from
         self._last_hours.has_successor = has_successor(cluster_state, me)
         self._bridge.main_prepares = main_prepares(cluster_state)
         self._bridge.hear(
@@ -614,7 +616,8 @@ class ControlThread:
         position, told = reading.position, reading.told
         last = told.evaluated if told.done is not None else None  # the process may end soon
         stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
-        news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, told.warnings, last, stays)
+        warnings = told.warnings, told.findings
+        news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)
         is_large = self._view is not None and len(self._view.members) > LARGE_JOB
@@ -658,6 +661,7 @@ class ControlThread:
             saved=told.saved,
             unsaved=told.unsaved,
             warnings=told.warnings,
+            findings=tuple(finding for finding in told.findings if finding.step >= self._findings_from),
             starts_anew=told.starts_anew,
             unread=told.unread,
             read_older=told.read_older,

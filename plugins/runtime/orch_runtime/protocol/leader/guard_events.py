@@ -1,0 +1,28 @@
+"""The leader's rule that turns the findings of the workers' guards into events.
+
+Every member reports the same findings, so that none is lost with a worker. A step gets one event, even if it is
+computed again after a restart.
+"""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Event
+from orch_core.contracts.guard import Finding
+from orch_core.contracts.ids import GlobalStep
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+
+def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Add an event for each finding about a step that has none yet."""
+    findings = (finding for heard in observed.workers.values() for finding in heard.status.findings)
+    new: dict[GlobalStep, Finding] = {}
+    for finding in findings:
+        if finding.step >= cluster_state.findings_from and (finding.step not in new or finding.worker):
+            new[finding.step] = finding
+    if not new:
+        return cluster_state
+    events = [
+        Event(wall, one.kind, one.text, one.worker, step=step, shard=one.shard, samples=one.samples)
+        for step, one in sorted(new.items())
+    ]
+    return replace(cluster_state, findings_from=max(new) + 1).with_events(events)

@@ -1,0 +1,78 @@
+"""Norms of tensors, and the transfer of such small results to the host without a wait for the device.
+
+The transfer is queued behind the backward pass, and read after the step's rounds. Those have waited for the same
+stream, so the numbers have arrived by then. Only a worker without peers may have to wait for them.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+import torch
+from torch import Tensor
+
+from orch_runtime.dataplane.tensors.side_stream import moment
+
+DOT_FROM = 1 << 14  # elements from which BLAS computes a CPU tensor's norm faster than torch's own kernel
+
+
+class HostCopy:
+    """The values of a small tensor, on their way to the host."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._device = tensor.device
+        has_streams = not tensor.is_cpu and moment(self._device) is not None
+        self._host = tensor.to("cpu", non_blocking=has_streams).reshape(-1)
+        self._copied = moment(self._device) if has_streams else None
+
+    def read(self) -> list[float]:
+        """Return the values, and wait for them if they have not arrived."""
+        if self._copied is not None and not self._copied.query():
+            getattr(torch, self._device.type).current_stream(self._device).synchronize()
+        return self._host.tolist()
+
+
+class Norms:
+    """The Euclidean norms of plain, dense tensors. The computation needs no temporary copy on an accelerator."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self._norms = [0.0] * len(tensors)
+        groups: dict[tuple[torch.device, torch.dtype], list[int]] = defaultdict(list)
+        for position, tensor in enumerate(tensors):
+            if (
+                tensor.numel() >= DOT_FROM
+                and tensor.dtype is torch.float32
+                and tensor.is_cpu
+                and tensor.is_contiguous()
+            ):
+                flat = tensor.view(-1)
+                self._norms[position] = math.sqrt(torch.dot(flat, flat).item())
+            else:
+                groups[tensor.device, tensor.dtype].append(position)
+        self._copies = [
+            (positions, HostCopy(_norms([tensors[position] for position in positions], dtype)))
+            for (_, dtype), positions in groups.items()
+        ]
+
+    def read(self) -> list[float]:
+        """Return the norms in the order of the tensors. A norm is infinite if its square overflows."""
+        for positions, copy in self._copies:
+            for position, norm in zip(positions, copy.read(), strict=True):
+                self._norms[position] = norm
+        return self._norms
+
+
+def has_norm(tensor: Tensor) -> bool:
+    """Return whether :class:`Norms` accepts `tensor`."""
+    return (
+        tensor.layout is torch.strided and tensor.itemsize > 1 and (tensor.is_floating_point() or tensor.is_complex())
+    )
+
+
+def sum_of_squares(values: Iterable[float]) -> float:
+    return sum(value * value for value in values)  # `**` raises an error where this overflows
+
+
+def _norms(tensors: list[Tensor], dtype: torch.dtype) -> Tensor:
+    wide = torch.float32 if dtype is torch.float16 else None  # a norm of finite values may exceed float16's range
+    return torch.stack(torch._foreach_norm(tensors, 2, dtype=wide))

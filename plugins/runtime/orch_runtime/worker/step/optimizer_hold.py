@@ -1,0 +1,78 @@
+"""The hooks that keep optimizers from changing anything in the post-backward code of a skipped step.
+
+That code runs as usual, and finds zeros in ``.grad``: a GradScaler and many scripts fail without gradients. But zeros
+would still apply weight decay and momentum, and advance Adam's step count. So during ``optimizer.step()`` the gradients
+are None, which makes an optimizer pass over the parameter. Gradients that earlier steps have accumulated stay visible.
+"""
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
+from orch_runtime.local import local_ranks
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.capture import without_params
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.gradient_norms import Norms, has_norm
+
+
+class OptimizerHold:
+    """The hooks on the prepared optimizers, which exist only from :meth:`begin` to :meth:`end`."""
+
+    def __init__(self, prepared: Prepared) -> None:
+        self._prepared = prepared
+        self._handles: list[RemovableHandle] = []
+        self._hidden: dict[int, list[Tensor]] = {}  # by the id of an optimizer: its parameters without a gradient
+        self._idle: set[int] = set()  # the ids of the optimizers for which that is all of them
+        #: The gradients and group options to restore. A subclass's step() may call the hooks again through super().
+        self._saved: list[tuple[list[Tensor | None], list[dict[str, Any]]]] = []
+
+    def begin(self, left: Sequence[Tensor | None]) -> None:
+        """Hold the optimizers. `left` is what each parameter's `.grad` held before the skipped step."""
+        accumulated = {id(self._prepared.parameters[position]) for position in _nonzero(left)}
+        for optimizer in self._prepared.optimizers:
+            own = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+            self._hidden[id(optimizer)] = hidden = [one for one in own if id(one) not in accumulated]
+            if len(hidden) == len(own):
+                self._idle.add(id(optimizer))
+            self._handles.append(optimizer.register_step_pre_hook(torch.compiler.disable(self._before_step)))
+            self._handles.append(optimizer.register_step_post_hook(torch.compiler.disable(self._after_step)))
+
+    def end(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+        self._handles, self._hidden, self._idle, self._saved = [], {}, set(), []
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+        if callable(closure := kwargs.get("closure")):  # Lightning clips the gradients in it
+            with torch.enable_grad():
+                result = closure()
+            kwargs = kwargs | {"closure": lambda: result}
+        hidden = self._hidden[id(optimizer)]
+        self._saved.append(([parameter.grad for parameter in hidden], [*map(without_params, optimizer.param_groups)]))
+        for parameter in hidden:
+            parameter.grad = None
+        return args, kwargs
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        gradients, options = self._saved.pop()
+        for parameter, gradient in zip(self._hidden[id(optimizer)], gradients, strict=True):
+            parameter.grad = gradient
+        if id(optimizer) in self._idle:  # some optimizers count their steps in the group
+            for group, before in zip(optimizer.param_groups, options, strict=True):
+                for key in group.keys() - before.keys() - {"params"}:
+                    del group[key]
+                group.update(before)
+
+
+@in_plain_mode
+def _nonzero(gradients: Sequence[Tensor | None]) -> set[int]:
+    """Return the positions of the gradients that are not all zeros, on any local rank."""
+    present = {at: local_shards.local(one) for at, one in enumerate(gradients) if one is not None and has_norm(one)}
+    own = {at for at, norm in zip(present, Norms([*present.values()]).read(), strict=True) if norm != 0}
+    return local_ranks.current().combined("skipping a step", own, lambda found: set().union(*found))

@@ -1,0 +1,58 @@
+"""The search for weights that have become NaN or infinite, on the device that holds them."""
+
+import math
+from collections.abc import Mapping
+
+from torch import Tensor
+
+from orch_runtime.dataplane.tensors.model_buffers import AVERAGED
+from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
+from orch_runtime.local import local_ranks
+from orch_runtime.worker.checkpoint.finite_check import is_non_finite
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.gradient_norms import Norms, has_norm
+
+
+class WeightCheck:
+    """The check of the trained parameters and running averages. It waits for the device, and all local ranks call it.
+
+    Create it before training. A tensor that the script has built with infinities, such as a learned mask, may keep
+    them, and so may one that was frozen then. One that it has built with NaN is never checked.
+    """
+
+    def __init__(self, prepared: Prepared) -> None:
+        self._prepared, self._ranks = prepared, local_ranks.current()
+        trained = self._trained()
+        weights = trained | self._averages()
+        initially = _non_finite(weights)
+        self._may_be_infinite = {*initially, *({*prepared.names} - trained.keys())}
+        self._unchecked = {name for name in initially if is_non_finite(weights[name], may_be_infinite=True)}
+
+    def find(self, *, parameters: bool = True, averages: bool = True) -> str:
+        """Return the name of a weight of the chosen kinds that is not finite any more, or "" if there is none."""
+        self._prepared.reshard()
+        weights = (self._trained() if parameters else {}) | (self._averages() if averages else {})
+        found = [
+            name
+            for name in _non_finite(weights)
+            if name not in self._unchecked
+            and (name not in self._may_be_infinite or is_non_finite(weights[name], may_be_infinite=True))
+        ]
+        return self._ranks.combined("checking the weights", found[0] if found else "", max)
+
+    def _trained(self) -> dict[str, Tensor]:
+        named = zip(self._prepared.names, self._prepared.parameters, strict=True)
+        return {name: local_shards.local(parameter).detach() for name, parameter in named if parameter.requires_grad}
+
+    def _averages(self) -> dict[str, Tensor]:
+        return {one.name: local_shards.local(one.tensor) for one in self._prepared.buffers if one.key in AVERAGED}
+
+
+@in_plain_mode
+def _non_finite(tensors: Mapping[str, Tensor]) -> list[str]:
+    """Return the names of the tensors with NaN or infinity. Only those with such a norm are read on the host."""
+    names = [name for name, tensor in tensors.items() if has_norm(tensor)]
+    norms = Norms([tensors[name] for name in names]).read()
+    suspects = [name for name, norm in zip(names, norms, strict=True) if not math.isfinite(norm)]
+    return [name for name in suspects if is_non_finite(tensors[name])]

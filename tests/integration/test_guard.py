@@ -1,0 +1,94 @@
+"""Real jobs with one spoilt sample among 36,000."""
+
+import json
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import orch_jobs
+from orch_testing.live import HANG_S, LiveJob
+
+pytestmark = pytest.mark.live
+
+SCRIPT, BAD = Path(__file__).parents[1] / "scripts/poisoned.py", 4242
+SKIPPING = ("--guard-opt", "non-finite=skip", "--guard-opt", "spikes=skip")
+
+
+def train(folder, loop, poison, *options, workers=3, **env):
+    """Return the ended job, how it has ended, and its guard's events."""
+    options = ("--coordinators", "1", "--checkpoint-every", "10", *options)
+    env = {"POISON": poison, "BATCH": "600", **env}
+    with LiveJob(folder, SCRIPT, loop, workers=workers, shards=3, seed=0, options=options, env=env) as job:
+        ended = job.finish()
+    events = map(json.loads, (job.home / job.name / "events.jsonl").read_text().splitlines())
+    return job, ended, [event for event in events if event["kind"] in ("spike", "non-finite", "skipped")]
+
+
+def test_a_nan_sample_stops_the_job_and_the_printed_command_gets_past_it(tmp_path):
+    job, ended, _ = train(tmp_path, "loader", "nan", workers=2)
+    failure = ended.summary["failure"]
+    assert (ended.code, failure["kind"]) == (1, "guard"), ended.output
+    assert BAD in failure["samples"]
+    assert f"in step {failure['step']} the loss is nan, because of shard {failure['shard']}" in ended.output
+    assert str(BAD) in ended.output.splitlines()[-3]
+    assert "in the last good checkpoint" in ended.output
+    _, *words = shlex.split(ended.output.splitlines()[-1].partition("to continue: ")[2])
+    command = [sys.executable, "-m", "orch_core.cli.main", *words]
+    again = subprocess.run(command, cwd=tmp_path, env=job.env, capture_output=True, text=True, timeout=HANG_S)
+    assert again.returncode == 0, again.stderr
+    summary = json.loads(job.summary_path.read_text())
+    assert (summary["steps"], summary["skipped_steps"]) == (60, str(failure["step"]))
+    assert 0 < summary["resumed_at"] <= failure["step"]
+    assert ("skipped", failure["step"]) in [
+        (mark.kind, mark.step) for mark in orch_jobs.load(job.home / job.name).marks
+    ]
+
+
+@pytest.mark.thorough
+def test_a_huge_sample_is_reported_once(tmp_path):
+    _, ended, [event] = train(tmp_path, "loader", "huge", BATCH="120")
+    assert (ended.code, ended.summary["skipped_steps"], event["kind"]) == (0, "", "spike"), ended.output
+    assert BAD in event["samples"]
+    assert event["worker"] is not None
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("poison", ["nan", "huge"])
+@pytest.mark.parametrize("loop", ["loader", "stream", "trainer", "lightning"])
+def test_one_worker_and_three_with_a_death_skip_the_same_sample(tmp_path, loop, poison):
+    options = (*SKIPPING, *(["--per-worker-batches"] if loop in ("trainer", "lightning") else []))
+    batch = "200" if "--per-worker-batches" in options else "600"
+    weights = set()
+    for workers, kill in ((1, ""), (3, "1")):
+        _, ended, events = train(
+            tmp_path / str(workers), loop, poison, *options, workers=workers, KILL=kill, BATCH=batch
+        )
+        assert ended.code == 0, ended.output
+        [event] = events
+        assert BAD in event["samples"]
+        assert (event["kind"], ended.summary["skipped_steps"]) == ("skipped", str(event["step"]))
+        assert ended.summary["restarts"] == bool(kill)
+        weights.add(ended.summary["weights_sha256"])
+    assert len(weights) == 1
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("loop", ["trainer", "lightning", "sharded"])
+def test_frameworks_and_sharded_workers_stop_at_a_nan_sample(tmp_path, loop):
+    _, ended, _ = train(
+        tmp_path, loop, "nan", *(["--procs-per-worker", "2"] * (loop == "sharded")), workers=2, BATCH="240"
+    )
+    assert (ended.code, ended.summary["failure"]["kind"]) == (1, "guard"), ended.output
+    assert BAD in ended.summary["failure"]["samples"]
+
+
+@pytest.mark.thorough
+def test_sharded_workers_skip_alike(tmp_path):
+    options = (*SKIPPING, "--procs-per-worker", "2")
+    one, two = (train(tmp_path / str(count), "sharded", "nan", *options, workers=count)[1] for count in (1, 2))
+    assert (one.code, two.code) == (0, 0), one.output + two.output
+    assert one.summary["skipped_steps"] == two.summary["skipped_steps"] != ""
+    assert one.summary["weights_sha256"] == two.summary["weights_sha256"]
