@@ -54,3 +54,4 @@ class Summary:
     code: str = ""  # the digest of the Python files with which the job has ended; "" under plain Python
     commit: str = ""  # see `CodeVersion.commit`
     skipped_steps: str | None = None  # in the format of --skip-steps; None unless training has ended
+    rollbacks: int = 0  # after the workers' states had differed; `lost_steps` includes the repeated steps

@@ -8,6 +8,7 @@ from orch_core.contracts.cursor import Cursor, shown
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
+from orch_runtime.protocol.leader.differences import healed
 
 INTERRUPTED = 130  # also the exit code of a process that was interrupted before its job ended
 
@@ -33,6 +34,7 @@ def summarize(
     first_at = cluster_state.first_step_at
     last_at = next((e.at for e in reversed(cluster_state.events) if e.kind == "finished"), ended_at)
     trained_s = last_at - first_at if first_at is not None else 0.0
+    has_drifted = failure is not None and failure.kind == "drift"
     return Summary(
         job=spec.name,
         status=status,
@@ -44,8 +46,8 @@ def summarize(
         cuts=shown(finished.cuts) if finished and finished.cuts else str(spec.shards),
         seed=spec.seed,
         procs_per_worker=spec.procs_per_worker,
-        bit_exact=finished.bit_exact if finished else not spec.mode,
-        inexact=finished.inexact if finished else "",
+        bit_exact=finished.bit_exact if finished else not (spec.mode or has_drifted),
+        inexact=finished.inexact if finished else "the workers' states differed" if has_drifted else "",
         weights_sha256=(finished.weights_sha256 or None) if finished else None,
         final=finished.final if finished else progress.means,
         wall_s=round(ended_at - started_at, 3),
@@ -59,6 +61,7 @@ def summarize(
         ),
         recoveries=cluster_state.recoveries,
         restarts=cluster_state.restarts,
+        rollbacks=healed(cluster_state),
         leader_changes=cluster_state.leader_changes,
         evaluated=progress.evaluated,
         evaluated_at=progress.evaluated_at,

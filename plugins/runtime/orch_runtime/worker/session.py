@@ -92,7 +92,7 @@ class Session:
         self.mesh, self.generator, self.variables = loops.context.mesh, loops.context.generator, loops.variables
         self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)
         self._bridge = bridge
-        self._saver = FileSaver(setting.folder)
+        self._saver = FileSaver(setting.folder, setting.generation)
         self._begun = False
         self._agreed_start: tuple[tuple[str, ...], GlobalStep] | None = None
         self.at_script_end: list[Callable[[], None]] = []  # called if the script ends without an exception

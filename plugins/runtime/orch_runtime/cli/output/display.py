@@ -408,6 +408,9 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         more = f", and an unknown number after {_count(unknown, 'restart')}" if unknown else ""
         known = f"{_count(summary.lost_steps, 'step')}{more}"
         rows.append(("repeated", "an unknown number of steps" if unknown and not summary.lost_steps else known))
+    elif summary.rollbacks:
+        why = f"after {_count(summary.rollbacks, 'rollback')}, because the workers' states differed"
+        rows.append(("repeated", f"{_count(summary.lost_steps, 'step')}, {why}"))
     elif summary.lost_steps:
         rows.append(
             (
