@@ -161,6 +161,17 @@ def bench(tmp_path_factory):
         yield bench
 
 
+def test_workers_wait_for_a_restarted_server_which_has_the_new_environment(own_bench):
+    async def restart():
+        server = own_bench.fork_server
+        server.restart(fork_server_environment({**own_bench.shared, "VERSION": "2"}, own_bench.spec))
+        assert server.is_warming(time.monotonic())
+
+    own_bench.runner.run(restart())
+    code, output = own_bench.ended("w0.1", "print(b'VERSION=2' in open('/proc/self/environ', 'rb').read())")
+    assert (code, output.split()[-1]) == (0, "True")
+
+
 LOOK = """
 import ctypes, gc, json, logging, multiprocessing, resource, signal, threading
 import torch

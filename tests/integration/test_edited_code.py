@@ -6,6 +6,7 @@ import pytest
 
 from orch_testing.live import run_job, run_plain
 from tests.support.edited_project import EDIT, write_project
+from tests.support.several_hosts import SeveralHosts
 
 pytestmark = pytest.mark.live
 
@@ -52,3 +53,18 @@ def test_a_replacement_runs_the_trainer_script_with_which_the_job_started(tmp_pa
     ended = run_job(tmp_path, script, env={"EDITS": "1"}, **OPTIONS)
     assert (expected.code, ended.code) == (0, 0), expected.output + ended.output
     assert (ended.summary["weights_sha256"], ended.summary["restarts"]) == (expected.summary["weights_sha256"], 1)
+
+
+@pytest.mark.thorough
+def test_a_host_that_joins_after_an_edit_gets_the_code_from_the_coordinators(tmp_path):
+    script = write_project(tmp_path / "project")
+    expected = run_plain(tmp_path, script, shards=3).summary["weights_sha256"]
+    with SeveralHosts(tmp_path, script) as job:
+        join = job.start_coordinators("127.0.0.1", 1, "--workers", "1", "--shards", "3")
+        job.wait_until_told("c0", "coordinator c0 of job")
+        script.unlink()
+        (script.parent / "beside.py").write_text("half finished (")
+        job.start("a", "agent", *join, "--workers", "1", "--summary", "a.json")
+        assert job.end("a") == 0, job.output("a")
+    assert json.loads((tmp_path / "a.json").read_text())["weights_sha256"] == expected
+    assert "beside.py changed on the disk" in job.output("a")

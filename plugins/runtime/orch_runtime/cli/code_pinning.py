@@ -21,11 +21,12 @@ def pin(spec: JobSpec, job_folder: Path, *, tidies: bool = True) -> tuple[JobSpe
     If the environment names a stored version, as for a replay, the run takes that one. With `tidies`, versions
     that nothing names any more are deleted. Raises ConfigurationError.
     """
+    messages: list[str] = []
     if given := os.environ.pop(code_archive.VARIABLE, ""):
-        version, messages = CodeVersion(code_versions.save(job_folder, CodeArchive.read(Path(given)).encode())), []
+        version = CodeVersion(code_versions.save(job_folder, CodeArchive.read(Path(given)).encode()))
     elif spec.module or os.path.isfile(spec.script):
         version, messages = code_versions.store(job_folder, spec, os.getcwd())
-    else:  # a program on the PATH, or a pipe
+    else:  # a pipe, which can be read only once
         return spec, []
     if spec.resume and (before := _resumed_version(spec, job_folder)) is not None and before.digest != version.digest:
         messages.append(_difference(job_folder, before, version))

@@ -157,8 +157,8 @@ def _sources(path: Path, package: str, seen: set[Path]) -> Iterator[ast.Module]:
         return
     seen.add(path)
     try:
-        with io.open_code(str(path)) as file:  # the pinned text, if there is one
-            source = file.read()
+        with io.open_code(str(path)) as code:  # the pinned text, if there is one
+            source = code.read()
         is_library = len(seen) > 1 and not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
         if is_library and b"orch_core" not in source:
             return

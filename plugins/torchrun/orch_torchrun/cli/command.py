@@ -174,6 +174,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         job=given["job"] or (given["rdzv_id"] if is_name else None),
         summary=given["summary"],
         on=on,
+        pins_code=not (settings.no_python or os.environ.get("PYTHON_EXEC")),
     ).with_dashboard(given)
     installed.load("consensus", spec.consensus)
     if options.asked.telemetry:

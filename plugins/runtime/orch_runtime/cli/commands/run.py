@@ -50,7 +50,8 @@ def execute(options: RunOptions) -> int:
         old_checkpoints.tidy(folder.path, options.resumed)
         name = folder.path.name
         continued = resume_command.resumed("run", options, name)
-        spec, pinned = code_pinning.pin(options.spec(name), folder.path)
+        spec = options.spec(name)
+        spec, pinned = code_pinning.pin(spec, folder.path) if options.pins_code else (spec, [])
         job = folder.describe(spec, options.coordinators, continued, os.getcwd())
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
             hint = partial(flags_after_script.refused, options)

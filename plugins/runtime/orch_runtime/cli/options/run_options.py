@@ -68,6 +68,7 @@ class RunOptions(DashboardOptions):
     resumed: "Resumed | None" = None  # the job to resume, if any
     auto_resume: bool = False  # start a new job if there is nothing to resume
     on: On | None = None  # where the workers run; None means on this host
+    pins_code: bool = True  # false if workers start another program than orch's Python, which cannot load stored code
 
     def spec(self, name: str) -> JobSpec:
         """Return the `JobSpec` that these options give a job with this name."""

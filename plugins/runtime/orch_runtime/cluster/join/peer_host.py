@@ -86,9 +86,10 @@ class PeerHost:
             cluster = ClusterSpec(
                 "", per_host=self.workers, coordinators=options.coordinators, folder=str(claimed.path), follows=follows
             )
-            if found is not None and _is_same_script(self.spec, found.job):
-                spec, words = replace(self.spec, code=found.job.code), list[str]()
-            else:
+            spec, words = self.spec, list[str]()
+            if options.pins_code and found is not None and _is_same_script(spec, found.job):
+                spec = replace(spec, code=found.job.code)
+            elif options.pins_code:
                 spec, words = code_pinning.pin(self.spec, claimed.path)
             state = found or _first_state(replace(spec, cluster=cluster), Replica(FOUNDER, agent, name, *ports))
             job = self._description(spec, state, founds=found is None)

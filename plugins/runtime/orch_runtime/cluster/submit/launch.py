@@ -53,7 +53,7 @@ def execute(options: RunOptions, on: On) -> int:
                 job = replace(job, spec=replace(job.spec, cluster=replace(spec.cluster, coordinators=0)))
         else:
             spec, sent = sent_folder.pack(spec, claimed.path) if on.sends_folder else (spec, "")
-            spec, pinned = code_pinning.pin(spec, claimed.path)
+            spec, pinned = code_pinning.pin(spec, claimed.path) if options.pins_code else (spec, [])
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
             words += [_survival(spec), *([sent] if sent else []), *pinned]

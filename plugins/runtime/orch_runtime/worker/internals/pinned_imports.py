@@ -138,7 +138,7 @@ def end_setup() -> None:
 def _patch() -> None:
     sys.path_hooks.insert(0, _PinnedFinder)
     pkgutil.iter_importer_modules.register(_PinnedFinder, _PinnedFinder.iter_modules)  # type: ignore[attr-defined]
-    io.open_code = _io.open_code = _open_stored  # type: ignore[assignment]
+    io.open_code = _io.open_code = _open_stored
     SourceFileLoader.get_code = _stored_code  # type: ignore[method-assign, assignment]
     linecache.updatecache = _stored_lines
     multiprocessing.spawn.get_preparation_data = lambda name: {**_preparation_data(name), "orch_code": _project}
