@@ -1,19 +1,13 @@
 """The command line of `orch check`."""
 
-import signal
 import sys
-import tempfile
 from pathlib import Path
 
 import click
 
-from orch_check import report, sandbox, sandboxed_run
+from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
-
-WARNINGS = {
-    sandbox.READ_ONLY: "without overlays the script cannot write to absolute paths, and can use the network",
-    sandbox.NONE: "without isolation the script can overwrite your files, and can use the network",
-}
+from orch_check.isolation import isolation_options, sandbox_in_scratch
 
 
 @click.command("check", context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS]")
@@ -35,13 +29,7 @@ WARNINGS = {
 @click.option("--sync", metavar="NAME", help="As for `orch run`.")
 @click.option("--sync-opt", "sync_options", multiple=True, metavar="K=V", help="As for `orch run`.")
 @click.option("--no-integrations", is_flag=True, help="As for `orch run`.")
-@click.option("--allow-network", is_flag=True, help="Let the script download or stream. Known trackers stay off.")
-@click.option(
-    "--isolation",
-    type=click.Choice(["auto", *sandbox.MODES]),
-    default="auto",
-    help="How your files are protected. auto: overlay, or else read-only.  [auto]",
-)
+@isolation_options
 @click.option(
     "--timeout",
     "timeout_s",
@@ -86,19 +74,13 @@ def command(
     options += ["--no-integrations"] if no_integrations else []
     target = ("-m", script, *args) if is_module else (script, *args)
     lossy = sync not in (None, "allreduce", "paramserver") or any(o.startswith("dtype=") for o in sync_options)
-    for number in (signal.SIGTERM, signal.SIGHUP):  # end the run and delete its files, as after Ctrl-C
-        if signal.getsignal(number) == signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
-    scratch, progress = Path(tempfile.mkdtemp(prefix="orch-check-")).resolve(), _Progress(steps)
-    try:
-        isolation = sandboxed_run.choose_isolation(isolation, scratch, network=allow_network)
-        if isolation in WARNINGS:
-            click.echo(f"orch: {WARNINGS[isolation]}; see docs/reference/check.md", err=True)
-        setup = sandboxed_run.Setup(target, tuple(options), seed, isolation, allow_network, timeout_s)
-        result = Check(setup, scratch, progress.show, steps, tolerance, accept_shards, lossy).perform()
-    finally:
-        progress.end_line()
-        sandboxed_run.remove(scratch)
+    progress = _Progress(steps)
+    with sandbox_in_scratch("check", isolation, network=allow_network) as (sandbox, scratch):
+        setup = sandboxed_run.Setup(target, tuple(options), seed, sandbox.mode, allow_network, timeout_s)
+        try:
+            result = Check(setup, scratch, progress.show, steps, tolerance, accept_shards, lossy).perform()
+        finally:
+            progress.end_line()
     click.echo(report.as_json(result) if as_json else report.as_text(result))
     return result.exit_code
 

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from orch_check import sandboxed_run
+from orch_check import isolation, sandboxed_run
 from orch_check.sandbox import NONE, OVERLAY, READ_ONLY
 from orch_core.contracts.errors import ConfigurationError
 
@@ -27,7 +27,7 @@ def project(tmp_path, monkeypatch):
 def run(project, tmp_path):
     def run(source, mode=OVERLAY, *, network=False, timeout_s=60.0):
         try:
-            sandboxed_run.choose_isolation(mode, tmp_path / "scratch", network=network)
+            isolation.choose_isolation(mode, tmp_path / "scratch", network=network)
         except ConfigurationError as error:
             pytest.skip(str(error))
         setup = sandboxed_run.Setup(("-c", textwrap.dedent(source)), (), 0, mode, network, timeout_s)

@@ -21,13 +21,18 @@ def install() -> None:
         return
     instructions = Instructions(**json.loads(os.environ[VARIABLE]))
     recorder = Recorder(instructions)
-    sys.meta_path.insert(0, IMPORTS)
+    disable_trackers()
     after_import("torch", recorder.attach)
     after_import("torch", control_randomness.disable_dropout)
     runtime.report_logged(IMPORTS, recorder.log)
     frameworks.observe(recorder)
-    disable_experiment_trackers.disable()
     if process_name() == PLAIN and not instructions.workers:
         control_randomness.seed_like_a_worker(instructions.seed)
     if instructions.other_random_numbers:
         control_randomness.vary(recorder)
+
+
+def disable_trackers() -> None:
+    """Activate the patches that follow imports, and with them turn off the script's experiment trackers."""
+    sys.meta_path.insert(0, IMPORTS)
+    disable_experiment_trackers.disable()

@@ -1,0 +1,19 @@
+"""The sandbox and the tolerances of `orch check`, for `orch replay`. These names may change in any release."""
+
+from orch_check.compare import LOW_PRECISION, MEASUREMENT, TOLERANCE, WEIGHT_TOLERANCE
+from orch_check.isolation import Sandbox, isolation_options, last_output, sandbox_in_scratch
+from orch_check.probe import disable_trackers
+from orch_check.sandbox import SHARED
+
+__all__ = [
+    "LOW_PRECISION",
+    "MEASUREMENT",
+    "SHARED",
+    "TOLERANCE",
+    "WEIGHT_TOLERANCE",
+    "Sandbox",
+    "disable_trackers",
+    "isolation_options",
+    "last_output",
+    "sandbox_in_scratch",
+]
