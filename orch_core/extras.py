@@ -47,6 +47,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("command", "demo"): "demo",
     ("command", "torchrun"): "torchrun",
     ("command", "jobs"): "jobs",
+    ("command", "replay"): "replay",
 }
 
 

@@ -43,6 +43,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "sudo": "it needs systemd, which checks the unit itself",
     "journalctl": "it needs systemd",
     "orch check ": "the tests of plugins/check run it",
+    "orch replay": "it needs a job with that step; the tests of plugins/replay run it",
     "orch demo": "the tests of plugins/demo run all of them",
     "ORCH_HOME=orch-demo": "it opens the page of an ended job, as tests/integration/test_dashboard.py does",
     "cd orch-demo": "test_night.py of plugins/dashboard_panel asks that job",

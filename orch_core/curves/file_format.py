@@ -25,6 +25,9 @@ OPEN, MERGED = "open-*.jsonl", "steps-*.jsonl"
 STEP: Final = "step"
 EVALUATION: Final = "evaluation"
 RESUME: Final = "resume"
+GRADIENT_NORM: Final = (
+    "orch:gradient-norm"  # the name of the guard's measure of a step, which the script has not logged
+)
 
 Kind = Literal["step", "evaluation", "resume"]
 

@@ -13,7 +13,18 @@ import numpy as np
 from numpy.typing import NDArray
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.curves.file_format import EVALUATION, FOLDER, MERGED, OPEN, RESUME, STEP, Block, read_file, run_id
+from orch_core.curves.file_format import (
+    EVALUATION,
+    FOLDER,
+    GRADIENT_NORM,
+    MERGED,
+    OPEN,
+    RESUME,
+    STEP,
+    Block,
+    read_file,
+    run_id,
+)
 
 _CHECKPOINT = re.compile(r"-step-(\d+)-(\d+)")  # in a checkpoint's name: its step and its view
 
@@ -48,7 +59,7 @@ class Curves:
     resumes: tuple[Resume, ...] = ()  # oldest first
 
 
-def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = ()) -> Curves:
+def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = (), with_norms: bool = False) -> Curves:
     """Return the curves of a run, preceded by those of the runs whose checkpoints have led to it.
 
     Args:
@@ -56,6 +67,7 @@ def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = (
         started_at: The start of the run, as in ``job.json``.
         asked: The checkpoints from which the run was asked to resume, oldest first. They count if it has not
             recorded which one it has restored.
+        with_norms: Whether to include the curve GRADIENT_NORM, by which `orch replay` verifies steps.
 
     Raises:
         ConfigurationError: A file cannot be read, or has a later version of the format.
@@ -83,7 +95,7 @@ def read(folders: Sequence[Path], started_at: float, *, asked: Sequence[str] = (
             _joined(own.evaluations, _before(found.evaluations, first + 1)),
             (*found.resumes, *own.resumes),
         )
-    return found
+    return replace(found, steps={name: one for name, one in found.steps.items() if with_norms or name != GRADIENT_NORM})
 
 
 def _blocks(run: Path) -> Iterator[Block]:

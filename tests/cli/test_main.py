@@ -61,7 +61,7 @@ def test_light_commands_load_nothing_heavy(argv: list[str]) -> None:
     assert not loaded_by(*argv)
 
 
-@pytest.mark.parametrize("subcommand", [*COMMANDS, "check"])
+@pytest.mark.parametrize("subcommand", [*COMMANDS, "check", "replay"])
 def test_no_subcommands_help_loads_torch(subcommand: str) -> None:
     assert "torch" not in loaded_by(subcommand, "--help")
 

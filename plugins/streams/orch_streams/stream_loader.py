@@ -303,24 +303,25 @@ class StreamLoader(Loader):
     def describe(self, task: ShardSamples) -> str:
         """Name the samples by their positions in the loop's reading order, and in their lanes if there are several."""
         batch, first, last = self.order.draw(task.start), task.samples[0], task.samples[-1]
-        positions = f"positions {first}-{last} of the stream in epoch {task.epoch}"
+        span, plural = _span(first, last), "s" * (first != last)
+        positions = f"position{plural} {span} of the stream in epoch {task.epoch}"
         if (lanes := len(batch.before.lanes)) == 1:
             return positions
         takes = batch.within(first - task.start, last + 1 - task.start)
-        in_lanes = ", ".join(f"{take.start}-{take.stop - 1} of lane {take.lane}" for take in takes)
-        return f"{positions} (of its {lanes} lanes, samples {in_lanes})"
+        in_lanes = ", ".join(f"{_span(take.start, take.stop - 1)} of lane {take.lane}" for take in takes)
+        return f"{positions} (of its {lanes} lanes, sample{plural} {in_lanes})"
 
     def load(self, task: ShardSamples) -> Any:
         batch = self.order.draw(task.start)
         takes = batch.within(task.samples[0] - task.start, task.samples[-1] + 1 - task.start)
         if batch.takes[task.shard : task.shard + 1] != tuple(takes):
             samples = [sample for take in takes for sample in self._read(batch, take, None)]
-        elif task.slice.of == 1:
+        elif task.slice.of == 1 and not task.chosen:
             return self._moved(self._read(batch, takes[0], task.shard, collated=True))
         else:
             samples = self._read(batch, takes[0], task.shard)
         first = takes[0].start + task.slice.positions(len(samples)).start
-        return self._moved(collate(self._stream, [*task.slice.read(samples)], takes[0].lane, first))
+        return self._moved(collate(self._stream, [*task.pick(samples)], takes[0].lane, first))
 
     @property
     def is_far(self) -> bool:
@@ -381,6 +382,10 @@ class StreamLoader(Loader):
         if text not in self._warned and self._steps.is_first:
             self._warned.add(text)
             print(f"orch: {text}", file=sys.stderr, flush=True)
+
+
+def _span(first: int, last: int) -> str:
+    return str(first) if first == last else f"{first}-{last}"
 
 
 def _is_unread(progress: Progress) -> bool:

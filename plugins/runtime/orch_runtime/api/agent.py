@@ -3,7 +3,7 @@
 from orch_runtime import recovery_spans
 from orch_runtime.agent.report.journals import Journals
 from orch_runtime.agent.spawn import orphan_guardian
-from orch_runtime.agent.spawn.environment import COLD_START, FORK_SERVER
+from orch_runtime.agent.spawn.environment import COLD_START, FOREIGN_VARIABLES, FORK_SERVER, worker_environment
 from orch_runtime.agent.spawn.fork_client import NAME, ForkClient
 from orch_runtime.agent.spawn.process import Child
 from orch_runtime.agent.spawn.process_group import ProcessGroup, World

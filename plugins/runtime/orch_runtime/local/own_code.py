@@ -3,7 +3,7 @@
 import os
 from importlib.util import find_spec
 
-PACKAGES = frozenset({"orch_core", "orch_runtime", "orch_adapters", "orch_streams", "orch_testing"})
+PACKAGES = frozenset({"orch_core", "orch_runtime", "orch_adapters", "orch_streams", "orch_testing", "orch_replay"})
 _FOLDERS = tuple(f"{os.path.dirname(spec.origin)}/" for spec in map(find_spec, PACKAGES) if spec and spec.origin)
 
 

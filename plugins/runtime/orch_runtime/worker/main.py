@@ -83,7 +83,7 @@ def main(argv: Sequence[str]) -> int:
         _set_rank_variables(setting, guard)
         attach_run(session)
         if setting.spec.integrations:
-            _activate_integrations(session)
+            activate_integrations(session)
         code = _execute(setting, control, session, bridge, argv)
         if isinstance(control, ControlThread):
             control.update_exit_report()
@@ -101,7 +101,7 @@ def _with_program(setting: WorkerSettings, argv: Sequence[str]) -> WorkerSetting
     return replace(setting, spec=replace(setting.spec, code=codec.decode(CodeVersion, version), args=args))
 
 
-def _activate_integrations(session: Session) -> None:
+def activate_integrations(session: Session) -> None:
     """Call each installed integration plugin when the script imports the framework that it is named after.
 
     So a script that does not use the framework loads nothing of the plugin, and one that does needs no change. A forked

@@ -105,7 +105,7 @@ def _begun_at(path: Path, resume: Sequence[str]) -> int | None:
     """
     if (step := manifests.step_of(resume[-1]) if resume else 0) is not None:
         return step
-    return next((view.get("step") for view in _logged(path, {"view"})), None)
+    return next((view.get("step") for view in logged(path, {"view"})), None)
 
 
 def _beginning(step: int | None, earlier: End | None) -> str:
@@ -126,7 +126,7 @@ def _last(ended: End) -> HistoryEntry:
 def _events(path: Path) -> Iterator[HistoryEntry]:
     """Yield the noteworthy events from the event log of the run in the folder `path`."""
     hung = None
-    for event in _logged(path, SHOWN_KINDS):
+    for event in logged(path, SHOWN_KINDS):
         with suppress(ValueError, LookupError, TypeError):
             if event["kind"] == "stuck":
                 hung = event["worker"]
@@ -135,7 +135,8 @@ def _events(path: Path) -> Iterator[HistoryEntry]:
             yield HistoryEntry(float(event["at"]), event["kind"], _short(str(event["text"])))
 
 
-def _logged(path: Path, kinds: Collection[str]) -> Iterator[dict[str, Any]]:
+def logged(path: Path, kinds: Collection[str]) -> Iterator[dict[str, Any]]:
+    """Yield the events of the given kinds from the event log of the run in the folder `path`."""
     with suppress(OSError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
             if (kind := _KIND.search(line)) and kind[1] in kinds:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from orch_core.contracts.ids import Shard
 from orch_runtime.worker.internals import split_by_rank
@@ -13,7 +13,8 @@ FEW = 2  # samples in an iteration that does not count: BatchNorm needs more tha
 NO_SHARD = Shard(-1)
 WHOLE = Shard(0)  # the only shard of a batch that is not divided
 
-Key = tuple[int, int, Shard, tuple[range, ...], Slice]  # epoch, batch, shard, pieces and slice
+Item = TypeVar("Item")
+Key = tuple[int, int, Shard, tuple[range, ...], Slice, tuple[int, ...]]  # see ShardSamples.key
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,15 +28,20 @@ class ShardSamples:
     start: int = 0  # the batch's position in the epoch's order
     pieces: tuple[range, ...] = ()  # positions in the batch; if given, each piece is collated separately
     slice: Slice = UNSLICED  # the part of `samples` that is this process's
+    chosen: tuple[int, ...] = ()  # if given, the positions in `samples` of those to load in their place, for a replay
 
     @property
     def own(self) -> Sequence[Any]:
         """The samples that this process loads."""
-        return self.slice.read(self.samples)
+        return self.pick(self.samples)
+
+    def pick(self, whole: Sequence[Item]) -> Sequence[Item]:
+        """Return this process's part of `whole`, which has one item for each of `samples`."""
+        return self.slice.read([whole[position] for position in self.chosen] if self.chosen else whole)
 
     @property
     def key(self) -> Key:
-        return self.epoch, self.batch, self.shard, self.pieces, self.slice
+        return self.epoch, self.batch, self.shard, self.pieces, self.slice, self.chosen
 
 
 @dataclass(frozen=True, slots=True, eq=False)

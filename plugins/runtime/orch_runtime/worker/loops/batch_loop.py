@@ -16,6 +16,7 @@ from torch import Tensor
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.ids import GlobalStep
+from orch_core.curves.file_format import GRADIENT_NORM
 from orch_runtime.local.step_journal import OPTIMIZER, SYNC
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader
@@ -286,7 +287,9 @@ class BatchLoop:
             return
         steps, self._is_reported = self._steps, True
         logged = steps.history.means | steps.history.outer
-        steps.curves.step(GlobalStep(steps.global_step - 1), logged, leads=bool(steps.is_first))
+        norm = None if steps.guard.report is None else steps.guard.report.gradient_norm
+        recorded = logged if norm is None else logged | {GRADIENT_NORM: norm}
+        steps.curves.step(GlobalStep(steps.global_step - 1), recorded, leads=bool(steps.is_first))
         steps.report_post_backward()
         self._watch.end_step(
             leads=bool(steps.is_first),

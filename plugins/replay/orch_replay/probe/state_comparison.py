@@ -1,0 +1,64 @@
+"""The comparison of the script's weights, buffers and optimizer state with those in a checkpoint."""
+
+import math
+from collections.abc import Mapping
+
+import torch
+from torch import Tensor
+
+from orch_replay.messages import StateCompared, StoredState
+from orch_runtime.api.replay import ReplaySession, stored_tensors
+
+PIECE = 1 << 22  # elements that are compared at a time
+
+
+class StateComparison:
+    """The search for a moment between two steps at which the state equals a checkpoint."""
+
+    def __init__(self, session: ReplaySession, state: StoredState) -> None:
+        self._session, self._state = session, state
+        self._stored: Mapping[str, Tensor] | None = None
+        self.closest = StateCompared(state, error="it was never compared")
+
+    def is_settled(self) -> bool:
+        """Compare the present state, and return whether it is equal or the checkpoint cannot be read."""
+        if self._stored is None:
+            try:
+                self._stored = stored_tensors(self._state.url, self._state.name)
+            except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
+                self.closest = StateCompared(self._state, error=f"it cannot be read ({error!r})")
+                return True
+        found = StateCompared(self._state, *largest_difference(self._session.state_tensors(), self._stored))
+        if self.closest.error or not found.tensor or found.relative < self.closest.relative:
+            self.closest = found
+        return not found.tensor
+
+
+def largest_difference(ours: Mapping[str, Tensor], theirs: Mapping[str, Tensor]) -> tuple[str, float]:
+    """Return the name and the relative difference of the tensor that differs most, or ("", 0) if all bits are equal."""
+    if lacking := ours.keys() ^ theirs.keys():
+        return min(lacking), math.inf
+    found = {name: _difference(ours[name], theirs[name]) for name in ours}
+    differing = {name: relative for name, relative in found.items() if relative is not None}
+    return max(differing.items(), key=lambda item: item[1], default=("", 0.0))
+
+
+def _difference(ours: Tensor, theirs: Tensor) -> float | None:
+    """Return the norm of the difference relative to that of `theirs`, or None if both have the same bits."""
+    if (ours.shape, ours.dtype) != (theirs.shape, theirs.dtype):
+        return math.inf
+    is_equal, error, size = True, 0.0, 0.0
+    pairs = [*zip(_flat(ours).split(PIECE), _flat(theirs).split(PIECE), strict=True)]
+    if not ours.numel() or all(torch.equal(one.cpu().view(torch.uint8), two.view(torch.uint8)) for one, two in pairs):
+        return None
+    for one, two in ((one.cpu().double(), two.double()) for one, two in pairs):
+        same = (one == two) | (one.isnan() & two.isnan())  # a NaN's bits depend on the kernel
+        is_equal &= bool(same.all())
+        error += float((one - two).masked_fill(same, 0).square().sum())
+        size += float(two.nan_to_num(0, 0, 0).square().sum())
+    return None if is_equal else math.sqrt(error / size) if size and math.isfinite(error) else math.inf
+
+
+def _flat(tensor: Tensor) -> Tensor:
+    plain = tensor.detach()
+    return (torch.view_as_real(plain) if plain.is_complex() else plain).contiguous().view(-1)

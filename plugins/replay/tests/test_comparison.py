@@ -1,0 +1,83 @@
+"""The comparison of a replay with a job's record, and the verdict that follows."""
+
+import math
+
+import numpy as np
+import pytest
+import torch
+
+from orch_core.curves.reader import Curve, Curves
+from orch_replay import report
+from orch_replay.comparison import Comparison
+from orch_replay.messages import Began, Ended, StateCompared, StepValues, StoredState
+from orch_replay.probe.state_comparison import largest_difference
+from orch_replay.procedures import Result
+
+END = StoredState("url", "name", 4)
+LOSSES = [4.0, 3.0, math.nan, 1.0]
+
+
+def replayed(losses, state=None, *, is_exact=True, recorded=None, other=None):
+    columns = {"loss": LOSSES, "other": [1.0] * 4} if recorded is None else recorded
+    curves = Curves({name: Curve(np.arange(4), np.zeros(4), np.array(values)) for name, values in columns.items()})
+    comparison = Comparison(curves, 0)
+    comparison.begin(Began("2", is_exact))
+    for step, loss in enumerate(losses):
+        comparison.add_step(StepValues(step, {"other": 1.0 if other is None else other[step], "loss": loss}))
+    if state is not None:
+        comparison.add_state(state)
+    return Result(range(4), comparison)
+
+
+def outcome(result):
+    return result.verdict, report.exit_code("verify", result)
+
+
+def test_equal_losses_and_an_equal_checkpoint_are_equal():
+    assert outcome(replayed(LOSSES, StateCompared(END))) == ("equal", 0)
+
+
+def test_the_last_bit_of_a_loss_is_a_difference_that_points_to_the_update_before_it():
+    result = replayed([4.0, math.nextafter(3.0, 4), 7.0, 7.0], StateCompared(END))
+    assert outcome(result) == ("different", 1)
+    assert (result.comparison.difference.since, result.comparison.difference.step) == (0, 1)
+
+
+def test_a_checkpoint_that_differs_is_a_difference_although_all_losses_agree():
+    result = replayed(LOSSES, StateCompared(END, "weight", 1e-9))
+    assert outcome(result) == ("different", 1)
+    assert (result.comparison.difference.since, result.comparison.difference.step) == (0, 3)
+
+
+@pytest.mark.parametrize("state", [None, StateCompared(END, error="it cannot be read")])
+@pytest.mark.parametrize("recorded", [None, {}])
+def test_steps_are_not_equal_without_a_checkpoint_after_them(state, recorded):
+    assert outcome(replayed(LOSSES, state, recorded=recorded)) == ("incomplete", 2)
+
+
+def test_a_replay_that_fails_is_not_equal():
+    result = replayed(LOSSES, StateCompared(END))
+    result.failure = Ended("the script has raised")
+    assert outcome(result) == ("incomplete", 2)
+
+
+def test_rounding_is_accepted_only_with_varying_kernels_and_is_not_called_equal():
+    rounded = [4.0001, *LOSSES[1:]]
+    assert outcome(replayed(rounded, StateCompared(END, "weight", 1e-4), is_exact=False)) == ("close", 0)
+    assert outcome(replayed([5.0, *LOSSES[1:]], StateCompared(END), is_exact=False)) == ("different", 1)
+
+
+def test_another_value_counts_only_if_it_has_agreed_at_first():
+    noisy = replayed(LOSSES, StateCompared(END), other=[2.0] * 4)
+    assert (noisy.verdict, len(noisy.comparison.not_compared)) == ("equal", 1)
+    difference = replayed(LOSSES, other=[1.0, 2.0, 1.0, 1.0]).comparison.difference
+    assert (difference.name, difference.since, difference.step) == ("other", 1, 1)
+
+
+def test_tensors_are_compared_by_their_bits():
+    state = {"a": torch.tensor([1.0, torch.nan, torch.inf]), "b": torch.ones(3).bfloat16(), "step": torch.tensor(3)}
+    assert largest_difference(state, {name: one.clone() for name, one in state.items()}) == ("", 0.0)
+    name, relative = largest_difference(state, state | {"a": torch.tensor([1.0 + 2**-23, torch.nan, torch.inf])})
+    assert (name, relative) == ("a", pytest.approx(2**-23))
+    assert largest_difference(state, state | {"a": torch.ones(3)}) == ("a", math.inf)
+    assert largest_difference(state, {"a": state["a"], "b": state["b"]}) == ("step", math.inf)

@@ -1,0 +1,7 @@
+"""The interface for `orch replay` in a script's process: a session that repeats past steps, and observed passes."""
+
+from orch_runtime.worker.internals.backward_patch import Losses, wrap_backward
+from orch_runtime.worker.replay.rehearsed_passes import OpenBatch, RehearsedPasses
+from orch_runtime.worker.replay.replay_session import ReplaySession, Save
+from orch_runtime.worker.replay.state_tensors import stored_tensors
+from orch_runtime.worker.state.packing import tensors_in

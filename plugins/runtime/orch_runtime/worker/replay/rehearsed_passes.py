@@ -1,0 +1,99 @@
+"""The passes of a step that is examined: any number of rehearsals, and then the real passes.
+
+A rehearsal is the pass of a joiner whose gradient is discarded, so every kind of loop can run one without an effect on
+the step.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from typing import Any, Protocol
+
+from orch_core.contracts.ids import GlobalStep, Shard
+from orch_runtime.protocol.worker.stepper import Pass
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.data.samples import ShardSamples
+from orch_runtime.worker.loops.passes import PassContext, Passes
+from orch_runtime.worker.step.stopwatch import LOSS
+
+
+@dataclass(frozen=True, slots=True)
+class OpenBatch:
+    """The batch of the step that is about to be computed."""
+
+    step: GlobalStep
+    loader: Loader
+    start: int  # in the loader's order
+    shard_count: int
+
+    @property
+    def shards(self) -> list[Shard]:
+        """The shards that have samples."""
+        cuts = self.loader.cuts(self.start, self.shard_count)
+        return [Shard(shard) for shard in range(self.shard_count) if cuts[shard] < cuts[shard + 1]]
+
+    def samples(self, only: Shard | None = None) -> list[Any]:
+        """Return the batch's samples, or those in the shard `only`: a data set's indices, or a stream's positions."""
+        shards = self.shards if only is None else [only]
+        tasks = (self.loader.task(self.start, self.shard_count, shard) for shard in shards)
+        return [sample for task in tasks for sample in task.samples]
+
+    def in_stream(self, samples: Sequence[Any]) -> str | None:
+        """Describe where some of the batch's samples are in the stream; None if the data are not a stream."""
+        if not self.loader.keeps_position:
+            return None
+        task = self.loader.task(self.start, self.shard_count, self.shards[0])
+        runs = ([one for _, one in run] for _, run in groupby(enumerate(samples), lambda pair: pair[1] - pair[0]))
+        return "; ".join(self.loader.describe(replace(task, samples=run)) for run in runs)
+
+
+class PassObserver(Protocol):
+    """The object that chooses a step's rehearsals and measures them."""
+
+    def rehearse(self, passes: "RehearsedPasses") -> Iterator[Shard]:
+        """Yield from :meth:`RehearsedPasses.rehearse` for each rehearsal, beginning with the first shard."""
+
+    def pass_begins(self, data: Any) -> None:
+        """Receive the collated samples of a rehearsal. A loop that cannot repeat its body loads them only once."""
+
+    def pass_ends(self, shard: Shard, samples: Sequence[Any], loss: float | None, *, counts: bool) -> None:
+        """Receive the logged loss of a rehearsal, whose gradients are in `.grad`. `counts`: its weight is not 0."""
+
+    def step_applied(self, step: int, means: dict[str, float]) -> None:
+        """Receive the means of the real passes, before the post-backward code runs."""
+
+
+class RehearsedPasses(Passes):
+    """The passes of one step, preceded by the rehearsals that `observer` asks for."""
+
+    def __init__(self, context: PassContext, batch: OpenBatch, observer: PassObserver) -> None:
+        super().__init__(context, batch.loader, batch.step, batch.start)
+        self.batch, self._observer = batch, observer
+        self._is_rehearsing = True  # a loop over `run.loader` begins its first pass before `run_step`
+        self._chosen: tuple[int, ...] = ()
+
+    def run_step(self) -> Iterator[Shard]:
+        yield from self._observer.rehearse(self)
+        self._is_rehearsing = False
+        yield from super().run_step()
+        self._observer.step_applied(self.step, dict(self._steps.history.means))
+
+    def rehearse(self, shard: Shard, chosen: tuple[int, ...] = ()) -> Iterator[Shard]:
+        """Yield `shard` to the script's loop for one rehearsal. `chosen` is as in :class:`ShardSamples`."""
+        work, self._chosen = self._steps.work, chosen
+        work.task, work.began = Pass(shard, rehearsal=True), time.perf_counter()
+        yield shard
+
+    def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
+        if not self._is_rehearsing:
+            return super()._load(task, spare=spare, late=late)
+        data = super()._load(replace(task, chosen=self._chosen))
+        self._observer.pass_begins(data)
+        return data
+
+    def end(self) -> None:
+        if self._is_rehearsing and (report := self._report) is not None:
+            samples = self.batch.samples(report.shard)
+            self._observer.pass_ends(report.shard, samples, report.logged.get(LOSS), counts=report.weight != 0)
+        super().end()

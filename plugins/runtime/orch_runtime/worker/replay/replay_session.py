@@ -1,0 +1,152 @@
+"""A session that computes all shards of a job's past steps by itself, and writes neither checkpoints nor curves.
+
+It is a standalone job with the settings of the original one. An observer takes the place of the checkpoint writer and
+of the curves, so it sees the values that the job has recorded, and the state wherever the job may have saved it.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn, Protocol
+
+from torch import Tensor
+
+from orch_core import plugins
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.job import JobSpec
+from orch_runtime.checkpoints import manifests
+from orch_runtime.protocol.checkpoint.part_writers import alone
+from orch_runtime.worker import accelerator, script_loader
+from orch_runtime.worker.checkpoint import storage_format
+from orch_runtime.worker.loops.batch_loop import Batch
+from orch_runtime.worker.loops.passes import Passes
+from orch_runtime.worker.main import activate_integrations
+from orch_runtime.worker.replay.rehearsed_passes import OpenBatch, PassObserver, RehearsedPasses
+from orch_runtime.worker.replay.state_tensors import named_tensors
+from orch_runtime.worker.run import attach
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.standalone import standalone_bridge
+from orch_runtime.worker.state.capture import Start, capture
+from orch_runtime.worker.state.snapshot import Snapshot
+
+Save = Callable[[CheckpointStore], str]  # writes the present state as a checkpoint, and returns its name
+
+
+class ReplayObserver(Protocol):
+    """The object that follows a replay. It ends the replay by ending the process."""
+
+    def step_begins(self, batch: OpenBatch) -> PassObserver | None:
+        """Return the observer for the step's rehearsals, or None if the step needs none."""
+
+    def step_ended(self, step: int, values: Mapping[str, float]) -> None:
+        """Receive the values that a job records in its curves."""
+
+    def may_save(self, step: int, save: Save | None) -> None:
+        """Learn that a job may take a checkpoint here, after `step` steps. `save` is None if none could resume."""
+
+
+class ReplaySession(Session):
+    """The session of a process that repeats steps of the run that had `spec` and began at `started_at`.
+
+    `start` is the URL of a store and the name of the checkpoint to begin with, or None to begin with the seed. With
+    `adapts`, that checkpoint is adapted to the script as on ``--resume``.
+    """
+
+    def __init__(
+        self, spec: JobSpec, started_at: float, start: tuple[str, str] | None, observer: ReplayObserver, *, adapts: bool
+    ) -> None:
+        setting = WorkerSettings(_for_one_process(spec, start), started_at=started_at)
+        super().__init__(setting, standalone_bridge(setting))
+        self._start, self._observer = start, observer
+        writer: Any = self._checkpoints
+        curves: Any = self.steps.curves
+        loops: Any = self.loops
+        writer.open = lambda: 0
+        writer.begin = writer.stop = writer.end = lambda _, snapshot, *__, **___: self._offer_state(snapshot)
+        writer.reader.is_foreign = lambda stored: adapts
+        curves.step = lambda step, values, **_: observer.step_ended(step, values)
+        loops.batch_loop.passes_of = self._passes_of
+        loops._is_alone = False  # a rehearsal repeats the loop's body even if there is one shard
+
+    def run_script(self) -> None:
+        """Run the job's script with this session, until it ends or raises."""
+        spec = self.setting.spec
+        attach(self)
+        if spec.integrations:
+            activate_integrations(self)
+        try:
+            script_loader.program([*(["-m"] if spec.module else []), spec.script, *spec.args])()
+        except SystemExit as error:
+            if error.code not in (None, 0):
+                raise
+        self.settle()
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the kernels and the sync strategy give the same bits each time."""
+        return accelerator.is_exact(self.prepared.parameters) and self.steps._state.reducer.strategy.deterministic
+
+    def state_tensors(self) -> dict[str, Tensor]:
+        """Return the present weights, buffers and optimizer state, named as by `stored_tensors`."""
+        return named_tensors([*self.prepared.model], capture(self.prepared, Start.of(self.prepared)).blob())
+
+    def _open_checkpoints(self) -> CheckpointStore:
+        assert self._start is not None
+        return _OneCheckpoint(plugins.installed().make_checkpoint_store(self._start[0]), self._start[1])
+
+    def _passes_of(self, batch: Batch) -> Passes:
+        context, position = self.loops.context, self.loops.position
+        assert position.loader is not None
+        opened = OpenBatch(batch.step, position.loader, position.start, self.steps.cursor.shards)
+        if (observer := self._observer.step_begins(opened)) is not None:
+            return RehearsedPasses(context, opened, observer)
+        return Passes(context, position.loader, batch.step, position.start)
+
+    def _offer_state(self, snapshot: Callable[[], Snapshot] | None) -> None:
+        self._observer.may_save(self.steps.global_step, None if snapshot is None else partial(self._write, snapshot))
+
+    def _write(self, snapshot: Callable[[], Snapshot], store: CheckpointStore) -> str:
+        part, _ = self._checkpoints._part_of(alone(self.setting.worker, ViewNumber(1)), snapshot())
+        part = replace(part, pooled=())
+        storage_format.write(store, part, lambda: None)
+        storage_format.complete(store, part)
+        return part.name
+
+
+def _for_one_process(spec: JobSpec, start: tuple[str, str] | None) -> JobSpec:
+    return replace(
+        spec,
+        workers=1,
+        min_workers=1,
+        max_workers=1,
+        servers=0,
+        cluster=None,
+        telemetry="",
+        recut_after_s=None,
+        keep_best="",
+        checkpoint="" if start is None else start[0],
+        checkpoint_every_s=0.0,
+        checkpoint_every_steps=0,
+        resume=() if start is None else (start[1],),
+        auto_resume=False,
+    )
+
+
+class _OneCheckpoint(CheckpointStore):
+    """A read-only view of a store, in which only the checkpoint `name` is complete."""
+
+    def __init__(self, store: CheckpointStore, name: str) -> None:
+        self._store, self._name = store, name
+
+    def get(self, key: str, start: int = 0, stop: int | None = None) -> bytes:
+        return self._store.get(key, start, stop)
+
+    def list(self, prefix: str) -> Iterator[str]:
+        return (key for key in self._store.list(prefix) if manifests.whole([key]) in ([], [self._name]))
+
+    def _refuse(self, key: str, data: object = None) -> NoReturn:
+        raise PermissionError(f"a replay does not change {key}")
+
+    put = put_if_absent = delete = _refuse
