@@ -14,7 +14,7 @@ from orch_core.contracts.errors import ConfigurationError
 if TYPE_CHECKING:
     from orch_demo.scenario_context import Scenario, Stage
 
-NAMES = ("baseline", "scaling", "faults", "partition", "efficiency", "storm", "night")
+NAMES = ("baseline", "scaling", "faults", "partition", "efficiency", "storm", "poison", "night")
 REPORTS = "orch-demo"  # in the current folder
 PANEL = ("dashboard", "panel")
 

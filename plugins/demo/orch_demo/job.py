@@ -57,7 +57,7 @@ class Job(LiveJob):
         self.env = {k: v for k, v in self.env.items() if not of_the_user(k)} | {"ORCH_HOME": str(self.home)}
 
     def __enter__(self) -> "Job":
-        self.diary.mkdir(parents=True)
+        self.diary.mkdir(parents=True, exist_ok=True)  # a resumed job adds to it
         return super().__enter__()
 
     def __exit__(self, *_: object) -> None:
@@ -128,7 +128,7 @@ def alone(folder: Path, summary: Mapping[str, Any], *args: str) -> tuple[dict[st
     (folder / "diary").mkdir(parents=True)
     env = {k: v for k, v in os.environ.items() if not of_the_user(k)}
     env |= {"ORCH_SEED": str(summary["seed"]), "ORCH_SHARDS": summary["cuts"], "OMP_NUM_THREADS": "1"}
-    env |= {"ORCH_SUMMARY": str(folder / "summary.json")}
+    env |= {"ORCH_SUMMARY": str(folder / "summary.json"), "ORCH_SKIP_STEPS": summary["skipped_steps"]}
     command = [sys.executable, str(SCRIPT), "--steps", str(summary["steps"]), "--diary", str(folder / "diary"), *args]
     with (folder / "output").open("wb") as output:
         process = subprocess.Popen(

@@ -269,11 +269,12 @@ class LiveJob:
 
     # acting
 
-    def orch(self, *argv: str) -> str:
+    def orch(self, *argv: str, timeout_s: float = 60.0) -> str:
         """Run an orch subcommand against this job.
 
         Args:
             *argv: The subcommand and its arguments. ``--job`` is added.
+            timeout_s: How long the subcommand may take.
 
         Returns:
             The subcommand's standard output.
@@ -282,7 +283,7 @@ class LiveJob:
             Refused: If the subcommand fails.
         """
         command = [sys.executable, "-m", "orch_core.cli.main", *argv, "--job", self.name]
-        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=60, check=False)
+        done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=timeout_s, check=False)
         if done.returncode != 0:
             raise Refused(f"orch {' '.join(argv)} ended with {done.returncode}: {done.stderr}")
         return done.stdout

@@ -36,6 +36,8 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=3e-4)
     run.prepare(model, optimizer)
     samples, diary = patterns(run.seed), Diary(options.diary)
+    if options.poisoned is not None:
+        samples.tensors[0][options.poisoned, 0] = torch.nan
 
     for _ in run.epochs(steps=options.steps):
         for batch in run.batches(samples, batch_size=options.batch):
@@ -118,6 +120,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--steps", type=int, default=500)
     parser.add_argument("--batch", type=int, default=120, help="samples per step, whatever the number of workers")
     parser.add_argument("--width", type=int, default=256, help="of the network's layers")
+    parser.add_argument("--poisoned", type=int, metavar="INDEX", help="a sample that gets a NaN")
     parser.add_argument("--diary", type=Path, help="a folder where each worker writes down its steps")
     return parser.parse_args()
 
