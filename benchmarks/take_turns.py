@@ -27,6 +27,8 @@ class Turn:
     mean_step_s: float
     peak_kib: int  # of the largest process
     sent: float  # bytes per step, if they are counted
+    checks_s: float  # in orch's guard and comparisons of states, summed over the processes
+    steps_s: float  # in the steps, likewise
 
 
 class Gate:
@@ -72,7 +74,8 @@ class Gate:
         told: Sequence[str] = [line.readline() for line in self._lines]
         if not all(told):
             raise EOFError
-        times, peaks = zip(*map(json.loads, told), strict=True)
+        times, peaks, work = zip(*map(json.loads, told), strict=True)
         steps = [after - before for ended in times for before, after in pairwise(ended)]
         self._step_s = statistics.median(steps)
-        return Turn(self._step_s, statistics.fmean(steps), max(peaks), 0.0)
+        checks_s, steps_s = (sum(one[key] for one in work) for key in ("checks_s", "steps_s"))
+        return Turn(self._step_s, statistics.fmean(steps), max(peaks), 0.0, checks_s, steps_s)

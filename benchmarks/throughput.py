@@ -17,7 +17,8 @@ All train the same model on the same data with the same global batch and one thr
 (`workloads/plain_ddp_orch_loops.py`). A speed of 1.25 means 1.25 times the other contestant's steps per second. It is
 the median over the pairs, and `middle` is the interquartile range. A turn's speed is that of its median step. The
 column `of limit` has the first contestant's speed as a fraction of the limit's. Memory is the ratio of a worker's peak
-usage. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and coordinators slow all equally.
+usage. `checks` is the share of all steps' time that orch's guard and comparisons of states take, measured inside the
+workers. Contestants stay alive while they wait (`take_turns.py`), so orch's agents and coordinators slow all equally.
 
 The workloads are perceptrons of four sizes, a convolutional network (digits) and a small transformer (bytegpt).
 These run only if `--only` names them, compare orch-loader with ddp, and have a global batch for two or four workers:
@@ -201,6 +202,7 @@ def row(workload: str, batch: int, name: str, against: str, turns: dict[str, lis
         "of_limit_against": of_limit(against),
         "memory": round(statistics.median(mine.peak_kib for mine in runs) / memory, 3),
         "bytes": round(sent / sent_against, 3) if sent_against else None,
+        "checks": round(sum(mine.checks_s for mine in runs) / sum(mine.steps_s for mine in runs), 4),
         "step_bytes": round(sent) or None,
         "step_ms": _ms(statistics.median(mine.step_s for mine in runs)),
         "step_ms_against": _ms(statistics.median(other.step_s for other in others)),
@@ -214,12 +216,12 @@ def _ms(seconds: float) -> float:
 
 
 def table(rows: Iterable[dict[str, Any]]) -> str:
-    lines = [f"{'workload':13}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':14}of limit  memory  bytes"]
+    lines = [f"{'workload':13}{'batch':>5}  {'compared':20}{'speed':>7}  {'middle':14}of limit  memory  checks  bytes"]
     for one in rows:
         compared = f"{one['contestant']} / {one['against']}"
         spread = "{:.2f} to {:.2f}".format(*one["speed_middle"])
         fraction = "" if one["of_limit"] is None else f"{one['of_limit']:.2f}"
-        figures = f"{one['speed']:7.2f}  {spread:14}{fraction:>8}{one['memory']:8.2f}"
+        figures = f"{one['speed']:7.2f}  {spread:14}{fraction:>8}{one['memory']:8.2f}{one['checks']:8.1%}"
         figures += "" if one["bytes"] is None else f"{one['bytes']:7.2f}"
         lines.append(f"{one['workload']:13}{one['batch']:5}  {compared:20}{figures}")
     return "\n".join(lines)

@@ -198,6 +198,7 @@ class Turns:
 
     def __init__(self, folder: Path, warm_steps: int) -> None:
         self._left, self._times = warm_steps, [time.monotonic()]
+        self._checks_s = 0.0
         self._socket = socket.socket(socket.AF_UNIX)
         self._socket.connect(str(folder / "gate"))
         self._line = self._socket.makefile("rw")
@@ -215,7 +216,9 @@ class Turns:
             self._times.append(time.monotonic())
             self._left -= 1
             if not self._left:
-                print(json.dumps([self._times[1:], peak_kib()]), file=self._line, flush=True)  # the first step is cold
+                checks_s, self._checks_s = checking_s() - self._checks_s, checking_s()
+                work = {"checks_s": checks_s, "steps_s": self._times[-1] - self._times[0]}
+                print(json.dumps([self._times[1:], peak_kib(), work]), file=self._line, flush=True)  # one step is cold
                 self._left, self._times = int(self._line.readline() or 0), [time.monotonic()]
         return self.over
 
@@ -223,6 +226,12 @@ class Turns:
         """Close the connection. The gate has already received all results."""
         self._line.close()
         self._socket.close()
+
+
+def checking_s() -> float:
+    """Return the time that orch's guard and comparisons of states have taken in this process; 0 without orch."""
+    run = getattr(sys.modules.get("orch_runtime.worker.run"), "_run", None)
+    return 0.0 if run is None else float(run._session.steps.guard.spent_s + run._session.steps.comparing_s)
 
 
 def peak_kib() -> int:
