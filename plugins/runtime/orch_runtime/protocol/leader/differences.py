@@ -110,7 +110,7 @@ def _heal(
         step, difference.entry, healed(cluster_state) + 1, suspects, in_a_row, MAY_LACK_STATE if is_by_age else ""
     )
     back_to = step_and_view(checkpoint)[0]
-    text = f"all workers return to checkpoint {checkpoint}, and repeat {step - back_to} steps"
+    text = f"all workers return to checkpoint {checkpoint}, and repeat the steps from {back_to} on"
     if suspects:
         text += f"; this counts as a fault of the device of {_listed(suspects)}"
     cluster_state = cluster_state.told(wall, "rollback", text, suspects[0] if suspects else None, step=back_to)
