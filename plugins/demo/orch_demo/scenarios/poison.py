@@ -56,8 +56,8 @@ def _meet_the_sample(stage: Stage) -> int:
 SCENARIO = Scenario(
     "poison",
     "One sample of 48,000 has a NaN: orch finds it, and trains past it",
-    "Three workers train on data with one damaged sample. The guard stops the job at that step, and `orch replay` names "
-    "the sample. The job is resumed and skips the step. Then one process repeats everything, and both are compared.",
+    "Three workers train on data with one damaged sample. The guard stops the job at that step, and `orch replay` "
+    "names the sample. The job is resumed and skips the step. Then one process repeats it all, and both are compared.",
     40,
     play,
 )
