@@ -2,14 +2,13 @@
 
 import json
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 import orch_jobs
-from orch_testing.live import HANG_S, LiveJob
+from orch_testing.live import LiveJob
 
 pytestmark = pytest.mark.live
 
@@ -36,14 +35,15 @@ def test_a_nan_sample_stops_the_job_and_the_printed_command_gets_past_it(tmp_pat
     assert str(BAD) in ended.output.splitlines()[-3]
     assert "in the last good checkpoint" in ended.output
     _, *words = shlex.split(ended.output.splitlines()[-1].partition("to continue: ")[2])
-    command = [sys.executable, "-m", "orch_core.cli.main", *words]
-    again = subprocess.run(command, cwd=tmp_path, env=job.env, capture_output=True, text=True, timeout=HANG_S)
-    assert again.returncode == 0, again.stderr
-    summary = json.loads(job.summary_path.read_text())
+    job.command = [sys.executable, "-m", "orch_core.cli.main", *words]
+    with job:
+        again = job.finish()
+    assert again.code == 0, again.output
+    summary = again.summary
     assert (summary["steps"], summary["skipped_steps"]) == (60, str(failure["step"]))
     assert 0 < summary["resumed_at"] <= failure["step"]
     assert ("skipped", failure["step"]) in [
-        (mark.kind, mark.step) for mark in orch_jobs.load(job.home / job.name).marks
+        (mark.kind, mark.step) for mark in orch_jobs.load(job.name, job.home).marks
     ]
 
 
