@@ -42,9 +42,7 @@ def test_a_nan_sample_stops_the_job_and_the_printed_command_gets_past_it(tmp_pat
     summary = again.summary
     assert (summary["steps"], summary["skipped_steps"]) == (60, str(failure["step"]))
     assert 0 < summary["resumed_at"] <= failure["step"]
-    assert ("skipped", failure["step"]) in [
-        (mark.kind, mark.step) for mark in orch_jobs.load(job.name, job.home).marks
-    ]
+    assert ("skipped", failure["step"]) in [(mark.kind, mark.step) for mark in orch_jobs.load(job.name, job.home).marks]
 
 
 @pytest.mark.thorough

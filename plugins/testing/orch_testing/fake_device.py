@@ -448,7 +448,7 @@ def _each(change: Callable[[Tensor], Any], value: Any) -> Any:
 def _transfers(name: str, args: Any, kwargs: dict[str, Any]) -> list[tuple[str, bool]]:
     """Return the direction of each transfer of an operator, and whether the host waits for the device in it.
 
-    The host does, except in a non-blocking copy from the host.
+    The host does, except in a non-blocking copy from the host, or into a new tensor, which CUDA allocates pinned.
     """
     if name not in _COPIES:
         return []
@@ -459,7 +459,8 @@ def _transfers(name: str, args: Any, kwargs: dict[str, Any]) -> list[tuple[str, 
         targets, sources = ([value] if isinstance(value, Tensor) else value for value in args[:2])
         pairs = [(isinstance(t, FakeTensor), isinstance(s, FakeTensor)) for t, s in zip(targets, sources, strict=True)]
     blocks = not (args[2] if name == "copy_" and len(args) > 2 else kwargs.get("non_blocking"))
-    return [("to_device" if to else "to_host", blocks or source) for to, source in pairs if to is not source]
+    pageable, moves = name != "_to_copy", [(to, source) for to, source in pairs if to is not source]
+    return [("to_device" if to else "to_host", blocks or (source and pageable)) for to, source in moves]
 
 
 # ---------------------------------------------------------------- what PyTorch calls for this device

@@ -13,8 +13,6 @@ from torch import Tensor
 
 from orch_runtime.dataplane.tensors.side_stream import moment
 
-DOT_FROM = 1 << 14  # elements from which BLAS computes a CPU tensor's norm faster than torch's own kernel
-
 
 class HostCopy:
     """The values of a small tensor, on their way to the host."""
@@ -39,14 +37,9 @@ class Norms:
         self._norms = [0.0] * len(tensors)
         groups: dict[tuple[torch.device, torch.dtype], list[int]] = defaultdict(list)
         for position, tensor in enumerate(tensors):
-            if (
-                tensor.numel() >= DOT_FROM
-                and tensor.dtype is torch.float32
-                and tensor.is_cpu
-                and tensor.is_contiguous()
-            ):
-                flat = tensor.view(-1)
-                self._norms[position] = math.sqrt(torch.dot(flat, flat).item())
+            if tensor.is_cpu and tensor.dtype is torch.float32 and tensor.is_contiguous():
+                flat = tensor.view(-1)  # BLAS is faster than torch's own kernel
+                self._norms[position] = math.sqrt(flat.dot(flat).item())
             else:
                 groups[tensor.device, tensor.dtype].append(position)
         self._copies = [
