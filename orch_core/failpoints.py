@@ -29,6 +29,8 @@ POINTS: Mapping[str, str] = {
     "state-half-received": "a joiner has received a share of State(s)",
     "followed": "a joiner has all of State(s), and its script has not seen it",
     "before-first-view": "a worker is ready and no view has been installed yet",
+    "update-held": "a member has copied its part of an update's checkpoint and has not reported that it waits",
+    "update-tried": "a member has completed the first step of updated code and has not reported that",
     "before-end-commit": "the leader is about to commit the end of the job",
     "after-end-commit": "the leader has committed the end of the job and not published it",
     "persist": "a replica is about to make entries durable",

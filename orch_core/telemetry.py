@@ -297,6 +297,7 @@ def _prefixed(attributes: Mapping[str, Attribute]) -> dict[str, Attribute]:
 
 _SEVERITIES = {
     "checkpoint-failed": _logs.SeverityNumber.WARN,
+    "update-failed": _logs.SeverityNumber.WARN,
     "checkpoint-warning": _logs.SeverityNumber.WARN,
     "failed": _logs.SeverityNumber.ERROR,
     "lost": _logs.SeverityNumber.ERROR,

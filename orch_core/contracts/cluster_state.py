@@ -13,6 +13,7 @@ from itertools import pairwise
 from typing import Literal, TypeVar
 
 from orch_core.contracts.address import host_of
+from orch_core.contracts.code_update import CodeUpdate, Hold, UpdateStage
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.device_messages import OutOfService, Rejection
@@ -406,6 +407,7 @@ class ClusterState:
     past_views: tuple[PastView, ...] = ()  # the views before `views`, oldest first
     recutting: Recutting | None = None  # None without `--recut-after`
     rollbacks: tuple[Rollback, ...] = ()  # the newest ones, oldest first
+    update: CodeUpdate | None = None  # the newest `orch update`
     findings_from: int = 0  # the guard's findings about earlier steps have become events
 
     @property
@@ -428,6 +430,19 @@ class ClusterState:
         """The members from which a joiner may catch up. Those that a rollback has removed may still be running."""
         members = () if self.view is None else self.view.members
         return tuple(m for m in members if m.worker not in self.dead_set) if self.is_rolling_back else members
+
+    @property
+    def is_on_trial(self) -> bool:
+        """Whether the workers run updated code that has yet to complete a step."""
+        return self.update is not None and self.update.stage is UpdateStage.TRYING
+
+    @property
+    def hold(self) -> Hold | None:
+        """Where the members must wait for an update, or None if no update is under way."""
+        if self.update is None or not self.update.stage.is_open:
+            return None
+        step = self.update.step
+        return Hold(order=self.save) if step is None else Hold(generation=self.update.generation, step=step)
 
     @property
     def is_ending(self) -> bool:

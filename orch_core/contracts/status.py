@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import Literal, TypeAlias
 
 from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
+from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, Fallback
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.device_messages import OutOfService
@@ -77,7 +78,7 @@ class WorkerStatus:
     read_older: bool = False  # it fell back to an older checkpoint because the newest was unreadable
     done: Finished | None = None
     failure: Failure | None = None
-    is_saving: bool = False  # its script has failed, and it saves the state before the job ends
+    is_saving: bool = False  # its script has failed or is held, and it has yet to finish writing a checkpoint
     training: Training | None = None
     means: Mapping[str, float | None] = field(default_factory=dict)
     samples_per_s: float = 0.0
@@ -94,6 +95,8 @@ class WorkerStatus:
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
     generation: int = 0  # in which its agent has started it: see `ClusterState.generation`
     comparisons: Comparisons = field(default_factory=Comparisons)
+    held: Hold | None = None  # the hold of an update for which it waits
+    held_digest: str = ""  # of its state, if it is held at a checkpoint
     findings: tuple[Finding, ...] = ()  # of its guard, until the cluster state has them
 
     @property
@@ -147,6 +150,7 @@ class ProcessReport:
     agreed: Finished | None = None  # the end of training on which the members have agreed without a leader
     other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...
     local_rank: int | None = None  # in a worker with several processes: the one that has ended it
+    generation: int = 0  # see `WorkerStatus`
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from orch_core.contracts.cluster_state import Failure, Recovery
+from orch_core.contracts.code_update import UpdateReport
 from orch_core.contracts.ids import GlobalStep, JobName, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
 
@@ -51,6 +52,7 @@ class Summary:
     version: Literal[1] = 1
     mode: str = ""  # see `JobSpec.mode`
     procs_per_worker: int = 1
+    update: UpdateReport | None = None  # the last `orch update` of this run
     code: str = ""  # the digest of the Python files with which the job has ended; "" under plain Python
     commit: str = ""  # see `CodeVersion.commit`
     skipped_steps: str | None = None  # in the format of --skip-steps; None unless training has ended

@@ -92,7 +92,11 @@ class Agent(Client):
         self.processes[worker.id] = replace(process, exited_at=self.world.now, exit_code=worker.exit_code)
         if worker.exit_report.failure is not None:
             self.closing.fail(worker.exit_report.failure, self.world.now, own=False)
-        self.reporter.heard(worker.id, ExitRecord(saw=worker.member.saw))
+        if (failure := worker.code.failure) is not None:
+            self.processes[worker.id] = replace(self.processes[worker.id], failed=True)
+            if worker_restarts.may_fail_job(process, self.cluster_state):
+                self.closing.fail(failure, self.world.now, own=False)
+        self.reporter.heard(worker.id, ExitRecord(failure=failure, saw=worker.member.saw))
         self.world.say(f"{self.name} reaps {worker.name}, exit code {worker.exit_code}")
         self.report()
         self._look()
@@ -161,4 +165,6 @@ class Agent(Client):
     def _start(self, worker: WorkerId) -> None:
         child = self.simulation.spawn(worker, self)
         self._by_pid[child.pid] = child
-        self.processes[worker] = worker_restarts.Process(worker, child.pid, self.world.now)
+        self.processes[worker] = worker_restarts.Process(
+            worker, child.pid, self.world.now, generation=child.member.generation
+        )

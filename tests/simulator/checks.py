@@ -73,6 +73,7 @@ class Checks:
         hold(new.failure is None or self._may_fail(new), f"the job fails without a reason: {new.failure}")
         if old is None:
             return
+        self.simulation.update_checks.committed(old, new)
         for partition in set(new.partitions) - set(old.partitions):
             faulty = any(self.simulation.was_faulty(end) for end in partition.ends)
             hold(faulty, f"a partition has a cause, and {partition.ends} has none")
@@ -295,6 +296,7 @@ class Checks:
         step = results.step
         stop = " (stop)" if results.stop else ""
         self.simulation.world.say(f"{worker.name} applies step {step} in view {plan.view.number}{stop}")
+        self.simulation.update_checks.applied(worker, plan, step)
         if self._is_replaced(worker) and max(self.plans) > self.rollbacks[-1].view:
             return  # it trains on behind a partition
         if plan.view.fresh and step == plan.step > 0 and step > self.furthest:
@@ -415,6 +417,7 @@ class Checks:
         assert finished is not None
         same = str(worker.script.state) == finished.digest
         hold(same, f"{worker.name} goes on with another state than the end's")
+        self.simulation.update_checks.rest(worker)
         self.rested += 1
 
     def _may_fail(self, cluster_state: ClusterState) -> bool:

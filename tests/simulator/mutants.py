@@ -37,6 +37,29 @@ old-generation-feeds: a new worker does not catch up from a member that a rollba
 reads-abandoned-checkpoints: no worker reads a checkpoint that a rollback has abandoned
     tests.simulator.saves.Saves.read: if not is_abandoned(name, self.news.rollbacks) =>
 
+# updates
+old-code-trains-on: the old code applies no step after the checkpoint of an update
+    worker.update_holds.hold_of: copied >= hold.order and => False and
+    leader.code_updates._save: is_written and _are_all(held, cluster_state) => is_written
+switch-before-the-checkpoint: the new code starts only from the complete checkpoint at which the members are held
+    leader.code_updates._save: is_written and _are_all => cluster_state.checkpoints and _are_all
+held-without-a-part: if a member is lost while an update saves, a new request releases the others
+    leader.code_updates._save: checkpoint_schedule.has_member_left(cluster_state) => False
+trial-trains-on: the new code applies only one step before its update is done
+    worker.update_holds.hold_of: steps > hold.step => steps > hold.step + 5
+trial-saves: code that is on trial writes no checkpoint
+    tests.simulator.script.Script._barrier: or saves.news.is_on_trial =>
+trial-without-a-late-worker: a trial waits for all workers, because the code of any one may fail
+    leader.code_updates.awaits_workers: min(update.workers, hosted) => 0
+done-without-a-step: an update is done only when all members have completed a step
+    leader.code_updates._try: _are_all(_held(cluster_state, observed), cluster_state) => cluster_state.living_members
+failed-code-stays: a failed update returns to the old code
+    leader.code_updates._fail: code=update.old_code, =>
+trial-fails-the-job: the failure of code that was on trial does not end the job
+    leader.worker_lifecycle.take_in: if r.failure and r.generation == generation => if r.failure
+trial-is-charged: workers of a failed trial use up no restarts, and block no slot
+    agent.worker_restarts._reconcile_slot: if p.generation == cluster_state.generation =>
+
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished
     worker.leaderless.Leaderless._count: if gather.is_complete: => if True:
@@ -305,7 +328,7 @@ parts-by-the-latest-view: the barrier that agrees on a checkpoint fixes who writ
 part-forgotten: a member that is behind writes its part, however many views have broken since the barrier
     checkpoint.part_writers.SaveAgreement.decide: view >= ended_in => view > max(self._writers) - 4
 no-order-after-a-death: if a member whose part may be missing is gone, the next checkpoint is requested at once
-    leader.checkpoint_schedule._has_member_left: not {*before.workers} <= {*after.workers} => False
+    leader.checkpoint_schedule.has_member_left: not {*before.workers} <= {*after.workers} => False
 checkpoint-unread: if no live worker holds the state, a worker reads a checkpoint before it is admitted
     leader.admission.ready: status.applied is not None or status.starts_anew => True
 begins-anew-too-soon: training starts from scratch only if no worker can read a checkpoint

@@ -77,6 +77,7 @@ class Saves:
         self._is_through()
 
     def _write(self, writers: Writers, step: Step, snapshot: Snapshot, *, last: bool) -> None:
+        self.worker.simulation.update_checks.writes(self.worker)
         self._open += 1
         shards = frozenset(self.worker.script.shard_state)
         part = Part(f"{step:04d}-{writers.view}", self.saver.followed, writers, step, snapshot, shards, last)

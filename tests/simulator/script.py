@@ -80,6 +80,7 @@ class Script:
         self._contributions: dict[Shard, Contribution] = {}  # to the open step
         self._sum: Sum | None = None  # of the open step's round, once that has ended in some view
         self._ready: tuple[Plan | None, Shard, float] | None = None  # what a trip has computed of the open step
+        self._copied = 0  # see `CheckpointWriter.copied`
         self._trip = STEP  # EVALUATION or UPDATE while it is in one
         self._told: tuple[ViewNumber | None, bool, bool] = (None, False, True)
 
@@ -89,6 +90,7 @@ class Script:
         yield self.swarm.time(self.swarm.start_up_s)
         while self.worker.cluster_state is None:  # it says whether the job runs already, and can be followed
             yield None
+        yield from self.worker.code.run("at start")
         self.worker.point("ready")
         self.phase = Phase.READY
         self.worker.hop(self.worker.ready)
@@ -98,6 +100,7 @@ class Script:
                 yield from self._outer_body()
         except OutOfMemory:
             yield from self._fall_back()
+        yield from self.worker.code.wait(self._copied)
         yield from self._serve()
         self.checks.rest(self.worker)
         yield self.swarm.time(self.swarm.rest_s)
@@ -113,7 +116,7 @@ class Script:
         self.worker.hop(self.worker.report)
         self.worker.point("out of memory")
         while True:
-            yield from self._attempt((yield from self._next()))
+            yield from self.attempt((yield from self._next()))
 
     def _use_memory(self) -> None:
         """Raise OutOfMemory by chance, in those passes after which a real worker falls back and does not fail."""
@@ -125,7 +128,7 @@ class Script:
     def _next(self) -> Generator[float | None, None, Task]:
         while True:
             task = self.steps.next(self.worker.world.now)
-            self._tell()
+            self.tell()
             if not isinstance(task, stepper.Wait):
                 return task
             if task.paused:
@@ -137,7 +140,7 @@ class Script:
             self.paused = paused
             self.worker.hop(self.worker.report)
 
-    def _tell(self) -> None:
+    def tell(self) -> None:
         """The keeper looks as soon as one of these changes."""
         told = (self.steps.holds, self.steps.level, self.steps.settled)
         if told != self._told:
@@ -163,9 +166,11 @@ class Script:
                         self.worker.feeds.begin(step, self._snapshot())
                     if self.swarm.save_every_s:
                         self.worker.saves.begin(step, self._snapshot(to_write=self.ownership.to_write()))
+                    self._copied = self.worker.saves.saver.followed
+                    yield from self.worker.code.wait(self._copied)
                     return not self._is_through  # a state that came in may be the last
                 case task:
-                    yield from self._attempt(task)
+                    yield from self.attempt(task)
         return False
 
     def _stop(self) -> Incarnation:
@@ -179,19 +184,20 @@ class Script:
         self.worker.hop(self.worker.report)
         self.steps.begin(stops=True)
         while not isinstance(task := (yield from self._next()), stepper.Over | stepper.Open):
-            yield from self._attempt(task)
+            yield from self.attempt(task)
         self.stops = None
 
     @property
     def _is_through(self) -> bool:
-        return self.steps.applied is not None and self.course.is_over(self.steps.next_step)
+        is_over = self.course.is_over(self.steps.next_step) or self.worker.code.digest == "ends its loops"
+        return self.steps.applied is not None and is_over
 
     def _inner_loop(self) -> Incarnation:
         if self.swarm.ordinary:
             yield from self._begin_trip()
         self.steps.enter()
         while self.steps.entered is not None:
-            yield from self._attempt((yield from self._next()))
+            yield from self.attempt((yield from self._next()))
 
     def _begin_trip(self) -> Incarnation:
         """The samples of an ordinary loop are those of a shard that this worker will probably have to compute. That it
@@ -207,6 +213,7 @@ class Script:
 
     def _outer_body(self) -> Incarnation:
         yield self.swarm.time(self.swarm.outer_s)
+        yield from self.worker.code.run("after the backward pass")
         assert self.kept is not None
         assert self.kept.digest is not None
         self.state = self.bits.next(self.state, self.kept.digest)
@@ -222,12 +229,12 @@ class Script:
         self._trip = trip
         self.steps.begin(entrance=False, may_end=False)
         while not isinstance(task := (yield from self._next()), stepper.Open):
-            yield from self._attempt(task)
+            yield from self.attempt(task)
         self._contributions, self._sum = {}, None
         self.worker.feeds.begin(task.step, None)
         self.steps.enter(learns=False)
         while self.steps.entered is not None:
-            yield from self._attempt((yield from self._next()))
+            yield from self.attempt((yield from self._next()))
         self._trip = STEP
 
     def _serve(self) -> Incarnation:
@@ -239,13 +246,13 @@ class Script:
         self.worker.point("done")
         self.worker.hop(self.worker.report)
         while not isinstance(task := (yield from self._next()), stepper.End):
-            yield from self._attempt(task)
+            yield from self.attempt(task)
 
     # what the machine asks for
 
-    def _attempt(self, task: Task) -> Incarnation:
+    def attempt(self, task: Task) -> Incarnation:
         yield from self._carry_out(self._do(task))
-        self._tell()
+        self.tell()
 
     def _carry_out(self, act: Incarnation) -> Generator[float | None, None, bool]:
         """False: the view has ended. It is repeated in the next one."""
@@ -305,7 +312,7 @@ class Script:
 
     def _save_alone(self, step: Step) -> Incarnation:
         saves, plan = self.worker.saves, self.steps.plan
-        if not saves.number or plan is None:
+        if not saves.number or plan is None or saves.news.is_on_trial:
             return
         yield self.swarm.time(self.swarm.write_s)
         snapshot = self._snapshot(to_write=self.ownership.to_write())
@@ -489,7 +496,7 @@ class Script:
         """`total`: None in an exchange."""
         wanted = not self._trip and self.swarm.stops(self.worker.place, self.course.number(step))
         ends, saves = self.steps.ends(wanted=wanted), self.worker.saves
-        willing = saves.saver.willing(self.steps.save, free=not saves.busy)
+        willing = saves.saver.willing(self.steps.save, free=not (saves.busy or saves.news.is_on_trial))
         logged = tuple(self._contributions.values()) if self._trip else ()
         mine = Part(ends, self.steps.cost, self.steps.ordered, willing, logged)
         parts = yield from self._gather("barrier", step, mine, point="barrier part sent")

@@ -14,6 +14,7 @@ from tests.simulator.coordinator import Register
 from tests.simulator.faults import Nemesis
 from tests.simulator.saves import Store
 from tests.simulator.swarm import Swarm, draw
+from tests.simulator.updates import OLD, Code, UpdateChecks
 from tests.simulator.weights import SIZES
 from tests.simulator.worker import Worker
 from tests.simulator.world import Violation, World
@@ -43,7 +44,7 @@ class Simulation:
         self.swarm.rng = self.world.rng
         self.course = self.swarm.course()
         self.bits = Bits(self.swarm.shards, self.course, len(SIZES) if self.swarm.owners else 0)
-        self.checks = Checks(self)
+        self.checks, self.update_checks = Checks(self), UpdateChecks(self)
         self.spec = JobSpec(
             JobName("simulated"),
             shards=self.swarm.shards,
@@ -52,13 +53,14 @@ class Simulation:
             servers=self.swarm.servers,
             min_workers=self.swarm.min_workers,
             max_workers=self.swarm.max_workers or self.swarm.workers,
-            max_restarts=1000,
+            max_restarts=self.swarm.max_restarts,
             step_timeout_s=self.swarm.step_timeout_s,
             device_patience_s=self.swarm.device_patience_s,
             checkpoint="simulated" if self.swarm.save_every_s else "",
             checkpoint_every_s=self.swarm.save_every_s,
             grace_s=self.swarm.grace_s,
             recut_after_s=self.swarm.recut_after_s,
+            code=OLD,
         )
         self.stores: dict[int, Store] = {}
         self.workers: dict[WorkerId, Worker] = {}
@@ -190,6 +192,7 @@ class Simulation:
         child = Worker(self, worker, 1000 + len(self.workers), self.host_of(slot_and_incarnation(worker)[0], agent))
         self.world.say(f"{agent.name} starts {worker}")
         child.member.generation = 0 if agent.cluster_state is None else agent.cluster_state.generation
+        child.code = Code(child, (self.spec if agent.cluster_state is None else agent.cluster_state.job).code or OLD)
         self.workers[worker] = child
         self._started_by[worker] = agent
         child.start()

@@ -124,6 +124,7 @@ class Swarm:
     out_of_memory: float = 0.0  # the probability in each pass while the job has fewer shards for a missing worker
     memory_slot: SlotId | None = None  # only there; None: anywhere
     memory_step: int = 0  # only from this step on
+    max_restarts: int = 1000
     until_s: float = 4.0  # when faults stop
 
     def time(self, mean: float) -> float:

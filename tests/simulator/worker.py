@@ -27,6 +27,7 @@ from tests.simulator.links import Links
 from tests.simulator.local_ranks import LocalRanks, RankLink
 from tests.simulator.saves import Saves
 from tests.simulator.script import Group, Script
+from tests.simulator.updates import Code
 from tests.simulator.world import Connection, Killed, Violation
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Worker(Client):
         self.member.store = self.saves.number
         self.first_step_at: float | None = None
         self.device = Device()
+        self.code = Code(self)
         self.script = Script(self)
         self.feeds = Feeds(self)
         self.following = Following(self)
@@ -154,7 +156,7 @@ class Worker(Client):
             led=self.uplink is not None,
             result=result,
             stops=script.stops,
-            paused=script.paused,
+            paused=script.paused or self.code.held is not None,
             saved=bool(self._goes_with),
         ):
             case leaderless.SendVote(vote, peers):
@@ -202,6 +204,9 @@ class Worker(Client):
             cursor=self.simulation.course.cursor(steps.next_step),
             paused=script.paused,
             stops=script.stops,
+            held=self.code.held,
+            is_saving=self.code.held is not None and saves.busy,
+            failure=self.code.failure,
             saved=saves.saved,
             unsaved=saves.unsaved,
             starts_anew=script.starts_anew,
@@ -265,7 +270,8 @@ class Worker(Client):
         if self.script.phase is Phase.READY:
             self.begin_following()
         self.script.steps.hear(Instructions.of(cluster_state))
-        self.saves.news = News(cluster_state.save, cluster_state.living_members, rollbacks=cluster_state.rollbacks)
+        living, rollbacks = cluster_state.living_members, cluster_state.rollbacks
+        self.saves.news = News(cluster_state.save, living, rollbacks=rollbacks, is_on_trial=cluster_state.is_on_trial)
         self.wake()
         is_outdated = self.script.steps.is_outdated(cluster_state.checkpoints)
         self.feed(machine.ClusterStateSeen(cluster_state, is_outdated, done=self.script.phase is Phase.DONE))

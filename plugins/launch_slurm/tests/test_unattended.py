@@ -1,5 +1,6 @@
 """Tests that a job on a real Slurm cluster outlives its hosts while nobody is attached."""
 
+import json
 import shutil
 import tempfile
 from collections.abc import Iterator
@@ -9,8 +10,8 @@ import pytest
 
 from cluster import Cluster
 from orch_testing.netns import Hosts, why_not
-from tests.support import lost_hosts
-from tests.support.launched import Launched, Status, members
+from tests.support import lost_hosts, updates
+from tests.support.launched import JOB, ORCH, Launched, Status, members
 
 pytestmark = [
     pytest.mark.live,
@@ -85,4 +86,30 @@ def test_a_job_outlives_the_time_limit_of_all_its_hosts(hosts: Hosts, job: Launc
     job.wait_for(lambda status: has_replaced(status, second))
 
     lost_hosts.finish(job, workers=2)
+    job.until(lambda: not allocations(job, "PD,R,CG"))
+
+
+@pytest.mark.thorough
+def test_an_update_keeps_the_allocations_and_gives_the_weights_of_a_resume(job: Launched) -> None:
+    script, changed = (
+        job.folder / "updated.py",
+        updates.SCRIPT.replace("# AFTER A STEP", "model[0].bias.data.mul_(0.9)"),
+    )
+    script.write_text(updates.SCRIPT)
+    options = ("--on", "slurm", "--workers", "2", "--per-host", "1", "--shards", "2", "--seed", "7")
+    job.start_script(*options, "--summary", "summary.json", script.name, updates.OLD_RATE)
+    job.wait_for(lambda status: len(members(status)) == 2 and status["step"] > 2)
+    before = allocations(job, "R")
+    script.write_text(changed)
+    assert "runs code" in job.run(*ORCH, "update", "--job", JOB, "--", updates.NEW_RATE)
+    step = job.wait_for(lambda status: status["step"] > status["update"]["step"] + 3)["update"]["step"]
+    assert before <= allocations(job, "R")
+    assert {row["host"] for row in job.wait_for(members)["workers"]} <= {f"slurm-{number}" for number in before}
+    job.orch("stop")
+    assert job.end() == 0, job.output()[-5000:]
+    summary = json.loads((job.folder / "summary.json").read_text())
+    expected = updates.weights_after_resuming(
+        job.folder / "plain", step, summary["steps"], shards=2, new_script=changed
+    )
+    assert (summary["weights_sha256"], summary["lost_steps"], summary["restarts"]) == (expected, 0, 0)
     job.until(lambda: not allocations(job, "PD,R,CG"))

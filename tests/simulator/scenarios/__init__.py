@@ -20,6 +20,7 @@ from tests.simulator.scenarios import (
     relaying,
     rolling_back,
     saving,
+    updating,
 )
 
 __all__ = [
@@ -38,4 +39,5 @@ __all__ = [
     "relaying",
     "rolling_back",
     "saving",
+    "updating",
 ]

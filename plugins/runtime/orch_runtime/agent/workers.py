@@ -40,7 +40,17 @@ from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.step_journal import VARIABLE as JOURNAL
 from orch_runtime.protocol.agent.device_pool import free_device_for_main
-from orch_runtime.protocol.agent.worker_restarts import Action, Kill, Process, Signal, Start, observe, prune, reconcile
+from orch_runtime.protocol.agent.worker_restarts import (
+    Action,
+    Kill,
+    Process,
+    Signal,
+    Start,
+    may_fail_job,
+    observe,
+    prune,
+    reconcile,
+)
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 
 UNKILLABLE_S = 60.0  # a worker that SIGKILL has not ended by then is blocked in the driver of its failed device
@@ -78,6 +88,7 @@ class Workers:
         self._spawner, self._pump, self._fork_server = spawner, pump, fork_server
         self._reporter, self._curves, self._supervisor = reporter, curves, supervisor
         self._groups: dict[WorkerId, WorkerGroup] = {}  # alive or being forked
+        self._generations: dict[WorkerId, int] = {}  # of the workers that are being forked
         self._exit_reports: dict[WorkerId, ExitReport] = {}
         self._devices, self._device_reports = reporter.devices, DeviceReports()
         self._devices.check_s, self._devices.per_worker = check_timeout_s(environment), job.spec.procs_per_worker
@@ -226,7 +237,8 @@ class Workers:
         """Open the channels from a new worker's processes to the agent, and return their environments."""
         shared, indices = worker_environment(self._environment, self._job.spec, worker), self._devices.indices(worker)
         joins = self._cluster_state is not None and bool(self._cluster_state.living_members)
-        shared[GENERATION] = str(0 if self._cluster_state is None else self._cluster_state.generation)
+        self._generations[worker] = 0 if self._cluster_state is None else self._cluster_state.generation
+        shared[GENERATION] = str(self._generations[worker])
         environments = []
         for rank, index in enumerate(indices):
             siblings = (*indices[:rank], *indices[rank + 1 :])
@@ -261,7 +273,8 @@ class Workers:
 
     def started(self, group: WorkerGroup) -> None:
         if len(group.children) == 1:
-            self.processes = (*self.processes, Process(group.worker, group.pid, time.monotonic()))
+            process = Process(group.worker, group.pid, time.monotonic(), generation=self._generations.pop(group.worker))
+            self.processes = (*self.processes, process)
             logger.info("event=worker-started worker=%s pid=%d", group.worker, group.pid)
         if pids := group.pids:
             self.journals.began(group.worker, pids[0], pids[1:])
@@ -289,7 +302,7 @@ class Workers:
         self._close_reports(worker)
         self._devices.release(worker)
         code = -signal.SIGKILL if group.exit_code is None else group.exit_code
-        if failure is not None and group.exit_code != 0:
+        if failure is not None and group.exit_code != 0 and may_fail_job(process, self._cluster_state):
             self._supervisor.failed(failure, own=False)
         self._change(process, exited_at=time.monotonic(), exit_code=code, failed=failure is not None)
         for name in group.names:

@@ -127,6 +127,8 @@ def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
         "leader_changes": cluster_state.leader_changes,
         "lost_steps": cluster_state.lost_steps,
         "stop": cluster_state.stop,
+        "code": codec.to_json(cluster_state.job.code),
+        "update": codec.to_json(cluster_state.update and cluster_state.update.report),
         "finished": codec.to_json(cluster_state.finished),
         "failure": codec.to_json(cluster_state.failure),
         "partitions": codec.to_json(cluster_state.partitions),

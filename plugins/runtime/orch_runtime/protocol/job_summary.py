@@ -68,6 +68,7 @@ def summarize(
         failure=failure,
         left=left,
         mode=spec.mode,
+        update=None if cluster_state.update is None else cluster_state.update.report,
         skipped_steps=finished.skipped_steps if finished else None,
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,

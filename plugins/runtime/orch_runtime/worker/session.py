@@ -61,6 +61,7 @@ class Session:
             "script": spec.script,
             "args": manifests.digest(spec.args),
             **({} if spec.code is None else {"code": spec.code.digest, "commit": spec.code.commit}),
+            **({} if spec.code is None else {"code_since": spec.code.since}),
             "torch": torch.__version__,
             "keep_best": spec.keep_best,
             "per_worker_batches": spec.per_worker_batches,

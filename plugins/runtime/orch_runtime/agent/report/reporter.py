@@ -113,6 +113,7 @@ class Reporter:
             agreed=process.leaderless.result,
             other_pids=process.other_pids,
             local_rank=process.local_rank,
+            generation=process.generation,
         )
 
 

@@ -92,7 +92,8 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     has_failed = ended.how == JobStatus.FAILED
     saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed, good=by_guard)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
-    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(described, resumes=resumes, more=remedy)
+    current = resume_command.updated(described, path)
+    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(current, resumes=resumes, more=remedy)
     if ended.how == KILLED and described.on:
         command = resume_command.attaching(described)
     return replace(ended, checkpoint=saved, command=command, by_guard=by_guard)

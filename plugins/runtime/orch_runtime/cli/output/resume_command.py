@@ -5,12 +5,14 @@ import shlex
 import shutil
 import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import click
 
 from orch_core.contracts.job import JobFile
 from orch_runtime.cli.options.run_options import RunOptions, script_words, split_own
+from orch_runtime.local import code_versions
 
 RESUME = "--resume"
 REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
@@ -49,6 +51,16 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> st
         return shlex.join([program, *words])
     program = os.path.abspath(program) if os.sep in program else program
     return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
+
+
+def updated(job: JobFile, folder: Path) -> JobFile:
+    """Return the description of the job in `folder` with the script arguments that `orch update` has last set."""
+    spec, program = job.spec, code_versions.trained(folder, job.started_at, sys.maxsize)
+    if program is None or spec.mode:
+        return job
+    old, new = (script_words(spec.script, args, module=spec.module) for args in (spec.args, program.spec.args))
+    again = (*job.again[: -len(old)], *new) if job.again[-len(old) :] == old else job.again
+    return replace(job, again=again, spec=replace(spec, args=program.spec.args))
 
 
 def attaching(job: JobFile) -> str:

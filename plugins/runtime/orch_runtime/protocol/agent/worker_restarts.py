@@ -20,6 +20,9 @@ should exit by itself, and is killed after a second. A frozen process cannot rea
 within which most resume. A member learns from the cluster state that it must leave; a worker that is not a member yet
 gets SIGTERM, and is killed if it does not exit.
 
+How the workers of an earlier generation have ended does not matter. If one that tries updated code exits, the leader
+returns to the old code (`leader.code_updates`), so its slot waits for that.
+
 After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
 If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
 
@@ -44,7 +47,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.protocol.exit_codes import how_it_ended, in_local_rank
 from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
-from orch_runtime.protocol.worker.member import is_failure
+from orch_runtime.protocol.worker.member import EVICTED, is_failure
 
 WINDOW_S = 600.0  # restarts are counted within this time
 FORGIVING_STEPS = 100  # steps as a member after which the slot's earlier failures are forgotten
@@ -89,6 +92,7 @@ class Process:
     device_failed: bool = False  # it ends because of its device, or because it does not fit the job
     other_pids: tuple[int, ...] = ()  # this and `local_rank`: see `ProcessReport`
     local_rank: int | None = None
+    generation: int = 0  # see `ClusterState.generation`
 
     @property
     def alive(self) -> bool:
@@ -211,6 +215,11 @@ def reconcile(
     )
 
 
+def may_fail_job(process: Process, cluster_state: ClusterState | None) -> bool:
+    """Return whether a failure of the process is the job's, which it is not if its code is on trial or replaced."""
+    return cluster_state is None or (process.generation == cluster_state.generation and not cluster_state.is_on_trial)
+
+
 def leaderless_end(processes: Iterable[Process]) -> LeaderlessEnd:
     """Return the most advanced of the workers' reports on an end without a leader, or an empty report."""
 
@@ -309,6 +318,11 @@ def _reconcile_slot(
 ) -> Reconciliation:
     if any(p.alive for p in incarnations):
         return Reconciliation()
+    incarnation = _next_incarnation(slot, incarnations, cluster_state)
+    if cluster_state is not None:
+        incarnations = [p for p in incarnations if p.generation == cluster_state.generation]
+        if cluster_state.is_on_trial and any(p.exit_code != EVICTED for p in incarnations):
+            return Reconciliation()
     last = incarnations[-1] if incarnations else None
     if last is not None and last.failed and is_failure(last.exit_code):
         return Reconciliation()  # the leader ends the job
@@ -329,7 +343,6 @@ def _reconcile_slot(
     due = _next_start_at(incarnations)
     if now < due:
         return Reconciliation(next_look=due)
-    incarnation = _next_incarnation(slot, incarnations, cluster_state)
     if allowed is not None and allowed < incarnation:
         return Reconciliation()  # the leader has not yet recorded the end of the previous incarnation
     return Reconciliation((Start(worker_id(slot, allowed or incarnation)),))

@@ -75,6 +75,7 @@ class News:
     living: Collection[WorkerId] | None = None  # the live members; None: unknown
     awaits: bool = False  # the job wants more members: a worker may be about to join
     rollbacks: Sequence[Rollback] = ()
+    is_on_trial: bool = False  # the job may yet return to its old code, so nothing is saved
 
 
 @dataclass(slots=True)

@@ -8,7 +8,7 @@ that doubles with each removal. This keeps a flapping link from making views fla
 """
 
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, ViewMember
-from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation
+from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.status import Phase
 from orch_runtime.protocol.leader.device_faults import may_join
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
@@ -55,6 +55,8 @@ def joiners(
 ) -> list[ViewMember]:
     """Select up to `room` ready workers to join the members in `stay`, requiring stable links to them."""
     taken: list[ViewMember] = []
+    if cluster_state.hold is not None and workers_in(m.worker for m in stay) >= max(1, cluster_state.job.min_workers):
+        return taken  # a joiner might not stop where the members are held for an update
     if not room or not (candidates := ready(cluster_state, observed)):
         return taken
     targets, members = ProbeTargets(cluster_state), {member.worker for member in stay}

@@ -21,6 +21,7 @@ from orch_runtime.protocol.leader.failure_detector import Observed
 
 NAMES_KEPT = 8
 HURRY_S = 0.5  # the interval between requests while all members are about to exit
+HOLD_GAP = 1_000_000  # see `order_hold`
 QUIET_S = 3600.0  # the same failure is reported once in this time
 
 
@@ -33,6 +34,8 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
             names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
             cluster_state = replace(cluster_state, checkpoints=names, saved=number)
             cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete")
+        elif name in cluster_state.checkpoints[-1:] and number > cluster_state.saved:  # the same step was saved again
+            cluster_state = replace(cluster_state, saved=number)
     warned: set[str] = set()
     for status in statuses:
         if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
@@ -58,6 +61,8 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
 def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float | None]:
     """Request a checkpoint if one is due. Return the cluster state and the Unix time at which to check again."""
     view, job = cluster_state.view, cluster_state.job
+    if cluster_state.hold is not None:
+        return cluster_state, None  # a new request would release the members
     if job.checkpoint_every_steps:
         return cluster_state, None  # members schedule these checkpoints themselves
     if not job.checkpoint or view is None or cluster_state.formed != view.number or cluster_state.first_step_at is None:
@@ -65,7 +70,7 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
     hurries = _all_leave(cluster_state)
     due = max(cluster_state.save_at, cluster_state.first_step_at) + (HURRY_S if hurries else job.checkpoint_every_s)
     if cluster_state.save > max(cluster_state.saved, cluster_state.unsaved):
-        if not _has_member_left(cluster_state):
+        if not has_member_left(cluster_state):
             if wall < due:
                 return cluster_state, due
             if hurries:
@@ -84,7 +89,19 @@ def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Request a checkpoint at the user's command. Raises ConfigurationError if checkpoints are off."""
     if not cluster_state.job.checkpoint:
         raise ConfigurationError("this job writes no checkpoints: it runs with --checkpoint off")
+    if cluster_state.hold is not None and not cluster_state.is_on_trial:
+        return cluster_state  # an update has requested one
     return replace(_with_new_request(cluster_state, wall), revision=cluster_state.revision + 1)
+
+
+def order_hold(cluster_state: ClusterState, wall: float) -> ClusterState:
+    """Request the checkpoint at which the members wait for an update.
+
+    Its number leaves a gap, because members also number checkpoints themselves. They cannot reach it in that way, so a
+    barrier accepts it only if all of them know of the update.
+    """
+    requested = _with_new_request(cluster_state, wall)
+    return replace(requested, save=requested.save + HOLD_GAP)
 
 
 def _with_new_request(cluster_state: ClusterState, wall: float) -> ClusterState:
@@ -102,7 +119,7 @@ def _all_leave(cluster_state: ClusterState) -> bool:
     return len(cluster_state.living_members) > 1 and leaving.issuperset(cluster_state.living_members)
 
 
-def _has_member_left(cluster_state: ClusterState) -> bool:
+def has_member_left(cluster_state: ClusterState) -> bool:
     """Return whether a member has left the view since the newest checkpoint request."""
     changes = pairwise(cluster_state.views_from(cluster_state.save_in))
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)

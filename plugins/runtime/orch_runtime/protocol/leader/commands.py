@@ -38,6 +38,8 @@ def carry_out(cluster_state: ClusterState, name: str, args: Mapping[str, str]) -
         raise ConfigurationError(f"training is over: it is too late to {name}")
     if cluster_state.stop and name != "evict":
         raise ConfigurationError(f"the job ends after this step: it is too late to {name}")
+    if cluster_state.is_on_trial and name in ("scale", "drain"):
+        raise ConfigurationError(f"the workers are restarting for an update: {name} when that is done")
     match name:
         case "scale":
             return _scale(cluster_state, args.get("workers", ""))

@@ -3,7 +3,8 @@
 :func:`decide` runs on every status and every deadline, and applies these rules in order:
 
 1. record what processes report about themselves (``worker_lifecycle.take_in``) and their devices (``device_faults``);
-2. roll back if the members' states differ (``differences``), and end the job if there is a failure;
+2. roll back if the members' states differ (``differences``), take an update to its next stage (``code_updates``),
+   and end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
 4. end the job if all members have finished training (``_finish``);
 5. otherwise adapt the shard count (``recutting``), and keep the current view or replace it (``views.next_view``);
@@ -42,6 +43,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_runtime.protocol.leader import (
     checkpoint_schedule,
+    code_updates,
     commands,
     dashboard_placement,
     device_faults,
@@ -156,6 +158,9 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
             )
         case "checkpoint":
             return checkpoint_schedule.order_now(cluster_state, wall)
+        case "update":
+            updated = code_updates.command(cluster_state, args, wall)
+            return cluster_state if updated is cluster_state else _next_revision(cluster_state, updated)
     changed = commands.carry_out(cluster_state, name, args)
     if changed is None:
         return cluster_state
@@ -175,6 +180,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     )
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
     new = guard_events.take_in(new, observed, wall)
+    new = code_updates.advance(new, observed, now, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
         again = now + until - wall
@@ -185,7 +191,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         again = None if due is None else now + due - wall
     elif new.finished is not None or (_all_done(new, observed) and not _is_main_expected(new, observed, now)):
         new = _finish(new, observed, now, wall)
-    else:
+    elif not code_updates.awaits_workers(new, observed, now):
         new, again = next_view(recutting.fall_back(new, observed, wall), observed, now, wall)
         new = recutting.end_if_stranded(form(new, observed, wall), observed, wall)
         new, recut_due = recutting.recut(new, observed, wall)
@@ -195,6 +201,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new, due = checkpoint_schedule.order(new, wall)
         next_save, next_recut = (None if at is None else now + at - wall for at in (due, recut_due))
         again = min((t for t in (again, next_stuck, next_save, next_recut) if t is not None), default=None)
+    new = code_updates.contain_failure(new, wall)
     new = amended(new, status=_status(new), places=updated_slots(new, observed))
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
@@ -204,7 +211,8 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new = device_faults.wait_for_main(new, observed, now, wall)
     new = fleet_placement.choose(new, observed, now, wall)
     new = dashboard_placement.choose(new, observed, now, wall)
-    check_times = [at for at in (again, loss_at) if at is not None]
+    update_due = code_updates.due_at(new)
+    check_times = [at for at in (again, loss_at, update_due and now + update_due - wall) if at is not None]
     return NextClusterState(
         _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
     )
@@ -224,7 +232,7 @@ def progress(cluster_state: ClusterState, observed: Observed, now: float) -> Pro
     ahead = max(
         (s for s in statuses if s.applied is not None), key=lambda s: (s.applied, s.worker in members), default=None
     )
-    step = GlobalStep(0)
+    step = cluster_state.rollbacks[-1].step if cluster_state.is_rolling_back else GlobalStep(0)
     if ahead is not None and ahead.applied is not None:
         step = ahead.global_step
     if cluster_state.finished is not None:

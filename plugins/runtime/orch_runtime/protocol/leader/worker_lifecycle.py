@@ -41,8 +41,10 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     cluster_state = _record_exits(cluster_state, observed, wall)
     cluster_state = _asked_to_stop(cluster_state, observed, wall)
     if cluster_state.failure is None:
-        failures = [r.failure for r, _ in observed.reports() if r.failure]
-        failures += [h.status.failure for h in observed.workers.values() if h.status.failure]
+        generation = cluster_state.generation  # earlier workers may have run other code
+        failures = [r.failure for r, _ in observed.reports() if r.failure and r.generation == generation]
+        statuses = (heard.status for heard in observed.workers.values())
+        failures += [s.failure for s in statuses if s.failure and s.generation == generation]
         failures += [h.status.failure for h in observed.agents.values() if h.status.failure]
         failures += list(_poison(cluster_state, observed))
         if failures:

@@ -39,6 +39,7 @@ from enum import Enum
 from typing import Any, TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
 from orch_core.contracts.rollback import Rollback
@@ -268,13 +269,14 @@ class Instructions:
     restore: tuple[str, ...] = ()
     full_shards: int = 0  # with `--recut-after`, the shard count while no worker is missing
     rollbacks: tuple[Rollback, ...] = ()
+    hold: Hold | None = None  # see `update_holds`
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
         restore = () if cluster_state.living_members else cluster_state.checkpoints
         full = 0 if cluster_state.recutting is None else cluster_state.recutting.shards
-        stop, rollbacks = bool(cluster_state.stop), cluster_state.rollbacks
-        return cls(stop, cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full, rollbacks)
+        stop, rollbacks, hold = bool(cluster_state.stop), cluster_state.rollbacks, cluster_state.hold
+        return cls(stop, cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full, rollbacks, hold)
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,6 +323,7 @@ class Stepper:
     gives_up: bool = False  # it ends for lack of a leader, so `must_go` also applies after the loops
     ended: bool = False
     full_shards: int = 0  # see `Instructions`
+    hold: Hold | None = None  # likewise
     fallback: Fallback | None = None  # set once the script can compute nothing more
 
     _applied_shards: int = 0  # see `Position`
@@ -890,9 +893,14 @@ class Stepper:
         self.held_back = self.held_back and not starts_epoch
         self.stage, self._may_pause, self._may_end, self._stops = Stage.BETWEEN, entrance, may_end, stops
 
-    def serve(self) -> None:
-        """Record that the script begins no step for now and only serves its state to other members."""
-        self.stage = Stage.DONE
+    def serve(self) -> Stage:
+        """Record that the script begins no step for now and only serves its state. Return the stage that it was in."""
+        stage, self.stage = self.stage, Stage.DONE
+        return stage
+
+    def stop_serving(self, stage: Stage) -> None:
+        """Record that the script continues in `stage`, in which it has called :meth:`serve`."""
+        self.stage = stage
 
     def leave_loops(self, why: str) -> None:
         """Record that the script has finished or left its loops, for the reason `why`, and runs no more steps."""
@@ -945,7 +953,7 @@ class Stepper:
         """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
         self.stop_asked = self.stop_asked or orders.stop
         self.end_at, self.save, self.restore = orders.end_at, orders.save, orders.restore
-        self.ordered, self.full_shards = orders.cut or self.ordered, orders.full_shards
+        self.ordered, self.full_shards, self.hold = orders.cut or self.ordered, orders.full_shards, orders.hold
 
     def offer(self, plan: Plan, links: Payload = None) -> None:
         """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""

@@ -23,7 +23,7 @@ from orch_runtime.worker.checkpoint.store_connection import StoreConnection
 STORE_WAIT_S = 300.0  # how long to wait for the store: after a power cut it may come back later than the workers
 AGAIN_S = 5.0  # between two attempts to list the store
 
-#: A `storage_format.Sharder` whose third argument is whether another run wrote the checkpoint.
+#: A `storage_format.Sharder` whose third argument is whether other code may have written the checkpoint.
 ScriptSharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]], bool], Mapping[str, Tensor]]
 
 logger = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class CheckpointReader:
             stored = self._load(store, name, model, sharder)
             if stored is None or not manifests.is_beginning(stored.facts):
                 continue
-            if not self.is_foreign(stored):
+            if not self.is_of_other_code(stored.facts):
                 _check_model(stored, model)
             if NEWEST in names and stored.facts["seed"] != self._policy.facts["seed"]:
                 seed = stored.facts["seed"]
@@ -78,7 +78,7 @@ class CheckpointReader:
 
         def sharded(manifest: Mapping[str, Any], shapes: Mapping[str, Sequence[int]]) -> Mapping[str, Tensor]:
             assert sharder is not None
-            return sharder(manifest, shapes, manifest["started_at"] != self._policy.started_at)
+            return sharder(manifest, shapes, self.is_of_other_code(manifest))
 
         stored, why = None, ""
         try:
@@ -103,6 +103,12 @@ class CheckpointReader:
     def is_foreign(self, stored: Stored) -> bool:
         """Return whether another run wrote the checkpoint, possibly with another script."""
         return bool(stored.facts["started_at"] != self._policy.started_at)
+
+    def is_of_other_code(self, facts: Mapping[str, Any]) -> bool:
+        """Return whether a checkpoint with these facts is from another run, or from before an `orch update`."""
+        mine = self._policy.facts
+        is_updated = "code" in mine and any(facts.get(key) != mine[key] for key in ("code", "args", "code_since"))
+        return is_updated or facts["started_at"] != self._policy.started_at
 
     def newer_than(self, steps: int, ended_in: ViewNumber) -> str:
         """Return the name of a checkpoint of this run beyond global step `steps`, from view `ended_in` or later.

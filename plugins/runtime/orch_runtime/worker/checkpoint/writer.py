@@ -79,7 +79,7 @@ class CheckpointWriter:
         before_part: Callable[[], None] = lambda: None,
         read_unwritten: ReadUnwritten = lambda: None,
     ) -> None:
-        self._ranks = local_ranks.current()
+        self._ranks, self._news = local_ranks.current(), news
         self._layout: LocalLayout | None = None  # None with one process
         self._policy = policy = policy or RetentionPolicy({}, Rule())
         self.measures = LoggedMetrics(policy.keep.best)
@@ -116,6 +116,7 @@ class CheckpointWriter:
         self._stopped = False
         self._is_mean = False
         self.begun = 0  # saves during training for which this process has queued its part, if it has one
+        self.copied = 0  # `followed` at the last point at which the state could be saved
         self.times_alone = 0  # calls of `save_alone` that have built a part
 
     def open(self) -> int:
@@ -207,7 +208,7 @@ class CheckpointWriter:
         measured = self.measures.waits or (ends_epoch and self.measures.after_epochs)
         measured = measured or (evaluates and self._policy.keep.best is not None and self._part_at(steps) is None)
         due = self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
-        free = self._queue.is_free and (self._schedule.can_afford_copy() or measured)
+        free = self._queue.is_free and (self._schedule.can_afford_copy() or measured) and not self._news().is_on_trial
         return self._agreement.willing(heard, free=free, wants=due or measured)
 
     def decide(
@@ -236,6 +237,7 @@ class CheckpointWriter:
         if snapshot is None:
             return
         self._schedule.clear_pending()
+        self.copied = self.followed
         if (writers := self._agreement.take()) is not None:
             self._copy_and_queue(writers, snapshot())
             self.begun += 1
@@ -244,6 +246,11 @@ class CheckpointWriter:
             everything = alone(WorkerId(""), self._schedule.view)  # this member's part changes with the views
             whole, _ = part_of(snapshot(), everything, 0, self._policy.facts, self._names, self._layout)
             self._pool.observe([whole.tensors[key] for key in whole.pooled])
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether this process has a part that is neither written nor given up."""
+        return bool(len(self._queue))
 
     def push(self, results: Results) -> None:
         pass
@@ -341,7 +348,7 @@ class CheckpointWriter:
         Returns the checkpoint's name, or "" if it could not be written. With several processes, rank 0 has the result,
         and all must use the same number for the `attempt`. By default it is the next one.
         """
-        if not self._connection.store_id:
+        if not self._connection.store_id or self._news().is_on_trial:
             return ""
         if self._stopped:  # the script has run on since, so only the checkpoint of that moment can be resumed
             assert self._connection.store is not None
@@ -354,7 +361,7 @@ class CheckpointWriter:
     def claim(self, steps: int, view: ViewNumber) -> bool:
         """Return whether this worker should save the state after `steps` global steps, which others may save, too."""
         store = self._connection.store
-        if store is None or not self._connection.store_id or self._stopped:
+        if store is None or not self._connection.store_id or self._stopped or self._news().is_on_trial:
             return False
         return not _is_written_by_another(store, manifests.name_of(self._policy.started_at, steps, view))
 

@@ -78,6 +78,7 @@ from orch_runtime.worker.step.member_links import MemberLinks
 from orch_runtime.worker.step.step_end import StepEnd, StepWork
 from orch_runtime.worker.step.step_guard import StepGuard
 from orch_runtime.worker.step.training_state import TrainingState
+from orch_runtime.worker.step.update_hold import UpdateHold
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 
 POLL_S = 0.02  # how often to check whether the last checkpoint is complete
@@ -114,6 +115,7 @@ class StepDriver:
         self._state = TrainingState(spec, bridge, stepper, prepared, checkpoints, carried, curves)
         self._links = MemberLinks(bridge, stepper)
         self._ranks = local_ranks.current()
+        self._update_hold = UpdateHold(spec, bridge, self._state, checkpoints, self._serve_briefly)
         self._lockstep = self._links.agreement.finish_step if self._ranks.size > 1 else None
         self.carried, self.curves = carried, curves
         self.exactness, self.epoch = self._state.exactness, self._state.epoch
@@ -319,6 +321,7 @@ class StepDriver:
                 continue  # another view comes first
             self.work = StepWork(ends_epoch=last, members_cursor=None if results is None else results.parts[0].cursor)
             state.begin(step)
+            self._update_hold.wait()
             self._bridge.clear_doing()
             return self.global_step
         state.install()
@@ -350,6 +353,7 @@ class StepDriver:
         if self.applied is None or self.applied < 0:
             return
         self.guard.end_step()
+        self._update_hold.wait()
         self.epoch.leave_batches()
         self._state.leave_batches()  # a resumed job may continue here, without another batch
         if whole and self.history.irregular:
@@ -359,6 +363,7 @@ class StepDriver:
             self._keep_last_state()
         elif not over:
             self._checkpoints.begin(self.next_step, lambda: self._state.snapshot(cursor), None)
+            self._update_hold.wait()
 
     def _keep_last_state(self) -> None:
         """Keep the state unchanged until the last checkpoint is complete, and serve members that are a step behind.
@@ -374,10 +379,14 @@ class StepDriver:
             with self._bridge as stepper:
                 stepper.serve()
             while needs_state():
-                if (task := self._bridge.next_within(POLL_S)) is not None:
-                    self._try_in_view(partial(self._do, task))
+                self._serve_briefly()
             self._bridge.clear_doing()
         self._checkpoints.let_go()
+
+    def _serve_briefly(self) -> None:
+        """Run a task for the other members, if one comes within POLL_S."""
+        if (task := self._bridge.next_within(POLL_S)) is not None:
+            self._try_in_view(partial(self._do, task))
 
     # ---------------------------------------------------------------- protocol steps without gradients
 
@@ -432,6 +441,7 @@ class StepDriver:
         if kind is ExchangeKind.EVALUATION:
             self.work = StepWork()
             self._state.begin(task.step, sums=False)
+            self._update_hold.wait(ends_trial=False)
         else:  # in a step's post-backward code, so that step's `StepWork` continues
             self._state.begin_exchange(task.step)
         self.work.before = before
@@ -722,6 +732,7 @@ class StepDriver:
         `cursor` is where the next batch would begin.
         """
         self.guard.end_training()
+        self._update_hold.wait()
         self.history.cursor = self._final_cursor = cursor
         self.is_in_pass = False
         with self._bridge as stepper:

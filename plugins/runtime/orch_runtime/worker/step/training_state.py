@@ -442,10 +442,12 @@ class TrainingState:
             how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
             raise ConfigurationError(f"checkpoint {stored.name} has another global batch: resume it {how}")
         snapshot, resumed = stored.snapshot, None
-        if self._checkpoints.reader.is_foreign(stored):  # another job wrote it, so request numbers start again
+        if self._checkpoints.reader.is_of_other_code(stored.facts):
             resumed = fitted(self._prepared, stored)
-            snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins, state=resumed.state)
+            snapshot = replace(snapshot, state=resumed.state)
             snapshot.history.iterations = 0
+        if self._checkpoints.reader.is_foreign(stored):  # another job wrote it, so request numbers start again
+            snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins)
         expected = names[-1] not in (NEWEST, UNHEARD)
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
         self._bridge.tell(read_older=read_older, cursor=snapshot.history.cursor)

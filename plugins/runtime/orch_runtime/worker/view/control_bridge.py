@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from orch_core import cgroups
 from orch_core.contracts.cluster_state import Finished, Training
+from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
 from orch_core.contracts.guard import Finding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber, WorkerId
@@ -85,7 +86,7 @@ class Told(Struct, frozen=True):
     saved: tuple[str, int] | None = None  # the newest checkpoint that it completed, and the request number
     unsaved: tuple[int, str] | None = None  # the newest save request for which it could not write its part, and why
     warnings: tuple[str, ...] = ()  # about the checkpoints that it has written
-    is_saving: bool = False  # the script has failed, and its state is being saved
+    is_saving: bool = False  # the script has failed or is held, and its state is being saved
     goes_with: str = ""  # the checkpoint with its whole state, saved because the process is exiting
     starts_anew: bool = False  # it could not read any checkpoint
     unread: str = ""  # why, if a checkpoint may exist
@@ -97,6 +98,8 @@ class Told(Struct, frozen=True):
     device: torch.device | None = None  # the accelerator that has the model's parameters, if any
     unwritten: tuple[str, str] | None = None  # the tag of the newest save that failed on a local rank above 0, and why
     comparisons: Comparisons = Comparisons()
+    held: Hold | None = None  # this and `held_digest`: see `WorkerStatus`
+    held_digest: str = ""
     findings: tuple[Finding, ...] = ()  # the guard's newest ones
 
 
@@ -368,7 +371,9 @@ class ControlBridge:
 
         `living` lists the living members. `awaits` means that the job expects more members.
         """
-        self.news = News(orders.save, living, awaits, orders.rollbacks)
+        self.news = News(
+            orders.save, living, awaits, orders.rollbacks, orders.hold is not None and orders.hold.is_trial
+        )
         with self as stepper:
             if self._job_runs is None or (job_runs and self._told.announcement is None):
                 self._job_runs = job_runs

@@ -318,7 +318,7 @@ class ControlThread:
             led=self._stream is not None and self._stream.leader is not None,
             result=result,
             stops=told.stops,
-            paused=told.paused,
+            paused=told.paused or told.held is not None,
             saved=bool(told.goes_with),
         ):
             case leaderless.SendVote(vote, peers) if view is not None:
@@ -559,6 +559,9 @@ class ControlThread:
     def _handle_cluster_state(self, cluster_state: ClusterState) -> None:
         """Pass a new cluster state from the leader on to the script's thread and the state machine."""
         me, view = self._setting.worker, cluster_state.view
+        if cluster_state.generation != self._setting.generation:  # it exits before a held script can be released
+            self._handle(ClusterStateSeen(cluster_state, is_outdated=False, done=False))
+            return
         self._checkpoints, self._formed = cluster_state.checkpoints, cluster_state.formed or self._formed
         self._findings_from = cluster_state.findings_from
         self._last_hours.has_successor = has_successor(cluster_state, me)
@@ -617,7 +620,8 @@ class ControlThread:
         last = told.evaluated if told.done is not None else None  # the process may end soon
         stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
         warnings = told.warnings, told.findings
-        news = (told.doing, told.done, told.stops, told.saved, told.is_saving, told.unsaved, warnings, last, stays)
+        saving = told.is_saving, told.held
+        news = (told.doing, told.done, told.stops, told.saved, saving, told.unsaved, warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)
         is_large = self._view is not None and len(self._view.members) > LARGE_JOB
@@ -669,6 +673,8 @@ class ControlThread:
             failure=self._failure,
             is_saving=told.is_saving,
             comparisons=told.comparisons,
+            held=told.held,
+            held_digest=told.held_digest,
             training=told.training,
             means=told.means,
             evaluated=told.evaluated,

@@ -1,0 +1,147 @@
+"""The `orch update` subcommand, which moves a running job to the present code, and optionally to new arguments.
+
+The leader carries out the update (`protocol/leader/code_updates.py`), so it does not depend on this process. The exit
+code is 0 (the job runs the new code), 1 (it keeps the old one), 2 (refused) or 130 (cancelled with Ctrl-C).
+"""
+
+import asyncio
+import json
+import math
+import secrets
+import shlex
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.contracts import codec
+from orch_core.contracts.code_update import UpdateStage
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import CodeVersion, JobFile
+from orch_runtime.agent import folder
+from orch_runtime.cli.job_client import inspect, running, send_command
+from orch_runtime.cli.options.shared import job_option
+from orch_runtime.cli.update_progress import await_outcome
+from orch_runtime.local import code_versions
+from orch_runtime.local.code_archive import CodeArchive
+
+TIMEOUT_S = 900.0
+INTERRUPTED = 130
+REPEATED_COMMAND = "this job was started with --auto-resume: change the arguments in the command that restarts it, too"
+
+
+class Update(click.Command):
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the options, and pass on the words after `--` as `script_args`, which is None without `--`."""
+        at = args.index("--") if "--" in args else len(args)
+        try:
+            rest = super().parse_args(ctx, args[:at])
+        except click.UsageError as error:
+            if isinstance(error, click.BadParameter):
+                raise
+            hint = "the script's new arguments go after --, as in `orch update -- --lr 0.01`"
+            raise click.UsageError(f"{error.format_message().rstrip('.')}: {hint}", ctx) from error
+        ctx.params["script_args"] = tuple(args[at + 1 :]) if at < len(args) else None
+        return rest
+
+
+@click.command("update", cls=Update, options_metavar="[OPTIONS] [-- SCRIPT_ARGS...]")
+@job_option
+@click.option(
+    "--timeout",
+    "timeout_s",
+    metavar="SECONDS",
+    type=float,
+    default=TIMEOUT_S,
+    help=f"The time allowed for the checkpoint, and again for the new code's first step. Default: {TIMEOUT_S:g}.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the outcome as JSON.")
+def command(job: str | None, timeout_s: float, script_args: tuple[str, ...] | None, *, as_json: bool) -> None:
+    """Move a running job to the present code, without giving up its hosts.
+
+    The job writes a checkpoint, and all workers restart from it at once, as after `orch stop` and --resume. Words after
+    -- replace all of the script's arguments. If the new code fails before it has completed a step, the job continues
+    with the old code, and this command shows the error and exits with code 1. Ctrl-C cancels the update.
+    """
+    if not 0 < timeout_s < math.inf:
+        raise ConfigurationError(f"--timeout is {timeout_s:g}: give a number of seconds above 0")
+    path = folder.submitting_folder(running(job))
+    code = _prepare(path, script_args)
+    request = {"id": secrets.token_hex(8), "code": codec.encode(code).decode(), "timeout_s": repr(timeout_s)}
+    if script_args is not None:
+        request["args"] = codec.encode(script_args).decode()
+    failure_code = 1
+    try:
+        send_command(path, "update", request)
+        outcome = await_outcome(path, request["id"], _say)
+    except KeyboardInterrupt:
+        _say("cancelling the update")
+        send_command(path, "update", {"id": request["id"], "cancel": "yes"})
+        outcome, failure_code = await_outcome(path, request["id"], _say), INTERRUPTED
+    _report(folder.job_of(path), outcome, as_json=as_json)
+    if outcome["stage"] != UpdateStage.DONE:
+        raise click.exceptions.Exit(failure_code)
+
+
+def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
+    """Store, check and upload the present code, and describe the change. Raises ConfigurationError."""
+    from orch_runtime.protocol.leader.code_updates import why_never
+    from orch_runtime.rpc.folder_transfer import upload_code
+
+    job = folder.read_description(path)
+    if why := why_never(job.spec):
+        raise ConfigurationError(why)
+    old = inspect(path)["code"]["digest"]
+    job = folder.read_description(path)  # `inspect` may have found coordinators that have moved
+    code, messages = code_versions.store(path, job.spec, job.directory)
+    check_syntax(path, job, old, code.digest)
+    if code.digest == old:
+        messages.append("the code is unchanged; the workers restart all the same, and read other files again")
+    elif differences := code_versions.differences(path, old, code.digest):
+        messages.append(differences)
+    if script_args is not None:
+        messages.append(f"the script's arguments are now: {shlex.join(script_args) or 'none'}")
+        messages += [REPEATED_COMMAND] if job.spec.auto_resume else []
+    for message in messages:
+        _say(message)
+    asyncio.run(upload_code(job, path, code.digest))
+    return code
+
+
+def check_syntax(path: Path, job: JobFile, old: str, new: str) -> None:
+    """Raise ConfigurationError if a file that differs between the versions `old` and `new` cannot be compiled.
+
+    Unchanged files are not checked, because a project may have some that the job never imports.
+    """
+    before = code_versions.archive_path(path, old)
+    known = CodeArchive.read(before).files if before.exists() else {}
+    project = code_versions.project_folder(job.spec, job.directory)
+    for name, source in sorted(CodeArchive.read(code_versions.archive_path(path, new)).files.items()):
+        if source == known.get(name):
+            continue
+        try:
+            with warnings.catch_warnings(action="ignore"):
+                compile(source, name, "exec", dont_inherit=True)
+        except (SyntaxError, ValueError) as error:
+            line, why = getattr(error, "lineno", None), getattr(error, "msg", error)
+            raise ConfigurationError(
+                f"{project / name}{f':{line}' if line else ''} has a syntax error ({why}): correct it, and update "
+                f"again; the job has not been touched"
+            ) from error
+
+
+def _report(job: str, outcome: Mapping[str, Any], *, as_json: bool) -> None:
+    if outcome["stage"] != UpdateStage.DONE:
+        if outcome["traceback"]:
+            click.echo(outcome["traceback"].rstrip(), err=True)
+        _say(f"job {job} keeps its old code, because the update has failed: {outcome['error']}")
+    elif not as_json:
+        click.echo(f"job {job} runs code {outcome['code']['digest'][:12]} from step {outcome['step']} on")
+    if as_json:
+        click.echo(json.dumps({"version": 1, "job": job, **outcome}, indent=2))
+
+
+def _say(message: str) -> None:
+    click.echo(f"orch: {message}", err=True)

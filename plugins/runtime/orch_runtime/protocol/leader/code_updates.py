@@ -1,0 +1,242 @@
+"""The leader's rules for `orch update`, which moves a running job to other code or arguments.
+
+::
+
+    command ──► saving ── all members are held at ──► trying ── all members are held after ──► done
+                  │       a complete checkpoint         │       the new code's first step
+                  └────────────────► failed ◄───────────┘
+
+Each arrow is one commit. The one that begins the trial changes `ClusterState.job` and restarts all workers from the
+checkpoint (`rollback.roll_back`), and a failed trial does the same with the old code. An agent takes a worker's code
+and its generation from one cluster state, and a view has one generation. So no view mixes versions, whoever dies.
+
+The holds (`worker.update_holds`) make the change exact. The old code applies no step after the checkpoint, and the new
+code applies one step, and writes no checkpoint, before the update is done. If a member is lost while it is saving, a
+new request releases the others for one more step. No worker joins meanwhile, unless the members are too few to train.
+
+During the trial, whatever would fail the job or restart a worker fails the update instead. The cause may be the
+hardware, but the old code is the safe choice then, too.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.code_update import CodeUpdate, UpdateStage
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.job import CodeVersion, JobSpec, JobStatus
+from orch_core.contracts.status import ProcessState, WorkerStatus
+from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.protocol.leader import checkpoint_schedule, differences
+from orch_runtime.protocol.leader.admission import ready
+from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.rollback import roll_back
+from orch_runtime.protocol.leader.slot_assignment import unhosted
+from orch_runtime.protocol.worker.member import EVICTED
+
+TRACEBACK_LIMIT = 8192  # characters; every later commit carries them
+CANCELLED = "it was cancelled"
+
+
+def command(cluster_state: ClusterState, args: Mapping[str, str], wall: float) -> ClusterState:
+    """Begin or cancel an update. Return `cluster_state` itself if the command has already taken effect.
+
+    `args` has an "id", and either "cancel" or the JSON values "code", "timeout_s" and optionally "args". Raises
+    ConfigurationError if the job cannot be updated now.
+    """
+    update, job = cluster_state.update, cluster_state.job
+    if update is not None and update.id == args.get("id"):
+        cancels = "cancel" in args and update.stage.is_open and not cluster_state.status.final
+        return _fail(cluster_state, CANCELLED, wall) if cancels else cluster_state
+    if "cancel" in args:
+        return cluster_state
+    if why := _refusal(cluster_state):
+        raise ConfigurationError(why)
+    assert job.code is not None
+    try:
+        code, timeout_s = codec.decode(CodeVersion, args["code"]), float(args["timeout_s"])
+        words = codec.decode(tuple[str, ...], args["args"]) if "args" in args else job.args
+        update = CodeUpdate(args["id"], code, words, job.code, job.args, timeout_s)
+    except (KeyError, ValueError, MalformedMessage) as error:
+        raise ConfigurationError(f"the request for an update is malformed: {error}") from error
+    requested = checkpoint_schedule.order_hold(replace(cluster_state, update=update), wall)
+    return requested.told(wall, "update", f"the job is updated to code {_short(code)} after the next checkpoint")
+
+
+def why_never(job: JobSpec) -> str:
+    """Return why a job with these settings cannot be updated at any time, or "" if it can."""
+    if job.mode:
+        return f"under orch {job.mode} only the script can write a checkpoint: stop the job, and start it again"
+    if job.code is None:
+        return "this job has not stored its code, so it cannot be updated: stop it, and start it again with --resume"
+    return "" if job.checkpoint else "an update needs a checkpoint, and this job runs with --checkpoint off"
+
+
+def _refusal(cluster_state: ClusterState) -> str:
+    """Return why no update can begin now, or "" if one can."""
+    if why := why_never(cluster_state.job):
+        return why
+    if cluster_state.is_ending or cluster_state.end_at is not None:
+        return "the job is ending, so it is too late to update it: --resume runs the present code"
+    if cluster_state.hold is not None:
+        return "another update is under way: wait until `orch status` shows its outcome"
+    if cluster_state.is_rolling_back or cluster_state.forgotten is not None:
+        return "the job is recovering or restarting from a checkpoint: try again when it trains"
+    if cluster_state.status is not JobStatus.RUNNING or cluster_state.first_step_at is None:
+        return "the job is not training, so it cannot write the checkpoint for an update: try again when it trains"
+    return ""
+
+
+def advance(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Take an open update to its next stage, if the statuses or its time limit call for that."""
+    update = cluster_state.update
+    if update is None or cluster_state.forgotten is not None:
+        return cluster_state
+    cluster_state = _after_rollback(cluster_state)
+    if not update.stage.is_open:
+        return cluster_state
+    if cluster_state.stop:
+        return _fail(cluster_state, "the job was asked to stop", wall)
+    if cluster_state.finished is not None:
+        return _fail(cluster_state, "training has ended", wall)
+    if update.stage is UpdateStage.SAVING:
+        return _save(cluster_state, update, observed, wall)
+    return _try(cluster_state, update, observed, now, wall)
+
+
+def due_at(cluster_state: ClusterState) -> float | None:
+    """Return the Unix time at which the open update runs out of time, or None if nothing limits it."""
+    update = cluster_state.update
+    if update is None or not update.stage.is_open or update.paused_at is None or cluster_state.forgotten:
+        return None
+    return update.paused_at + update.timeout_s
+
+
+def awaits_workers(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether the first view of a trial must wait, because the code of a late worker may yet fail."""
+    update = cluster_state.update
+    if update is None or not cluster_state.is_on_trial or cluster_state.living_members:
+        return False
+    hosted = len(cluster_state.wanted_slots) - unhosted(cluster_state, observed, now)
+    return len(ready(cluster_state, observed)) < min(update.workers, hosted)
+
+
+def contain_failure(cluster_state: ClusterState, wall: float) -> ClusterState:
+    """Fail an open update if the job has a failure. The job survives a failure of the new code."""
+    failure = cluster_state.failure
+    if failure is None or cluster_state.hold is None:
+        return cluster_state
+    if not cluster_state.is_on_trial:
+        return _fail(cluster_state, "the job has failed", wall)
+    survived = replace(cluster_state, failure=None, status=JobStatus.WAITING)
+    return _fail(survived, f"{failure.worker} failed: {failure.message}", wall, failure.traceback)
+
+
+def _save(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, wall: float) -> ClusterState:
+    if cluster_state.failure is not None:
+        return contain_failure(cluster_state, wall)
+    if cluster_state.end_at is not None:
+        return _fail(cluster_state, "the script has ended training", wall)
+    if checkpoint_schedule.has_member_left(cluster_state):
+        return checkpoint_schedule.order_hold(replace(cluster_state, update=replace(update, paused_at=None)), wall)
+    if cluster_state.unsaved >= cluster_state.save:
+        reasons = (heard.status.unsaved for heard in observed.workers.values())
+        why = next((f": {one[1]}" for one in reasons if one is not None and one[0] >= cluster_state.save), "")
+        return _fail(cluster_state, f"the checkpoint could not be written{why}", wall)
+    held = _held(cluster_state, observed)
+    is_written = cluster_state.saved >= cluster_state.save and not any(status.is_saving for status in held)
+    if is_written and _are_all(held, cluster_state):
+        digests = {status.worker: status.held_digest for status in held}
+        if len({*digests.values()}) > 1:  # the new workers would all agree on a damaged state
+            return differences.respond_at_end(cluster_state, digests, held[0].global_step, observed, wall)
+        return _switch(cluster_state, update, wall)
+    if held and update.paused_at is None:
+        return replace(cluster_state, update=replace(update, paused_at=wall))
+    if _is_overdue(cluster_state, wall):
+        return _fail(cluster_state, f"the checkpoint was not complete within --timeout {update.timeout_s:g}", wall)
+    return cluster_state
+
+
+def _switch(cluster_state: ClusterState, update: CodeUpdate, wall: float) -> ClusterState:
+    """Restart all workers with the new code, from the checkpoint at which they are held."""
+    checkpoint, workers = cluster_state.checkpoints[-1], len(cluster_state.living_members)
+    new = roll_back(cluster_state, checkpoint, "the code is updated", wall)
+    step = new.rollbacks[-1].step
+    update = replace(update, stage=UpdateStage.TRYING, paused_at=wall, checkpoint=checkpoint, step=step)
+    update = replace(update, code=replace(update.code, since=step), generation=new.generation, workers=workers)
+    new = replace(new, job=replace(new.job, code=update.code, args=update.args), update=update)
+    text = f"all workers restart with code {_short(update.code)} from the checkpoint of step {step}"
+    return new.told(wall, "update-trial", text, step=step)
+
+
+def _try(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, now: float, wall: float) -> ClusterState:
+    if cluster_state.failure is not None:
+        return contain_failure(cluster_state, wall)
+    if cluster_state.generation != update.generation:
+        return _fail(cluster_state, "the states of the new workers differed", wall)
+    if why := _why_trial_fails(cluster_state, observed, now):
+        return _fail(cluster_state, why, wall)
+    if _are_all(_held(cluster_state, observed), cluster_state):
+        done = replace(cluster_state, update=replace(update, stage=UpdateStage.DONE))
+        text = f"the job runs code {_short(update.code)} from step {update.step} on"
+        return done.told(wall, "updated", text, step=update.step)
+    if _is_overdue(cluster_state, wall):
+        return _fail(cluster_state, f"the new code completed no step within --timeout {update.timeout_s:g}", wall)
+    return cluster_state
+
+
+def _why_trial_fails(cluster_state: ClusterState, observed: Observed, now: float) -> str:
+    """Return what shows that the new code cannot complete a step, other than a failure record; "" if nothing does."""
+    generation = cluster_state.generation
+    for report, _ in observed.reports():
+        if report.generation == generation and report.state is ProcessState.EXITED and report.exit_code != EVICTED:
+            return f"{report.worker} {how_it_ended(report.exit_code, guess=True)} before it had completed a step"
+    statuses = [heard.status for heard in observed.workers.values() if heard.status.generation == generation]
+    if any(status.done is not None for status in statuses):
+        return "the new code has no step left to train"
+    if cluster_state.living_members or awaits_workers(cluster_state, observed, now):
+        return ""
+    is_unread = bool(statuses) and all(status.starts_anew or status.read_older for status in statuses)
+    return "no new worker can read the checkpoint" if is_unread else ""
+
+
+def _fail(cluster_state: ClusterState, why: str, wall: float, traceback: str = "") -> ClusterState:
+    """End the open update, and return to the old code if the new one has been started."""
+    update = cluster_state.update
+    assert update is not None
+    if update.stage is UpdateStage.TRYING:
+        job = replace(cluster_state.job, code=update.old_code, args=update.old_args)
+        if cluster_state.finished is None:
+            checkpoint = cluster_state.rollbacks[-1].checkpoint  # the update's, unless states have differed since
+            cluster_state = roll_back(cluster_state, checkpoint, "the old code continues", wall)
+        cluster_state = replace(cluster_state, job=job)
+    failed = replace(update, stage=UpdateStage.FAILED, error=why, traceback=traceback[-TRACEBACK_LIMIT:])
+    text = f"the update has failed, and the job keeps its old code: {why}"
+    return replace(cluster_state, update=failed).told(wall, "update-failed", text, step=update.step)
+
+
+def _after_rollback(cluster_state: ClusterState) -> ClusterState:
+    """Record that the present code trains earlier steps, too, if the job has gone back to before its update."""
+    code = cluster_state.job.code
+    if code is None or not cluster_state.rollbacks or (step := cluster_state.rollbacks[-1].step) >= code.since:
+        return cluster_state
+    return replace(cluster_state, job=replace(cluster_state.job, code=replace(code, since=step)))
+
+
+def _held(cluster_state: ClusterState, observed: Observed) -> list[WorkerStatus]:
+    """Return the statuses of the live members that wait because of the present hold."""
+    statuses, hold = map(observed.status, cluster_state.living_members), cluster_state.hold
+    return [status for status in statuses if status is not None and status.held == hold]
+
+
+def _are_all(held: list[WorkerStatus], cluster_state: ClusterState) -> bool:
+    return 0 < len(held) == len(cluster_state.living_members)
+
+
+def _is_overdue(cluster_state: ClusterState, wall: float) -> bool:
+    return (due := due_at(cluster_state)) is not None and wall >= due
+
+
+def _short(code: CodeVersion) -> str:
+    return code.digest[:12]

@@ -1,0 +1,42 @@
+"""The rules for where a member waits during `orch update`. The leader's side is in `leader.code_updates`.
+
+A member is *held* at two places: right after it has copied its part of the update's checkpoint, and after the first
+step of the new code. It still serves its state there, because another member may be a step behind.
+
+All members are held at the same step without any further exchange. A barrier accepts the update's checkpoint request
+only if every member has received it, and with it the hold. The step of a trial is known before its workers start.
+"""
+
+from dataclasses import dataclass
+
+from orch_core.contracts.code_update import Hold
+from orch_runtime.protocol.worker.stepper import Stepper
+
+
+@dataclass(slots=True)
+class HoldPoints:
+    """A filter for the places at which a hold can begin, so that a worker's processes need not meet in every step."""
+
+    since: int  # the first global step of this worker's code
+    _last: tuple[int, bool] = (0, False)
+
+    def is_new(self, copied: int, steps: int) -> bool:
+        """Return whether the worker may have to wait here. The arguments are as for :func:`hold_of`."""
+        last, self._last = self._last, (copied, steps > self.since)
+        return last != self._last
+
+
+def hold_of(stepper: Stepper, copied: int, steps: int) -> Hold | None:
+    """Return the hold for which a worker must wait now, or None if it may continue.
+
+    Args:
+        stepper: The worker's state machine.
+        copied: The newest checkpoint request that the members had accepted when their state could last be saved.
+        steps: The number of global steps that are done.
+    """
+    hold = stepper.hold
+    if hold is None or stepper.plan is None or stepper.has_to_catch_up:
+        return None
+    if hold.is_trial:
+        return hold if steps > hold.step else None
+    return hold if copied >= hold.order and not stepper.must_go else None

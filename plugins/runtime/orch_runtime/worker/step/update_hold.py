@@ -1,0 +1,72 @@
+"""A script's wait for the leader during `orch update`. `protocol/worker/update_holds.py` decides where it waits."""
+
+import hashlib
+from collections.abc import Callable
+from functools import partial
+
+from orch_core import failpoints
+from orch_core.contracts.code_update import Hold
+from orch_core.contracts.job import JobSpec
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.update_holds import HoldPoints, hold_of
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.step.training_state import TrainingState
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+
+class UpdateHold:
+    """The places between two steps at which an update can hold a worker. `serve` runs a task for other members."""
+
+    def __init__(
+        self,
+        spec: JobSpec,
+        bridge: ControlBridge,
+        state: TrainingState,
+        checkpoints: CheckpointWriter,
+        serve: Callable[[], None],
+    ) -> None:
+        self._bridge, self._state, self._checkpoints, self._serve = bridge, state, checkpoints, serve
+        self._points = HoldPoints(0 if spec.code is None else spec.code.since)
+        self._ranks = local_ranks.current()
+        self._steps = 0  # the global steps whose post-backward code has ended
+
+    def wait(self, *, ends_trial: bool = True) -> None:
+        """Serve the state for as long as an update holds this worker. All of its processes must call this.
+
+        If the update proceeds to other code, the control thread ends the process meanwhile. `ends_trial` is false where
+        the script may still be in a step's post-backward code.
+        """
+        if ends_trial:
+            self._steps = self._state.global_step
+        if not self._points.is_new(self._checkpoints.copied, self._steps) or (hold := self._hold()) is None:
+            return
+        digest = ""
+        if hold.is_trial:
+            failpoints.reach("update-tried", self._steps)
+        else:
+            failpoints.reach("update-held", self._steps)
+            digest = self._digest()
+        tell = partial(self._bridge.tell_now, held_digest=digest, doing="waits for the update")
+        with self._bridge as stepper:
+            stage = stepper.serve()
+        told = None
+        while hold is not None:
+            if told != (told := (hold, self._checkpoints.is_writing)):
+                tell(held=hold, is_saving=told[1])
+            self._serve()
+            hold = self._hold()
+        with self._bridge as stepper:
+            stepper.stop_serving(stage)
+        self._bridge.tell_now(held=None, held_digest="", is_saving=False, doing="")
+
+    def _hold(self) -> Hold | None:
+        def look() -> Hold | None:
+            with self._bridge as stepper:
+                return hold_of(stepper, self._checkpoints.copied, self._steps)
+
+        return self._ranks.decided("an update", look)
+
+    def _digest(self) -> str:
+        """Return a digest of the state, which no later barrier would compare with that of the other members."""
+        digests = self._ranks.gather("the state before an update", self._state.comparable().sha256())
+        return hashlib.sha256("".join(digests).encode()).hexdigest()

@@ -1,0 +1,112 @@
+"""When the leader accepts an update, and updates among random faults. `scenarios/updating.py` has directed ones."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.code_update import Hold, UpdateStage
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_core.contracts.rollback import Rollback
+from orch_runtime.protocol.leader.next_cluster_state import command
+from tests.simulator import Simulation
+from tests.simulator.swarm import draw
+from tests.simulator.updates import BROKEN, GOOD, OLD, request
+
+SPEC = JobSpec("job", checkpoint="checkpoints", code=OLD, args=("secret",))
+VIEW = View(1, (ViewMember("w0.1", ""),), Cause.START, "start", 0, 0.0)
+SLOT = Slot("w0", "w0.1", IncarnationState.MEMBER)
+RUNNING = ClusterState(SPEC, 0.0, JobStatus.RUNNING, 1.0, places=(SLOT,), views=(VIEW,), formed=1)
+
+
+def updating(cluster_state=RUNNING, **more):
+    return command(cluster_state, "update", request(GOOD) | more, 2.0)
+
+
+def test_an_update_requests_a_checkpoint_and_changes_no_code_yet():
+    new = updating()
+    assert (new.job, new.hold, new.events[-1].kind) == (SPEC, Hold(order=new.save), "update")
+    assert new.save > RUNNING.save
+    assert codec.decode(ClusterState, codec.encode(new)) == new
+
+
+def test_the_arguments_stay_unless_new_ones_are_given_and_are_not_shown():
+    assert updating().update.args == ("secret",)
+    assert updating(args="[]").update.args == ()
+    assert b"secret" not in codec.encode(updating().update.report)
+
+
+def test_a_command_that_arrives_twice_begins_one_update():
+    once = updating()
+    cancelled = command(once, "update", {"id": GOOD, "cancel": "yes"}, 3.0)
+    assert updating(once) is once
+    assert (cancelled.update.stage, cancelled.hold) == (UpdateStage.FAILED, None)
+    assert updating(cancelled) is cancelled
+
+
+def test_only_its_own_command_cancels_an_update():
+    once = updating()
+    assert command(once, "update", {"id": "another", "cancel": "yes"}, 3.0) is once
+
+
+def test_a_request_for_a_checkpoint_does_not_release_held_members():
+    once = updating()
+    assert command(once, "checkpoint", {}, 3.0).hold == once.hold
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"job": replace(SPEC, checkpoint="")}, "--checkpoint off"),
+        ({"job": replace(SPEC, code=None)}, "has not stored its code"),
+        ({"job": replace(SPEC, mode="torchrun")}, "under orch torchrun"),
+        ({"stop": "stopped"}, "too late"),
+        ({"end_at": 7}, "too late"),
+        ({"update": replace(updating().update, id="another")}, "another update"),
+        ({"rollbacks": (Rollback(1, "0005-1", 5, 1, "states differed"),)}, "restarting"),
+        ({"first_step_at": None}, "not training"),
+        ({"status": JobStatus.WAITING}, "not training"),
+    ],
+)
+def test_an_update_is_refused_with_a_reason(changes, reason):
+    with pytest.raises(ConfigurationError, match=reason):
+        updating(replace(RUNNING, **changes))
+
+
+def test_a_malformed_request_is_refused():
+    with pytest.raises(ConfigurationError, match="malformed"):
+        updating(code="3")
+
+
+def updated_among_faults(seed):
+    """Update a random job, to good or broken code, with faults until that is over. Return the update's last stage."""
+    rng = random.Random(seed)
+    swarm, digest = draw(rng), rng.choice((GOOD, rng.choice(BROKEN)))
+    swarm.save_every_s, swarm.steps = swarm.save_every_s or 5.0, max(swarm.steps, 12)
+    swarm.faults.pop("lose the log", None)  # an update that is forgotten with the log has no outcome to check
+    simulation = Simulation(seed, swarm)
+
+    def trains():
+        state = simulation.register.cluster_state
+        return state is not None and state.first_step_at is not None
+
+    def has_outcome():
+        state = simulation.register.cluster_state
+        return trains() and state.update is not None and state.hold is None and not state.is_rolling_back
+
+    simulation.when(has_outcome, simulation.nemesis.stop)
+    simulation.when(trains, lambda: simulation.nemesis.order("update", **request(digest, 8.0)))
+    simulation.run()
+    return (update := simulation.register.cluster_state.update) and update.stage
+
+
+def test_random_jobs_keep_every_promise_through_an_update():
+    assert {UpdateStage.DONE, UpdateStage.FAILED} <= {updated_among_faults(seed) for seed in range(30)}
+
+
+@pytest.mark.thorough
+def test_many_random_jobs_keep_every_promise_through_an_update():
+    assert UpdateStage.DONE in {updated_among_faults(seed) for seed in range(30, 400)}
