@@ -69,7 +69,7 @@ def read(job: str | None) -> JobRecord:
     summary = job_outcome.read_summary(path) or {}
     newest = line[max(line)].manifest if line else None
     cuts = _shard_counts(described.spec, newest, origins, str(summary.get("cuts", "")))
-    skipped = ",".join(filter(None, (newest and manifests.skipped_steps(newest), summary.get("skipped_steps"))))
+    skipped = summary.get("skipped_steps") or ("" if newest is None else manifests.skipped_steps(newest))
     stretches = [_as_trained(one, cuts, skipped) for one in stretches_of(programs, origins, run)]
     done = [summary.get("steps") or 0, *line, *(int(curve.step[-1]) + 1 for curve in curves.steps.values())]
     return JobRecord(

@@ -86,14 +86,15 @@ class Replay:
     def list_samples(self, steps: range) -> Result:
         """Find the samples of `steps`: by prediction where a checkpoint confirms it, and otherwise by training."""
         result = self._new_result(steps, legs.plan(self._record, steps.start, steps.stop))
-        while result.failure is None and (first := steps.start + len(result.samples)) < steps.stop:
+        while (first := steps.start + len(result.samples)) < steps.stop:
             if predicted := self._predict(first, steps.stop):
                 result.samples += predicted
                 continue
             stop = min([steps.stop, *(one.first for one in self._record.stretches if one.first > first)])
             self._follow(result, legs.plan(self._record, first, stop), lists_from=first)
-            if len(result.samples) != stop - steps.start:
+            if result.failure is not None or len(result.samples) != stop - steps.start:
                 result.failure = result.failure or Ended("the script has not read one batch in each step")
+                break
         return result
 
     def _predict(self, first: int, stop: int) -> list[StepSamples]:

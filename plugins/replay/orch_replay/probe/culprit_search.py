@@ -61,7 +61,7 @@ def search(
         return ([] if cause.usual is None else [0]), None
     is_finite = math.isfinite(cause.value)
     most = min(MOST_SAMPLES, count - 1) if not is_finite else 1 if cause.usual is None else min(count // 4, 4) or 1
-    rest, removed = [*range(count)], []
+    rest, removed = [*range(count)], list[int]()
     while len(removed) < most:
         candidates, cleared = rest, list[int]()
         while len(candidates) > 1:

@@ -107,8 +107,8 @@ class Inspector:
 
     def _trace(self, phase: Phase, inputs: Sequence[tuple[str, Tensor]]) -> None:
         prepared = self._prepared
-        known = [(f"{PARAMETER}{name}", one) for name, one in zip(prepared.names, prepared.parameters, strict=True)]
-        known += [(f"buffer {buffer.name}", buffer.tensor) for buffer in prepared.buffers]
+        known = [(f"buffer {buffer.name}", buffer.tensor) for buffer in prepared.buffers]
+        known += [(f"{PARAMETER}{name}", one) for name, one in zip(prepared.names, prepared.parameters, strict=True)]
         modules = {module: name for name, module in reversed(prepared.modules)}
         self._tracer = self._tracing.enter_context(NonFiniteTracer(modules, [*known, *inputs], phase, self._on_origin))
 

@@ -63,7 +63,7 @@ class NonFiniteTracer(TorchDispatchMode):
         phase: Phase = "forward",
         on_origin: OnOrigin = lambda *_: None,
     ) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self._names, self._phase, self._on_origin = modules, phase, on_origin
         self._inputs = {_key(tensor): name for name, tensor in inputs if _is_traceable(tensor)}
         self._taints: dict[int, _Taint] = {}  # by the address of a storage
@@ -76,11 +76,11 @@ class NonFiniteTracer(TorchDispatchMode):
     def __enter__(self) -> Self:
         self._hooks.enter_context(register_module_forward_pre_hook(lambda module, _: self._modules.append(module)))
         self._hooks.enter_context(register_module_forward_hook(self._leave_module, always_call=True))
-        super().__enter__()
+        super().__enter__()  # type: ignore[no-untyped-call]
         return self
 
     def __exit__(self, *exception: object) -> None:
-        super().__exit__(*exception)
+        super().__exit__(*exception)  # type: ignore[no-untyped-call]
         self._hooks.close()
 
     def _leave_module(self, *_: object) -> None:
@@ -100,7 +100,7 @@ class NonFiniteTracer(TorchDispatchMode):
         overwritten = name in OVERWRITING or name in UNINITIALIZED or "out" in kwargs
         before = {id(tensor): FINITE if overwritten else severity(tensor) for tensor in written}
         result = func(*args, **kwargs)
-        if torch._C._current_autograd_node() is None:  # autograd has created this operation's node already
+        if _running_node() is None:  # autograd has created this operation's node already
             self._places.setdefault(torch._C._autograd._get_sequence_nr() - 1, self._place())
         fresh = [tensor for tensor in tensors_in([result]) if id(tensor) not in before and _is_traceable(tensor)]
         for tensor in fresh:
@@ -124,7 +124,7 @@ class NonFiniteTracer(TorchDispatchMode):
             parent = _Taint(None, is_placed=False, input=parent.input)
         if parent.origin is not None:
             return parent
-        node = torch._C._current_autograd_node()
+        node = _running_node()
         place = self._place() if node is None else self._places.get(node._sequence_nr(), (None, None, None))
         origin = Origin(str(func), self._phase if node is None else "backward", VALUES[worst], *place, parent.input)
         self._order[id(origin)] = origin
@@ -164,6 +164,11 @@ def _is_traceable(tensor: Tensor) -> bool:
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided and not tensor.is_nested
     is_float = (tensor.is_floating_point() and tensor.itemsize > 1) or tensor.is_complex()
     return is_plain and is_float and not tensor.is_meta
+
+
+def _running_node() -> Any:
+    """Return the autograd node whose backward function is running, or None."""
+    return torch._C._current_autograd_node()
 
 
 def _key(tensor: Tensor) -> int:

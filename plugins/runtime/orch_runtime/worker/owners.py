@@ -117,8 +117,9 @@ class Owners:
 
     def _choose(self, plan: Plan, held: Sequence[Collection[int]]) -> Sequence[Collection[int]]:
         """Ask the sync strategy which members should own each parameter. Raise StrategyError for an invalid answer."""
-        keepers = [
-            Keeper(split(member.address)[0], is_server(member.worker), member.worker in plan.view.leaving)
+        leaving = plan.view.leaving
+        keepers = [  # the worker of a standalone job has no address
+            Keeper(member.address and split(member.address)[0], is_server(member.worker), member.worker in leaving)
             for member in plan.view.members
         ]
         wanted = self._strategy.owners(self._sizes, keepers, held)
