@@ -30,6 +30,7 @@ class Follower:
         self._comparison: StateComparison | None = None  # with a checkpoint that no state has equalled yet
         self._handed_over: StoredState | None = None
         self._has_begun = False
+        self._is_last_step_over = False  # an exchange in its post-backward code offers the state too early
 
     def step_begins(self, batch: OpenBatch) -> Inspector | None:
         orders = self._orders
@@ -61,7 +62,8 @@ class Follower:
         self._send(StepValues(step, dict(values), is_traced=self._inspector is not None))
         if self._inspector is not None:
             self._inspector.update_ended()
-        if step == orders.stop - 1 and not orders.hand_over and orders.stop not in orders.compared:
+        self._is_last_step_over = step == orders.stop - 1
+        if self._is_last_step_over and not orders.hand_over and orders.stop not in orders.compared:
             self._end_leg()
 
     def may_save(self, step: int, save: Save | None) -> None:
@@ -74,7 +76,7 @@ class Follower:
             self._comparison = StateComparison(self.session, stored)
         if self._comparison is not None and self._comparison.is_settled():
             self._conclude_comparison()
-        if step != orders.stop:
+        if not self._is_last_step_over:
             return
         if orders.hand_over and save is not None and self._handed_over is None:
             name = save(plugins.installed().make_checkpoint_store(orders.hand_over))
