@@ -20,7 +20,6 @@ class Leg:
     started_at: float
     directory: str
     start: StoredState | None  # None: from the seed, or from the state that the previous leg hands over
-    adapts: bool  # see `Orders`
 
     @property
     def needs_hand_over(self) -> bool:
@@ -56,6 +55,5 @@ def plan(record: JobRecord, wanted: int, stop: int) -> Sequence[Leg]:
                 f"only steps from {earliest_start(record)} on can be replayed"
             )
         start = record.checkpoints[steps.start].state if steps.start and steps.start in possible else None
-        adapts = steps.start == stretch.first
-        legs.append(Leg(steps.start, steps.stop, stretch.spec, stretch.started_at, stretch.directory, start, adapts))
+        legs.append(Leg(steps.start, steps.stop, stretch.spec, stretch.started_at, stretch.directory, start))
     return legs

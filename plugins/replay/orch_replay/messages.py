@@ -32,7 +32,6 @@ class Orders:
     first: int
     stop: int
     start: StoredState | None  # None: from the seed
-    adapts: bool = False  # another program has written `start`, so the script's edited options replace those in it
     hand_over: str = ""  # the folder in which to save the state after the last step, for the next leg
     inspects: bool = False  # the last step
     debugger: tuple[int, int] | None = None  # the file descriptors of its input and output

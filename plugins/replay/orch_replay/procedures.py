@@ -157,7 +157,7 @@ class Replay:
         for leg, following in zip(planned, [*planned[1:], None], strict=True):
             folder = next(self._folders)
             start = handed_over if leg.needs_hand_over else leg.start
-            orders = Orders(leg.spec, leg.started_at, leg.first, leg.stop, start, leg.adapts, **more)
+            orders = Orders(leg.spec, leg.started_at, leg.first, leg.stop, start, **more)
             orders = replace(orders, inspects=inspects and following is None)
             if following is not None and following.needs_hand_over:
                 orders = replace(orders, hand_over=str(folder / SHARED / "state"))

@@ -32,7 +32,7 @@ def record(programs, *checkpoints):
 
 
 def described(planned):
-    return [(leg.first, leg.stop, leg.spec, leg.start and leg.start.step, leg.adapts) for leg in planned]
+    return [(leg.first, leg.stop, leg.spec, leg.start and leg.start.step) for leg in planned]
 
 
 def test_checkpoints_that_a_resume_has_left_behind_do_not_count():
@@ -49,15 +49,15 @@ def test_checkpoints_that_a_rollback_has_left_behind_do_not_count():
 
 def test_a_step_is_replayed_from_the_nearest_checkpoint_with_the_program_that_has_trained_it():
     job = record(PROGRAMS, checkpoint(FIRST, 25), checkpoint(FIRST, 50), checkpoint(SECOND, 90))
-    assert described(legs.plan(job, 10, 11)) == [(0, 11, OLD, None, True)]
-    assert described(legs.plan(job, 49, 50)) == [(25, 50, OLD, 25, False)]
-    assert described(legs.plan(job, 50, 51)) == [(50, 51, NEW, 50, True)]
-    assert described(legs.plan(job, 95, 96)) == [(90, 96, UPDATED, 90, False)]
+    assert described(legs.plan(job, 10, 11)) == [(0, 11, OLD, None)]
+    assert described(legs.plan(job, 49, 50)) == [(25, 50, OLD, 25)]
+    assert described(legs.plan(job, 50, 51)) == [(50, 51, NEW, 50)]
+    assert described(legs.plan(job, 95, 96)) == [(90, 96, UPDATED, 90)]
 
 
 def test_a_change_of_the_program_whose_checkpoint_is_gone_hands_the_state_over():
     first, second = legs.plan(record(PROGRAMS, checkpoint(FIRST, 50)), 85, 86)
-    assert described([first, second]) == [(50, 80, NEW, 50, True), (80, 86, UPDATED, None, True)]
+    assert described([first, second]) == [(50, 80, NEW, 50), (80, 86, UPDATED, None)]
     assert second.needs_hand_over
 
 

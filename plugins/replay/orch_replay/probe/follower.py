@@ -23,7 +23,7 @@ class Follower:
     def __init__(self, orders: Orders, send: Callable[[Message], None]) -> None:
         self._orders, self._send = orders, send
         start = None if orders.start is None else (orders.start.url, orders.start.name)
-        self.session = ReplaySession(orders.spec, orders.started_at, start, self, adapts=orders.adapts)
+        self.session = ReplaySession(orders.spec, orders.started_at, start, self)
         self._debugger = None if orders.debugger is None else Debugger(*orders.debugger, lambda: self.end(Ended()))
         self._inspector: Inspector | None = None
         self._unvisited = dict(orders.compared)

@@ -50,12 +50,11 @@ class ReplayObserver(Protocol):
 class ReplaySession(Session):
     """The session of a process that repeats steps of the run that had `spec` and began at `started_at`.
 
-    `start` is the URL of a store and the name of the checkpoint to begin with, or None to begin with the seed. With
-    `adapts`, that checkpoint is adapted to the script as on ``--resume``.
+    `start` is the URL of a store and the name of the checkpoint to begin with, or None to begin with the seed.
     """
 
     def __init__(
-        self, spec: JobSpec, started_at: float, start: tuple[str, str] | None, observer: ReplayObserver, *, adapts: bool
+        self, spec: JobSpec, started_at: float, start: tuple[str, str] | None, observer: ReplayObserver
     ) -> None:
         setting = WorkerSettings(_for_one_process(spec, start), started_at=started_at)
         super().__init__(setting, standalone_bridge(setting))
@@ -65,7 +64,6 @@ class ReplaySession(Session):
         loops: Any = self.loops
         writer.open = lambda: 0
         writer.begin = writer.stop = writer.end = lambda _, snapshot, *__, **___: self._offer_state(snapshot)
-        writer.reader.is_foreign = lambda stored: adapts
         curves.step = lambda step, values, **_: observer.step_ended(step, values)
         loops.batch_loop.passes_of = self._passes_of
         loops._is_alone = False  # a rehearsal repeats the loop's body even if there is one shard
