@@ -133,3 +133,20 @@ def test_different_final_states_wait_for_an_agreed_checkpoint_of_which_the_leade
 
     assert (ends(()).failure, job.cluster_state.finished) == (None, None)
     assert ends((AT_100, AT_150)).rollbacks[-1].checkpoint == AT_100
+
+
+def test_the_leader_prefers_the_report_that_names_the_differing_tensor():
+    job = saved(A, B, C)
+    for worker, entry in ((A, ""), (B, "weight"), (C, "")):
+        difference = StateDifference(150, entry, ((A, C), (B,)), "the script is to blame")
+        job.says(worker, applied=150, comparisons=Comparisons(agreed_at=100, difference=difference))
+    assert job.decides().cluster_state.rollbacks[-1].damage.entry == "weight"
+
+
+def test_members_that_a_new_leader_has_never_heard_do_not_hide_the_drift_of_a_replacement():
+    difference = StateDifference(150, "weight", ((A, "w7.1"), (B, "w8.2")), "the script is to blame")
+    job = saved(A, B)
+    for worker, began_at in ((A, 0), (B, 70)):
+        job.says(worker, applied=150, comparisons=Comparisons(began_at, 100, difference))
+    state = job.decides().cluster_state
+    assert (state.status, state.rollbacks) == (JobStatus.FAILED, ())

@@ -59,6 +59,10 @@ trial-fails-the-job: the failure of code that was on trial does not end the job
     leader.worker_lifecycle.take_in: if r.failure and r.generation == generation => if r.failure
 trial-is-charged: workers of a failed trial use up no restarts, and block no slot
     agent.worker_restarts._reconcile_slot: if p.generation == cluster_state.generation =>
+returns-past-the-agreement: after a difference the job returns to a checkpoint on which the members have agreed
+    leader.differences._checkpoint: if step_and_view(name)[0] <= agreed_at =>
+rolls-back-without-its-log: a leader that has lost its log locates all members before it rolls back
+    leader.differences.respond: if cluster_state.forgotten is not None: => if False:
 
 # without a leader
 ends-without-all-votes: without a leader, training ends only when all members have finished

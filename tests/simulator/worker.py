@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
 from orch_core.contracts.cluster_state import ClusterState, Finished, Training, ViewMember
 from orch_core.contracts.ids import SlotId, ViewNumber, WorkerId, slot_and_incarnation
+from orch_core.contracts.rollback import Comparisons
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_runtime.coordinator.publisher import for_workers
 from orch_runtime.protocol.checkpoint.part_writers import News
@@ -50,6 +51,7 @@ class Worker(Client):
         self.saves = Saves(self, int(self.place[1:]) % swarm.stores + 1 if swarm.save_every_s else 0)
         self.member.store = self.saves.number
         self.first_step_at: float | None = None
+        self.comparisons = Comparisons()  # only scenarios set it
         self.device = Device()
         self.code = Code(self)
         self.script = Script(self)
@@ -213,6 +215,7 @@ class Worker(Client):
             unread="" if saves.store.answers else "no answer",
             read_older=script.read_older,
             first_step_at=self.first_step_at,
+            comparisons=self.comparisons,
             done=self._done() if is_done else None,
         )
 

@@ -2,7 +2,10 @@
 
 from functools import partial
 
-from tests.simulator.play import Condition, Play, scenario
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.rollback import Comparisons, StateDifference
+from orch_runtime.protocol.leader.abandoned_checkpoints import step_and_view
+from tests.simulator.play import Action, Condition, Play, scenario
 
 _saves_often = partial(
     scenario, workers=2, steps=120, pass_s=0.01, outer_s=0.01, save_every_s=0.2, write_s=0.01, follow=True
@@ -19,6 +22,44 @@ def _rolls_back(play: Play) -> Condition:
 
 def _has_rolled_back(play: Play) -> Condition:
     return lambda: play.cluster_state.generation > 0 and not play.cluster_state.is_rolling_back
+
+
+def _report_a_difference(play: Play) -> Action:
+    """The members have last agreed just after the second newest checkpoint, to which the job must therefore return."""
+
+    def act() -> None:
+        good, members = play.cluster_state.named_checkpoints[-2], tuple(map(WorkerId, play.view()))
+        step, agreed_at = GlobalStep(play.applied(members[0])), GlobalStep(step_and_view(good)[0] + 1)
+        difference = StateDifference(step, "weight", (members[:1], members[1:]), "they differ")
+        for worker in map(play.worker, members):
+            worker.comparisons = Comparisons(agreed_at=agreed_at, difference=difference)
+            worker.hop(worker.report)
+        play.expect(
+            "the job returns once, to the newest checkpoint on which the members have agreed",
+            lambda: [rollback.checkpoint for rollback in play.cluster_state.rollbacks] == [good],
+        )
+
+    return act
+
+
+@_saves_often(coordinators=1)
+def the_leader_dies_while_the_members_report_a_difference(play: Play) -> None:
+    """The next leader also hears of checkpoints that were completed after the difference."""
+    soon = 0.01 * play.simulation.world.rng.random()
+    play.when(_has_listed(play, 3), _report_a_difference(play), play.later(soon, play.lose_leader(0.3)))
+    play.when(_has_rolled_back(play), play.reached)
+
+
+@_saves_often(coordinators=1, agents={"a": 1, "b": 1}, steps=300)
+def a_coordinator_without_its_log_hears_of_a_difference(play: Play) -> None:
+    def forget() -> None:
+        register, leader = play.simulation.register, play.leader
+        leader.end()
+        register.forget()
+        play.after(0.1, lambda: register.restart(leader))
+
+    play.when(_has_listed(play, 3), _report_a_difference(play), forget)
+    play.when(_has_rolled_back(play), play.reached)
 
 
 @_saves_often()

@@ -6,9 +6,10 @@ import pytest
 import torch
 
 from orch_checkpoint_local.store import LocalStore
-from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.checkpoints import doubts, manifests, runs
 from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer
 from orch_runtime.worker.step import state_comparison
+from orch_runtime.worker.step.training_state import TrainingState
 from tests.worker.loops.threaded_job import STEPS, Job, door, joins, strategy  # noqa: F401 - fixtures
 
 
@@ -75,3 +76,37 @@ def test_a_final_checkpoint_of_differing_states_is_in_doubt(tmp_path, is_damaged
     (final,) = manifests.found(store)
     assert manifests.in_doubt(store) == ({final} if is_damaged else set())
     assert (runs.read(store).next is None) == is_damaged
+
+
+def test_a_final_checkpoint_is_in_doubt_if_only_an_optimizer_option_differs(tmp_path):
+    def happened(job, where, run):
+        if (where, run.step, run._session.setting.worker) == ("outer", STEPS - 1, "w1.1"):
+            run._session.prepared.optimizers[0].param_groups[0]["initial_lr"] *= 2
+
+    done = rarely_compared(happened, checkpoint=str(tmp_path), checkpoint_every_steps=1000).finish()
+    assert len({one.weights_sha256 for one in done}) == 1
+    store = LocalStore(tmp_path / "test")
+    (final,) = manifests.found(store)
+    assert manifests.in_doubt(store) == {final}
+
+
+def test_members_that_have_never_agreed_put_their_checkpoints_in_doubt(tmp_path, monkeypatch):
+    class Reported(Exception):
+        pass
+
+    def note(self, **changes):
+        if "difference" in changes:
+            raise Reported
+        note_comparisons(self, **changes | {"agreed_at": None})  # as on joiners whose donor has died
+
+    def happened(job, where, run):
+        if (where, run.step) == ("outer", 1):
+            damage(run)
+
+    note_comparisons = TrainingState.note_comparisons
+    monkeypatch.setattr(TrainingState, "note_comparisons", note)
+    with pytest.raises(Reported):
+        rarely_compared(happened, checkpoint=str(tmp_path), checkpoint_every_steps=4).finish()
+    store = LocalStore(tmp_path / "test")
+    assert any(map(doubts.is_mark, store.list("")))
+    assert runs.read(store).next is None

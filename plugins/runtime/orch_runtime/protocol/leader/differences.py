@@ -36,6 +36,8 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     """Roll back or fail the job if a member has found that the states differ at the start of a step."""
     if cluster_state.failure is not None or cluster_state.finished is not None or cluster_state.view is None:
         return cluster_state
+    if cluster_state.forgotten is not None:
+        return cluster_state  # `log_recovery` ends only when living members have answered, and a rollback leaves none
     finders = [
         heard
         for heard in observed.workers.values()
@@ -46,8 +48,8 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     members = cluster_state.living_members
     if any(worker not in observed.workers and now < silent_at(worker, observed) for worker in members):
         return cluster_state  # a new leader does not know yet when each member has started
-    difference = finders[0].status.comparisons.difference
-    assert difference is not None
+    reported = filter(None, (heard.status.comparisons.difference for heard in finders))
+    difference = max(reported, key=lambda one: bool(one.entry))  # a member that has sent no digests names no entry
     agreed_at = max(heard.status.comparisons.agreed_at or GlobalStep(0) for heard in finders)
     may_write = {*members} - {heard.status.worker for heard in finders}
     is_early = now < min(heard.moved_at for heard in finders) + REPORTS_S
@@ -135,12 +137,13 @@ def _checkpoint(cluster_state: ClusterState, agreed_at: GlobalStep, observed: Ob
 
 def _comparisons(worker: WorkerId, observed: Observed) -> Comparisons:
     status = observed.status(worker)
-    return Comparisons(began_at=GlobalStep(-1)) if status is None else status.comparisons
+    return Comparisons() if status is None else status.comparisons
 
 
 def _is_by_age(difference: StateDifference, observed: Observed) -> bool:
-    """Return whether members that have started at the same step all agree with each other."""
-    starts = [{_comparisons(worker, observed).began_at for worker in group} for group in difference.groups]
+    """Return whether members that have started at the same step all agree with each other, as far as is known."""
+    heard = ([worker for worker in group if worker in observed.workers] for group in difference.groups)
+    starts = [{_comparisons(worker, observed).began_at for worker in group} for group in heard]
     return sum(map(len, starts)) == len(set[GlobalStep]().union(*starts))
 
 

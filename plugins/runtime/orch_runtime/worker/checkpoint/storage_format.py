@@ -94,7 +94,8 @@ class Part:
     fingerprints: Mapping[str, bytes] = field(default_factory=dict)  # of pooled tensors, if the script continues
     live: Collection[str] = ()  # the pooled tensors that are not copied, although the script continues
     ends_training: bool = False  # the script's loops are over, and nothing urges the process to exit
-    state_digest: int | None = None  # of this process's whole state, in a final checkpoint with several parts
+    state_digest: int | None = None  # of all of this process's tensors, in a final checkpoint with several parts
+    others_digest: int | None = None  # with `state_digest`: of the rest of its state, unless the job is being stopped
     agreed_at: int | None = None  # with `state_digest`: the global step at which the members' states were last equal
 
     @property
@@ -307,6 +308,8 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
     }
     if part.state_digest is not None:
         row["state_digest"] = part.state_digest
+    if part.others_digest is not None:
+        row["others_digest"] = part.others_digest
     if pooled.references is not None:
         row["references"] = pooled.references
     if part.ranks > 1:
@@ -356,7 +359,9 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
     if any("references" in row for row in rows):
         manifest["format"] = manifests.POOLED_FORMAT
     by_rank = (
-        {row["state_digest"] for row in rows[rank :: part.ranks] if "state_digest" in row} for rank in range(part.ranks)
+        {row[key] for row in rows[rank :: part.ranks] if key in row}
+        for rank in range(part.ranks)
+        for key in ("state_digest", "others_digest")
     )
     if any(len(digests) > 1 for digests in by_rank):
         before = (manifests.step_of(part.name) or 0) - 1

@@ -44,6 +44,7 @@ from orch_runtime.worker.checkpoint.storage_format import Part, part_of
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
 from orch_runtime.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
 from orch_runtime.worker.sharded.local_layout import LocalLayout
+from orch_runtime.worker.state.capture import Captured
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 
@@ -85,7 +86,7 @@ class CheckpointWriter:
         self.measures = LoggedMetrics(policy.keep.best)
         self.origins: tuple[str, ...] = ()  # see Snapshot
         self.agreed_at: int | None = None  # see `Comparisons`
-        self.digest_tensors: Callable[[], int] | None = None  # returns a checksum of the present state
+        self.comparable: Callable[[], Captured] | None = None  # returns the state that must be equal on all members
         self._has_peers = False
         changed = threading.Condition()
         self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)
@@ -374,8 +375,10 @@ class CheckpointWriter:
         if due is not None:  # a member that has learned of the end later may have begun that save
             self._take_plain_names(due.view, state)
         part, size = self._final_part_of(writers, state)
-        if writers.count > 1 and self.digest_tensors is not None:  # no barrier follows, so the parts carry the digests
-            part = replace(part, state_digest=self.digest_tensors(), agreed_at=self.agreed_at)
+        if writers.count > 1 and self.comparable is not None:  # no barrier follows, so the parts carry the digests
+            captured = self.comparable()
+            others = None if self._stopped else captured.header_digest()  # members may stop at different lines
+            part = replace(part, state_digest=captured.tensor_digest(), others_digest=others, agreed_at=self.agreed_at)
         if copies:
             part = self._pool.fingerprinted(part, may_fail=False).copied(self._memory.take)
         else:

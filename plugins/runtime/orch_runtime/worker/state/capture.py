@@ -77,6 +77,10 @@ class Captured:
         """Return one checksum of all compared tensors."""
         return zlib.crc32(str(digests_of([tensor for _, tensor in self._shared])).encode())
 
+    def header_digest(self) -> int:
+        """Return one checksum of everything that is compared and is no tensor."""
+        return zlib.crc32(json.dumps(self._compared, sort_keys=True).encode())
+
     def entries(self) -> list[str]:
         """Return a label for each checksum in :meth:`digests`, for messages."""
         return [*(name for name, _ in self._shared), *self._others, "an optimizer's options, such as a learning rate"]

@@ -106,8 +106,8 @@ class StateComparison:
         difference = self._describe(results, members, step, agreed_at)
         if not self._spec.checkpoint or step == 0:
             raise StatesDiffer(difference.message)
-        if agreed_at is not None:
-            self._checkpoints.put_in_doubt(agreed_at, plan.view.number)
+        good_until = self._state.comparisons.began_at if agreed_at is None else agreed_at
+        self._checkpoints.put_in_doubt(good_until, plan.view.number)
         self._checkpoints.close(WRITING_S)
         self._state.note_comparisons(difference=difference)
         self._bridge.tell_now(doing="waits for a rollback, because the workers' states differ", paused=True)

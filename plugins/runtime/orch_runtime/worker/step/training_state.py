@@ -151,7 +151,7 @@ class TrainingState:
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
         self.comparisons, self._comparisons_lock = Comparisons(), threading.Lock()
         checkpoints.when_saved(lambda name: self.note_comparisons(saved=(*self.comparisons.saved, name)[-SAVED_KEPT:]))
-        checkpoints.digest_tensors = lambda: self.comparable().tensor_digest()
+        checkpoints.comparable = self.comparable
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
         self._versions: list[int] = []
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
