@@ -52,8 +52,8 @@ class Summary:
     version: Literal[1] = 1
     mode: str = ""  # see `JobSpec.mode`
     procs_per_worker: int = 1
-    update: UpdateReport | None = None  # the last `orch update` of this run
     code: str = ""  # the digest of the Python files with which the job has ended; "" under plain Python
     commit: str = ""  # see `CodeVersion.commit`
     skipped_steps: str | None = None  # in the format of --skip-steps; None unless training has ended
     rollbacks: int = 0  # after the workers' states had differed; `lost_steps` includes the repeated steps
+    update: UpdateReport | None = None  # the last `orch update` of this run
