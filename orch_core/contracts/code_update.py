@@ -60,7 +60,7 @@ class CodeUpdate:
     old_args: tuple[str, ...]
     timeout_s: float  # for the checkpoint, and again for the first step
     stage: UpdateStage = UpdateStage.SAVING
-    paused_at: float | None = None  # Unix time, seconds: since when this stage has held up training
+    paused_at: float | None = None  # Unix time, seconds: since when this stage's time limit runs
     checkpoint: str = ""  # the one from which the new code starts
     step: GlobalStep | None = None  # the global step of that checkpoint
     generation: int = 0  # of the workers that try the new code

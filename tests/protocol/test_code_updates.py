@@ -6,12 +6,14 @@ from dataclasses import replace
 import pytest
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, Training, View, ViewMember
 from orch_core.contracts.code_update import Hold, UpdateStage
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.rollback import Rollback
-from orch_runtime.protocol.leader.next_cluster_state import command
+from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.protocol.leader.code_updates import advance, due_at
+from orch_runtime.protocol.leader.next_cluster_state import Observed, command, hear
 from tests.simulator import Simulation
 from tests.simulator.swarm import draw
 from tests.simulator.updates import BROKEN, GOOD, OLD, request
@@ -79,6 +81,16 @@ def test_an_update_is_refused_with_a_reason(changes, reason):
 def test_a_malformed_request_is_refused():
     with pytest.raises(ConfigurationError, match="malformed"):
         updating(code="3")
+
+
+@pytest.mark.parametrize(
+    ("regular", "status", "due"),
+    [(True, JobStatus.RUNNING, 33.0), (False, JobStatus.RUNNING, None), (False, JobStatus.WAITING, 33.0)],
+)
+def test_the_timeout_runs_at_once_unless_the_job_trains_towards_the_start_of_an_epoch(regular, status, due):
+    member = WorkerStatus("w0.1", 1, 1, "", "", Phase.TRAINING, training=Training(1, 8, 2, regular=regular))
+    observed = Observed({"w0.1": hear(None, member, 0.0)})
+    assert due_at(advance(replace(updating(), status=status), observed, 0.0, 3.0)) == due
 
 
 def updated_among_faults(seed):

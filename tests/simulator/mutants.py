@@ -51,6 +51,10 @@ trial-saves: code that is on trial writes no checkpoint
     tests.simulator.script.Script._barrier: or saves.news.is_on_trial =>
 trial-without-a-late-worker: a trial waits for all workers, because the code of any one may fail
     leader.code_updates.awaits_workers: min(update.workers, hosted) => 0
+trial-without-the-main-worker: a trial waits for the main worker, even if that was missing at the checkpoint
+    leader.code_updates.awaits_workers: lacks_main or =>
+trial-ends-without-a-leader: code that is on trial does not end the job by a vote
+    worker.leaderless.Leaderless.look: if is_on_trial and => if False and
 done-without-a-step: an update is done only when all members have completed a step
     leader.code_updates._try: _are_all(_held(cluster_state, observed), cluster_state) => cluster_state.living_members
 failed-code-stays: a failed update returns to the old code

@@ -189,7 +189,7 @@ class Script:
 
     @property
     def _is_through(self) -> bool:
-        is_over = self.course.is_over(self.steps.next_step) or self.worker.code.digest == "ends its loops"
+        is_over = self.course.is_over(self.steps.next_step) or self.worker.code.has_no_step
         return self.steps.applied is not None and is_over
 
     def _inner_loop(self) -> Incarnation:

@@ -33,7 +33,9 @@ BROKEN = (
     "hangs after the backward pass",
     "ends its loops",
 )
+ENDS_IN_A_VIEW = "ends its loops in its first view"
 SLOW_MAIN = "raises late on the main worker"
+SLOW = {SLOW_MAIN: "w0", "raises late on another worker": "w1"}  # each with the slot in which it fails
 LATE_S = 15.0  # longer than a fresh view waits for a missing worker
 
 
@@ -51,10 +53,16 @@ class Code:
         self.held: Hold | None = None
         self._points = HoldPoints(version.since)
 
+    @property
+    def has_no_step(self) -> bool:
+        """Whether the version ends its loops now, without having trained."""
+        is_member = self.digest == ENDS_IN_A_VIEW and self.worker.script.steps.holds is not None
+        return is_member or self.digest == "ends its loops"
+
     def run(self, place: str) -> Generator[float | None, None, None]:
         """Fail at this place of the script, if the version does."""
         how, _, where = self.digest.partition(" ")
-        if self.digest == SLOW_MAIN and (place, self.worker.place) == ("at start", "w0"):
+        if (place, self.worker.place) == ("at start", SLOW.get(self.digest)):
             yield LATE_S
         elif where != place:
             return

@@ -160,6 +160,7 @@ class Worker(Client):
             stops=script.stops,
             paused=script.paused or self.code.held is not None,
             saved=bool(self._goes_with),
+            is_on_trial=self.saves.news.is_on_trial,
         ):
             case leaderless.SendVote(vote, peers):
                 for peer in (self.simulation.workers[w] for w in peers):

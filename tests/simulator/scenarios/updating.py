@@ -3,9 +3,10 @@
 from functools import partial
 
 from orch_core.contracts.code_update import UpdateStage
+from orch_runtime.protocol.worker.leaderless import OUTAGE_S
 from tests.simulator.coordinator import Coordinator
 from tests.simulator.play import Action, Condition, Play, scenario
-from tests.simulator.updates import BROKEN, GOOD, SLOW_MAIN, request
+from tests.simulator.updates import BROKEN, ENDS_IN_A_VIEW, GOOD, SLOW, SLOW_MAIN, request
 from tests.simulator.worker import Worker
 from tests.simulator.world import Process
 
@@ -57,14 +58,14 @@ def a_job_with_owners_and_evaluations_is_updated(play: Play) -> None:
 
 def _add_broken(digest: str) -> None:
     def story(play: Play) -> None:
-        play.when(_trains(play), _update(play, digest, timeout_s=20.0 if digest == SLOW_MAIN else 3.0))
+        play.when(_trains(play), _update(play, digest, timeout_s=20.0 if digest in SLOW else 3.0))
         _ends(play, UpdateStage.FAILED)
 
     story.__name__ = f"the_old_code_continues_if_the_new_{digest.replace(' ', '_')}"
     _saves(max_restarts=0)(story)
 
 
-for _digest in (*BROKEN, SLOW_MAIN):
+for _digest in (*BROKEN, *SLOW):
     _add_broken(_digest)
 
 
@@ -137,3 +138,28 @@ def an_update_is_cancelled_and_another_follows(play: Play) -> None:
     play.when(_is(play, stage), play.order("update", id=GOOD, cancel="yes"))
     play.when(has_recovered, _update(play, f"{GOOD} again"))
     _ends(play, UpdateStage.DONE)
+
+
+@_saves(coordinators=1)
+def the_leader_is_away_while_the_new_code_ends_its_loops(play: Play) -> None:
+    play.when(_trains(play), _update(play, ENDS_IN_A_VIEW))
+    play.when(play.passes("done", "w0.2", "w1.2"), play.lose_leader(2 * OUTAGE_S))
+    _ends(play, UpdateStage.FAILED)
+
+
+@_saves(workers=3, write_s=0.2, steps=60)
+def the_main_worker_dies_before_an_update_that_fails_only_there(play: Play) -> None:
+    play.when(_trains(play), _update(play, SLOW_MAIN))
+    play.at_point("w0.1", "held", lambda: True, play.kill("w0.1"), play.reached)
+    play.expect("the update fails", _is(play, UpdateStage.FAILED))
+
+
+@_saves(steps=60)
+def an_update_times_out_if_no_member_reaches_its_checkpoint(play: Play) -> None:
+    def hang() -> None:
+        play.worker("w1.1").stalled_s = 10.0
+
+    update = _update(play, timeout_s=3.0)
+    play.when(_trains(play), hang)
+    play.when(lambda: _trains(play)() and not play.worker("w1.1").stalled_s, play.later(1.0, update))
+    _ends(play, UpdateStage.FAILED)

@@ -16,6 +16,7 @@ from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
+from orch_core.contracts.rollback import Rollback
 from orch_runtime.checkpoints import manifests
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.protocol.checkpoint import part_writers
@@ -930,3 +931,15 @@ def test_every_member_has_a_part_if_it_may_hold_state_of_its_own(large, is_mean,
         member.checkpoints.begin(Step(4), lambda: replace(snapshot(4), **more), None)
     wait_until(lambda: members[0].saved)
     assert len(manifests.read(store, members[0].saved[0][0])["parts"]) == 5
+
+
+@pytest.mark.parametrize("how", ["end", "stop"])
+@pytest.mark.parametrize(("steps", "checkpoints"), [(20, 0), (21, 1)])
+def test_updated_code_writes_a_final_checkpoint_only_if_it_has_trained_a_step(job, how, steps, checkpoints):
+    """An evaluation is a barrier without a step. After a step, a local rank may not know yet that the trial is over."""
+    (member,), _ = job(1)
+    member.news = replace(member.news, rollbacks=(Rollback(1, "0020-0", 20, 0, "updated"),), is_on_trial=True)
+    member.checkpoints.decide(0, ViewNumber(1), steps)
+    getattr(member.checkpoints, how)(ViewNumber(1), lambda: snapshot(steps))
+    member.checkpoints.close()
+    assert (len(member.saved), member.unsaved) == (checkpoints, [])

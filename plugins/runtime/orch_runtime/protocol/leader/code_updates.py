@@ -25,6 +25,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.code_update import CodeUpdate, UpdateStage
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_core.contracts.job import CodeVersion, JobSpec, JobStatus
 from orch_core.contracts.status import ProcessState, WorkerStatus
 from orch_runtime.protocol.exit_codes import how_it_ended
@@ -32,7 +33,7 @@ from orch_runtime.protocol.leader import checkpoint_schedule, differences
 from orch_runtime.protocol.leader.admission import ready
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.leader.rollback import roll_back
-from orch_runtime.protocol.leader.slot_assignment import unhosted
+from orch_runtime.protocol.leader.slot_assignment import has_agent, main_lacks_device, unhosted
 from orch_runtime.protocol.worker.member import EVICTED
 
 TRACEBACK_LIMIT = 8192  # characters; every later commit carries them
@@ -114,12 +115,22 @@ def due_at(cluster_state: ClusterState) -> float | None:
 
 
 def awaits_workers(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    """Return whether the first view of a trial must wait, because the code of a late worker may yet fail."""
+    """Return whether the first view of a trial must wait, because the code of a late worker may yet fail.
+
+    The main worker runs code that no other does, so it is awaited even if it was missing at the checkpoint.
+    """
     update = cluster_state.update
     if update is None or not cluster_state.is_on_trial or cluster_state.living_members:
         return False
     hosted = len(cluster_state.wanted_slots) - unhosted(cluster_state, observed, now)
-    return len(ready(cluster_state, observed)) < min(update.workers, hosted)
+    slots = {slot_and_incarnation(member.worker)[0] for member in ready(cluster_state, observed)}
+    lacks_main = MAIN not in slots and _can_main_start(cluster_state, observed, now)
+    return lacks_main or len(slots) < min(update.workers, hosted)
+
+
+def _can_main_start(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    is_hosted = has_agent(MAIN, cluster_state, observed, now) and not main_lacks_device(cluster_state, observed, now)
+    return is_hosted and MAIN in cluster_state.wanted_slot_set
 
 
 def contain_failure(cluster_state: ClusterState, wall: float) -> ClusterState:
@@ -151,11 +162,19 @@ def _save(cluster_state: ClusterState, update: CodeUpdate, observed: Observed, w
         if len({*digests.values()}) > 1:  # the new workers would all agree on a damaged state
             return differences.respond_at_end(cluster_state, digests, held[0].global_step, observed, wall)
         return _switch(cluster_state, update, wall)
-    if held and update.paused_at is None:
-        return replace(cluster_state, update=replace(update, paused_at=wall))
+    is_timed = bool(held) or not _awaits_epoch(cluster_state, observed)
+    if is_timed != (update.paused_at is not None):
+        return replace(cluster_state, update=replace(update, paused_at=wall if is_timed else None))
     if _is_overdue(cluster_state, wall):
         return _fail(cluster_state, f"the checkpoint was not complete within --timeout {update.timeout_s:g}", wall)
     return cluster_state
+
+
+def _awaits_epoch(cluster_state: ClusterState, observed: Observed) -> bool:
+    """Return whether the job trains and can resume only at the start of an epoch, which may be any time away."""
+    statuses = map(observed.status, cluster_state.living_members)
+    is_irregular = any(s is not None and s.training is not None and not s.training.regular for s in statuses)
+    return is_irregular and cluster_state.status is JobStatus.RUNNING
 
 
 def _switch(cluster_state: ClusterState, update: CodeUpdate, wall: float) -> ClusterState:

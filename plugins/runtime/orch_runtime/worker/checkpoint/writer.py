@@ -115,6 +115,7 @@ class CheckpointWriter:
         self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
         self._plain: tuple[ViewNumber, int] | None = None  # the view and step of the newest save with plain file names
         self._stopped = False
+        self._steps = 0  # the global steps that were done after the last barrier
         self._is_mean = False
         self.begun = 0  # saves during training for which this process has queued its part, if it has one
         self.copied = 0  # `followed` at the last point at which the state could be saved
@@ -223,6 +224,7 @@ class CheckpointWriter:
             steps: The global steps that are done.
             evaluated: The results, if the step was an evaluation.
         """
+        self._steps = steps
         if evaluated is not None and self._policy.keep.best is not None and not self.measures.decides(evaluated):
             order = self.followed  # all members offered to save, but the evaluation lacks the --keep-best metric
         if order > self.followed:
@@ -368,6 +370,8 @@ class CheckpointWriter:
 
     def _queue_final(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot], *, copies: bool) -> None:
         due, self._queue.has_ended = self._agreement.take(), True
+        if self._is_untried():
+            return
         if (writers := self._agreement.last(ended_in)) is None:
             self._inherit(ended_in, snapshot)
             return
@@ -385,6 +389,14 @@ class CheckpointWriter:
             part = replace(part, ends_training=True)
             self._memory.release()
         self._queue.add(self._queued(part, size))
+
+    def _is_untried(self) -> bool:
+        """Return whether this worker runs updated code that has trained no step, so that the old code will return.
+
+        After a step the worker is held until the update is done, but a local rank above 0 may learn of that late.
+        """
+        news = self._news()
+        return news.is_on_trial and self._steps <= news.rollbacks[-1].step
 
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
         """Queue the whole final state as a fallback, if this worker joined after the last barrier and has all of it."""

@@ -320,6 +320,7 @@ class ControlThread:
             stops=told.stops,
             paused=told.paused or told.held is not None,
             saved=bool(told.goes_with),
+            is_on_trial=self._bridge.news.is_on_trial,
         ):
             case leaderless.SendVote(vote, peers) if view is not None:
                 self._peers.send_vote(vote, [member.address for member in view.members if member.worker in peers])
