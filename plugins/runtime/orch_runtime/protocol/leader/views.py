@@ -523,6 +523,8 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
+        if begins.step <= stands.step:  # there cannot have been more evaluations before an earlier step
+            begins = TrainingPoint(begins.step, min(begins.evaluations, stands.evaluations))
         lost, stands = max(0, stands.global_step - begins.global_step), begins
     is_rollback = cluster_state.is_rolling_back  # which has its own event
     cluster_state = replace(
