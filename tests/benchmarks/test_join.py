@@ -10,6 +10,7 @@ from orch_testing.live import run_plain
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.thorough
 def test_each_shard_is_marked_as_a_pass_and_each_step_once_after_its_passes(tmp_path):
     join = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks" / "join.py"))
     script = tmp_path / "train.py"

@@ -53,7 +53,7 @@ def check(ended: Ended) -> dict[str, object]:
 
 
 @pytest.mark.timeout(400 if FULL else 120)
-@pytest.mark.parametrize("servers", [0, 1, pytest.param(2, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("servers", [0, *(pytest.param(count, marks=pytest.mark.thorough) for count in (1, 2))])
 def test_a_dead_owner_costs_no_step_and_no_bit(tmp_path: Path, servers: int) -> None:
     rng = random.Random(servers)
     with owned(tmp_path, f"servers={servers}") as job:
@@ -67,6 +67,7 @@ def test_a_dead_owner_costs_no_step_and_no_bit(tmp_path: Path, servers: int) -> 
     assert summary["lost_steps"] == 0
 
 
+@pytest.mark.thorough
 def test_owners_that_leave_hand_over_what_only_they_have(tmp_path: Path) -> None:
     """Two of three leave at once, and each parameter has a single owner."""
     with owned(tmp_path, "copies=1") as job:

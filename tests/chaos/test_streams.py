@@ -30,7 +30,7 @@ def finished(job):
         pytest.param(1, "2", "counted", marks=pytest.mark.thorough),
         pytest.param(2, "0", "resumable", marks=pytest.mark.thorough),
         (3, "1", "resumable"),
-        (5, "0", "counted"),
+        pytest.param(5, "0", "counted", marks=pytest.mark.thorough),
     ],
 )
 def test_five_rounds_leave_each_sample_read_once_and_the_weights_equal(tmp_path, workers, loaders, kind, seed):

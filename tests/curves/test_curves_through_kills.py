@@ -32,6 +32,7 @@ for epoch in run.epochs(100_000):
 
 
 @pytest.mark.live
+@pytest.mark.thorough
 def test_no_step_is_missing_after_the_deaths_of_a_worker_of_all_workers_and_of_the_agent(tmp_path):
     (script := tmp_path / "fast.py").write_text(SCRIPT)
     options = ["--coordinators", "1", "--checkpoint-every", "200"]

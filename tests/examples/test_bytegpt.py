@@ -31,6 +31,7 @@ def sha(ended: Ended) -> str:
     return str(ended.summary["weights_sha256"])
 
 
+@pytest.mark.thorough
 def test_it_guesses_unseen_sources_far_better_than_chance(plain: tuple[Path, Ended]) -> None:
     folder, ended = plain
     sha(ended)

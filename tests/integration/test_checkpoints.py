@@ -105,6 +105,7 @@ def test_evaluations_are_no_steps_of_a_checkpoint(tmp_path: Path) -> None:
     assert "with step 10)" in ended.output
 
 
+@pytest.mark.thorough
 def test_every_sample_is_read_once_when_an_epoch_goes_on_in_other_batches_and_all_workers_die(tmp_path):
     options, seen, gate = ["--coordinators", "1", "--max-restarts", "9"], tmp_path / "seen", tmp_path / "gate"
     seen.mkdir()

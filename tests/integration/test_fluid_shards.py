@@ -17,6 +17,7 @@ def shards_of(status, place):
     return next((len(w["shards"]) for w in status["workers"] if w["id"].startswith(f"{place}.")), None)
 
 
+@pytest.mark.thorough
 def test_a_slow_worker_carries_fewer_shards_and_changes_no_bit(tmp_path: Path) -> None:
     with LiveJob(tmp_path, SMALL, workers=3, env=SLOW) as job:
         job.wait("a lighter deal for w1", lambda s: (n := shards_of(s, "w1")) is not None and 0 < n < 4)

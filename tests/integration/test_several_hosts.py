@@ -26,6 +26,7 @@ def members(status: dict[str, Any]) -> list[dict[str, Any]]:
     return [w for w in status["workers"] if w["state"] == "member"]
 
 
+@pytest.mark.thorough
 def test_a_job_of_three_coordinators_and_two_agents_survives_a_worker_and_an_agent(tmp_path: Path) -> None:
     with hosts(tmp_path) as job:
         join = job.start_coordinators("127.0.0.1", 3)

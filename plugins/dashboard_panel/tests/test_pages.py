@@ -298,6 +298,7 @@ def test_a_job_of_many_workers_shows_the_slowest_and_says_of_how_many(open_page:
 
 
 @needs_chromium
+@pytest.mark.thorough
 def test_alerts_fire_and_are_resolved_and_insights_say_what_to_do(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
     expect(tab.page.locator("#page-overview .alert", has_text="Straggler")).to_contain_text("w2.1")
@@ -314,6 +315,7 @@ def test_alerts_fire_and_are_resolved_and_insights_say_what_to_do(open_page: Cal
 
 
 @needs_chromium
+@pytest.mark.thorough
 def test_acting_without_the_token_is_said(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Silence").click()
@@ -374,6 +376,7 @@ def test_no_title_is_cut_off(open_page: Callable[..., Tab], width: int) -> None:
 
 
 @needs_chromium
+@pytest.mark.thorough
 def test_any_query_is_shown_and_exported_and_a_bad_one_is_a_sentence(
     open_page: Callable[..., Tab], address: str
 ) -> None:

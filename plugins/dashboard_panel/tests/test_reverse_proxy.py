@@ -111,6 +111,7 @@ FORMS: dict[str, Start] = {
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 @pytest.mark.parametrize("form", FORMS)
+@pytest.mark.thorough
 def test_everything_works_behind_a_proxy_that(form: str, browser: Browser, tmp_path: Path) -> None:
     if form == "nginx" and shutil.which("nginx") is None:
         pytest.skip("apt-get install nginx-light")

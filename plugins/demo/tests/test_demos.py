@@ -12,7 +12,7 @@ from orch_testing import netns
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 TIMED = ("faults", "scaling", "storm")  # they claim that pauses are short
 TESTED = [name for name in NAMES if name != "night"]  # the dashboard's tests look at that one
-MARKS = dict.fromkeys(TIMED, pytest.mark.clock)
+MARKS = dict.fromkeys(TIMED, pytest.mark.clock) | dict.fromkeys(("efficiency", "poison"), pytest.mark.thorough)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in TESTED])

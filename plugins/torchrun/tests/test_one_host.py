@@ -45,6 +45,7 @@ def test_a_stopped_rank_and_a_skipped_collective_are_named_and_long_pauses_are_l
     assert (summary(tmp_path)["restarts"], summary(tmp_path)["steps"]) == (2, 30)
 
 
+@pytest.mark.thorough
 def test_a_script_that_always_fails_ends_the_job_with_its_traceback_and_a_warning_about_lost_steps(tmp_path):
     words = ["--nproc-per-node", "2", DDP, "--adam", "--every", "0", *faults("raise:1:12:*")]
     code, output = run(OURS, tmp_path, *words, TORCHELASTIC_ERROR_FILE="root.json")
@@ -75,6 +76,7 @@ def test_a_rank_that_deadlocks_while_its_model_is_freed_after_an_exception_is_en
     assert "rank 0 raised ValueError: a bad batch" in output
 
 
+@pytest.mark.thorough
 def test_status_logs_and_telemetry_show_the_ranks_and_stop_gives_the_script_its_grace_period(tmp_path):
     with Receiver() as receiver, Command(Here(), tmp_path, os.environ | receiver.environment("grpc")) as job:
         job.begin("--nproc-per-node", "2", "--telemetry", "otlp", DDP, "--until", "never", "--on-term")
