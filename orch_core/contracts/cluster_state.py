@@ -438,7 +438,7 @@ class ClusterState:
 
     @property
     def hold(self) -> Hold | None:
-        """Where the members must wait for an update, or None if no update is under way."""
+        """The point at which the members must wait for an update, or None if no update is under way."""
         if self.update is None or not self.update.stage.is_open:
             return None
         step = self.update.step

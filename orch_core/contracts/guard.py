@@ -58,7 +58,7 @@ class StepReport:
 
 
 class Action(StrEnum):
-    """What happens to a step that a guard objects to."""
+    """The treatment of a step to which a guard objects."""
 
     REPORT = "report"  # apply the step, and add an event
     SKIP = "skip"  # leave weights, optimizer state and buffers unchanged, and add an event

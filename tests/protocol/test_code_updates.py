@@ -1,4 +1,4 @@
-"""When the leader accepts an update, and updates among random faults. `scenarios/updating.py` has directed ones."""
+"""Tests of the leader's rules for updates, and of updates among random faults. See also `scenarios/updating.py`."""
 
 import random
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""What a job has left of its training: its checkpoints, its curves, and the program that has trained each step.
+"""The record of a job's training: its checkpoints, its curves, and the program that trained each step.
 
 Only the line of steps that leads to the job's present state counts. Steps that a resume or a rollback has discarded are
 not part of it, and neither are their checkpoints. Nothing here changes the job's files, and the job may be running.

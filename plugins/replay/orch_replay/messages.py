@@ -1,4 +1,4 @@
-"""What `orch replay` and its probe exchange: the orders for one leg, and the messages that the probe sends back.
+"""The messages between `orch replay` and its probe: the orders for one leg, and the probe's replies.
 
 Messages are pickled, because JSON has no NaN. They travel through a pipe between two processes of the same user.
 """

@@ -11,7 +11,7 @@ ON_TERMINAL_S, IN_FILE_S = 0.2, 10.0  # between two updates
 
 
 class ProgressLine:
-    """One line that a terminal updates. A file gets a new line every few seconds."""
+    """A progress line that is updated in place on a terminal. A file gets a new line every few seconds."""
 
     def __init__(self) -> None:
         self._on_terminal = sys.stderr.isatty()

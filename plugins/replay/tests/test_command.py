@@ -1,4 +1,4 @@
-"""`orch replay` on real jobs, and its answers to bad input."""
+"""Tests of `orch replay` on real jobs, and of its answers to bad input."""
 
 import json
 import os

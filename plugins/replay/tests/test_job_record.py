@@ -1,4 +1,4 @@
-"""Which checkpoints and programs belong to a job's steps, and the legs that follow from them."""
+"""Tests of the checkpoints and programs that belong to a job's steps, and of the legs that follow from them."""
 
 from pathlib import Path
 

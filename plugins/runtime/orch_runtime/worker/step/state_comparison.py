@@ -35,7 +35,7 @@ logger = logging.getLogger(__name__)
 
 
 class StateComparison:
-    """One worker's part in the comparisons. Call its methods in training steps only, on all local ranks."""
+    """A worker's side of the comparison of states. Call its methods in training steps only, on all local ranks."""
 
     def __init__(
         self,
