@@ -270,6 +270,8 @@ class Event:
     ends: tuple[str, ...] = ()  # `Partition.ends`, for events about a network partition
     shard: Shard | None = None  # this and `samples`: what the guard holds responsible
     samples: tuple[int, ...] = ()
+    host: str | None = None  # the host that the event is about, or on which its worker ran
+    cause: str | None = None  # why it happened, as a fixed word such as "SIGBUS"; each kind has its own causes
 
 
 @dataclass(frozen=True, slots=True)
