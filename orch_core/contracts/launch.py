@@ -1,6 +1,6 @@
 """The interface of launcher plugins, which start agents on other hosts for `orch run --on`.
 
-A launcher starts copies of one command, lists them and stops them. the runtime's `protocol/agent/fleet_size.py`
+A launcher starts copies of one command, lists them and stops them. The runtime's `protocol/agent/fleet_size.py`
 decides how many there should be, so a launcher needs no logic for lost hosts, time limits or `orch scale`.
 
 Several launcher objects may exist for one job, on different hosts or one after the other, but only one at a time starts
@@ -9,7 +9,7 @@ agents. That is the submitting host's. If that host is lost, an agent creates a 
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
@@ -17,6 +17,8 @@ from pathlib import Path
 from orch_core.contracts.device_messages import too_few_devices
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
+
+MACHINE = "ORCH_MACHINE"  # a variable that a launcher may set for an agent: the backend's name for the agent's machine
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,13 @@ class Launcher(ABC):
         """Return why agents are waiting for a host, as one sentence without a full stop, or "" if that is unknown."""
         return ""
 
+    def exclude(self, machines: Collection[str]) -> None:
+        """Keep the agents that are requested from now on off `machines`, which replace those of earlier calls.
+
+        A machine is named by the `MACHINE` variable of an agent that ran there, or else by that agent's name. This
+        method is called often, so it should only store the names. It does not stop running agents.
+        """
+
     def follow(self, name: str) -> None:
         """Resume collecting the output of the agent `name`, which is running although :meth:`agents` omits it."""
 
@@ -176,3 +185,21 @@ class Launcher(ABC):
         Called on the submitting host after the agents' output has been collected: when the job has ended, or to end a
         job that has no leader.
         """
+
+
+class GroupLauncher(Launcher):
+    """A launcher whose backend can give hosts to several agents at once, or else to none of them.
+
+    orch requests a group when a job lacks two or more of the agents without which it cannot train.
+    """
+
+    @abstractmethod
+    def start_group(self, count: int, workers: int) -> None:
+        """Request agents as :meth:`start` does, but all or nothing.
+
+        Each agent is listed, stopped and lost by itself. Stopping one that is still pending may cancel the others.
+        """
+
+    @abstractmethod
+    def preview_group(self, count: int, workers: int) -> str:
+        """Return a human-readable description of what :meth:`start_group` would do with the same arguments."""
