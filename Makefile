@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos daemons engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos campaign daemons engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -131,6 +131,9 @@ sim-raft: $(STAMP) ## Simulate SEEDS=10000 fixed Raft groups with faults, and as
 chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power cuts, ends and schedules than CI
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m "not clock" -n 2 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m clock $(ARGS) || [ $$? = 5 ]
+
+campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of random faults (ARGS="3 7" for some seeds)
+	$(PY) -m tests.campaign $(ARGS)
 
 daemons:
 	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }

@@ -157,6 +157,10 @@ class Hosts:
         """Partition the network, with the hosts in `names` on one side and all others on the other."""
         self._set(self._cut | {(a, b) for a, b in permutations(self._names, 2) if (a in names) != (b in names)})
 
+    def cut_only(self, links: Iterable[Link]) -> None:
+        """Drop all packets on the given one-way `links`, and restore all other links."""
+        self._set(frozenset(links))
+
     def heal(self) -> None:
         """Restore all links."""
         self._set(frozenset())

@@ -1,0 +1,37 @@
+"""Tests of the campaign's schedules, and the campaign's short form."""
+
+from itertools import combinations
+
+import pytest
+
+from tests.campaign.runner import run_trial, why_not
+from tests.campaign.schedule import AT_ONCE, Kind, Mode, faults_of, layout_of
+
+SCHEDULES = [faults_of(seed, layout_of(seed, Mode.PLAIN), 120) for seed in range(20)]
+
+
+def overlap(one, other):
+    return one.begin_s < other.end_s and other.begin_s < one.end_s
+
+
+def test_the_twenty_schedules_have_every_fault_and_two_hosts_without_power():
+    assert {fault.kind for faults in SCHEDULES for fault in faults} == {*Kind}
+    pairs = [pair for faults in SCHEDULES for pair in combinations(faults, 2) if overlap(*pair)]
+    assert any(one.kind is other.kind is Kind.POWER for one, other in pairs)
+    assert all(one.host != other.host for one, other in pairs)
+
+
+def test_faults_end_in_time_and_at_most_two_are_active():
+    for faults in SCHEDULES:
+        assert max(fault.end_s for fault in faults) <= 120
+        assert max(sum(one.begin_s <= at.begin_s < one.end_s for one in faults) for at in faults) == AT_ONCE
+
+
+@pytest.mark.live
+@pytest.mark.timeout(600)
+def test_a_job_under_random_faults_finishes_unattended_with_the_undisturbed_weights(tmp_path):
+    if reason := why_not():
+        pytest.skip(reason)
+    result = run_trial(tmp_path, seed=0, duration_s=15, mode=Mode.PLAIN)
+    assert result["violation"] is None, (tmp_path / "log").read_text()
+    assert result["faults"] == 3

@@ -1,0 +1,113 @@
+"""One trial of the campaign: ``python -m tests.campaign.trial FOLDER SEED SECONDS MODE``, in namespaces of its own.
+
+Once the faults are over, these must hold without anybody's help:
+
+* all wanted workers train again, and `orch status` lists exactly the workers and coordinators that run;
+* the job finishes with the weights of an undisturbed run;
+* no process of the job is left on any host.
+
+The last line of the output is the result as JSON. The hosts' disks are copied to FOLDER/kept.
+"""
+
+import json
+import logging
+import shutil
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from orch_runtime.coordinator.status_document import FINAL
+from orch_testing.netns import Hosts
+from tests.campaign import machines
+from tests.campaign.injection import COORDINATOR, Injector
+from tests.campaign.job import Job, Status, Violation
+from tests.campaign.schedule import HOSTS, Mode, faults_of, layout_of
+
+log = logging.getLogger(__name__)
+
+PATIENCE_S = 180.0
+POLL_S = 2.0
+RECENT_S = 3.0  # within this time, every member makes a step
+LAST_STEPS = 15  # so that every process learns of the end before it gets there
+
+
+def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
+    """Run the trial, and return its result."""
+    layout = layout_of(seed, mode)
+    result: dict[str, Any] = {"seed": seed, "mode": mode, "violation": None}
+    log.info("seed %d: %s", seed, layout)
+    with Hosts(HOSTS) as network:
+        job = Job(machines.create(network, top, shared_folder=layout.shared_folder), top, layout)
+        try:
+            job.submit()
+            _await(lambda: _why_not_whole(job, job.status()))
+            injected = Injector(job, network).run(faults_of(seed, layout, duration_s))
+            result |= {"faults": len(injected), "whole_after_s": _await(lambda: _why_not_whole(job, job.status()))}
+            result |= _finish(job)
+        except Violation as violation:
+            result["violation"] = str(violation)
+            log.info("processes:\n%s\n%s", "\n".join(job.processes()), job.ask("status"))
+        for disk in {machine.disk for machine in job.machines.values()}:
+            with suppress(OSError):  # a running job's files come and go
+                shutil.copytree(disk, top / "kept" / disk.name, symlinks=True)
+    return result
+
+
+def _finish(job: Job) -> dict[str, Any]:
+    """Let the job finish, check its weights and that it leaves nothing behind, and return its figures."""
+    job.end_after(max(step.number for step in job.steps()) + LAST_STEPS)
+    _await(lambda: job.processes() and f"processes are left: {job.processes()}")
+    summary = (job.status() or {}).get("summary")
+    if summary is None or summary["status"] != "finished":
+        raise Violation(f"the job has not finished: {summary and (summary['status'], summary['failure'])}")
+    if (weights := job.weights(summary)) != (expected := job.undisturbed_weights()):
+        raise Violation(f"the steps and weights are {weights}, but without faults {expected}")
+    pause_s = max(after - before for before, after in pairwise(sorted(step.at for step in job.steps())))
+    return {"steps": summary["steps"], "lost_steps": summary["lost_steps"], "longest_pause_s": round(pause_s, 1)}
+
+
+def _why_not_whole(job: Job, status: Status | None) -> str:
+    """Return what the job lacks, or in what its status differs from the facts; "" if nothing. Raises Violation."""
+    if status is None:
+        return "orch status gives no answer"
+    if status["status"] in FINAL:
+        raise Violation(f"the job has {status['status']}: {status['failure'] or status.get('message')}")
+    if status["status"] != "running" or status["stale"] or status["partitions"]:
+        return f"the job is {status['status']}, stale: {status['stale']}, partitions: {status['partitions']}"
+    members = {member["worker"] for member in status["view"]["members"]} if status["view"] else set()
+    if len(members) != status["wanted"]:
+        return f"{len(members)} of {status['wanted']} workers are members"
+    listed = {(row["host"], row["pid"]) for row in status["workers"] if row["id"] in members}
+    training = {(step.host, step.pid) for step in job.steps() if step.at > time.time() - RECENT_S}
+    if not listed <= training or len(training) != len(listed) * status["procs_per_worker"]:
+        return f"orch status lists the workers {listed}, but {training} make steps"
+    listed = {(row["address"].rpartition(":")[0], row["pid"]) for row in status["coordinators"]}
+    running = {
+        (machine.address, process.local_pid)
+        for machine in job.machines.values()
+        for process in machine.processes()
+        if COORDINATOR in process.command
+    }
+    if listed != running:
+        return f"orch status lists the coordinators {listed}, but {running} run"
+    hosts = {host for host, _ in training}
+    return "the job would not survive the loss of a host" if len(hosts) >= 3 and not status["survives"] else ""
+
+
+def _await(objection: Callable[[], object]) -> float:
+    """Wait until `objection` returns nothing, and return how many seconds that took. Raises Violation."""
+    began = time.monotonic()
+    while reason := objection():
+        if time.monotonic() - began > PATIENCE_S:
+            raise Violation(f"after {PATIENCE_S:g} s: {reason}")
+        time.sleep(POLL_S)
+    return round(time.monotonic() - began, 1)
+
+
+if __name__ == "__main__":
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s", datefmt="%X", stream=sys.stdout)
+    print(json.dumps(main(Path(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), Mode(sys.argv[4]))))
