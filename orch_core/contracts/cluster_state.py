@@ -17,6 +17,7 @@ from orch_core.contracts.code_update import CodeUpdate, Hold, UpdateStage
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.device_messages import OutOfService, Rejection
+from orch_core.contracts.host_messages import BadHost, HostFailure
 from orch_core.contracts.ids import (
     LARGE_JOB,
     SUBMITTER,
@@ -411,6 +412,8 @@ class ClusterState:
     rollbacks: tuple[Rollback, ...] = ()  # the newest ones, oldest first
     update: CodeUpdate | None = None  # the newest `orch update`
     findings_from: int = 0  # the guard's findings about earlier steps have become events
+    host_failures: tuple[HostFailure, ...] = ()  # the newest ones
+    bad_hosts: tuple[BadHost, ...] = ()
 
     @property
     def is_large(self) -> bool:

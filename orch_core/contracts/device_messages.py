@@ -57,6 +57,8 @@ class OutOfService:
     device: str  # `Device.name`; empty on a host without accelerators, which loses the room for one worker
     worker: WorkerId  # the last one that used it
     why: str
+    machine: str = ""  # see `AgentStatus`
+    cause: str = "device"  # see `HostFailure`
 
     @property
     def text(self) -> str:

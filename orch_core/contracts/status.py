@@ -151,6 +151,8 @@ class ProcessReport:
     other_pids: tuple[int, ...] = ()  # of local ranks 1, 2, ...
     local_rank: int | None = None  # in a worker with several processes: the one that has ended it
     generation: int = 0  # see `WorkerStatus`
+    cause: str = ""  # `HostFailure.cause`, if its end counts against the restart limit
+    why: str = ""  # the error with which it has aborted
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,6 +189,8 @@ class AgentStatus:
     room: int | None = None  # the number of workers that its other devices can hold; None: none is out of service
     lost_room: int = 0  # by how many workers that has reduced its offer
     mode_report: str = ""  # the report of the plugin that `JobSpec.mode` names, as JSON
+    machine: str = ""  # the launcher backend's name for its host; if empty, `host`
+    health: str | None = ""  # why the site's health check has failed; None until it has a result
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus
@@ -218,6 +222,7 @@ class AgentProgress:
     room: int  # the number of workers that it can run
     workers: int  # the number of slots assigned to it
     lost_room: int = 0  # see `AgentStatus`
+    machine: str = ""  # see `AgentStatus`
 
     @property
     def free(self) -> int:

@@ -1,15 +1,17 @@
 """The pure decisions from which a mode builds its leader's rules. Nothing here does I/O."""
 
+from orch_core.contracts.host_messages import HostFailure
 from orch_runtime.protocol.agent.worker_restarts import (
     FIRST_DELAY_S,
     FORGIVING_STEPS,
     LONGEST_DELAY_S,
+    UNKILLABLE_S,
     WINDOW_S,
     Intent,
     Process,
 )
-from orch_runtime.protocol.exit_codes import how_it_ended
-from orch_runtime.protocol.leader import dashboard_placement, fleet_placement, next_cluster_state
+from orch_runtime.protocol.exit_codes import cause_of, how_it_ended
+from orch_runtime.protocol.leader import bad_hosts, dashboard_placement, fleet_placement, next_cluster_state
 from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALE_S, Observed
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
 from orch_runtime.protocol.leader.pluggable_rules import Rules

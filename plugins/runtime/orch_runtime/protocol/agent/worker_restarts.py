@@ -56,6 +56,7 @@ FIRST_DELAY_S, LONGEST_DELAY_S = 0.5, 10.0
 DOOMED_S = 1.0  # from "gone" in the cluster state to SIGKILL; the process should exit by itself
 FROZEN_S = 10.0  # like DOOMED_S, for a stopped process
 TERM_S = 3.0  # from SIGTERM to SIGKILL, when the job is over or a worker that is not a member must leave
+UNKILLABLE_S = 45.0  # a process that SIGKILL has not ended by then is blocked in a driver, and is given up
 EXPLAIN_S = 5.0  # an exit with code 0 may be seen before the cluster state that explains it
 
 

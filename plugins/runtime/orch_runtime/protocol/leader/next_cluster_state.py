@@ -42,6 +42,7 @@ from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_i
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_runtime.protocol.leader import (
+    bad_hosts,
     checkpoint_schedule,
     code_updates,
     commands,
@@ -158,6 +159,9 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
             )
         case "checkpoint":
             return checkpoint_schedule.order_now(cluster_state, wall)
+        case "restore":
+            restored = bad_hosts.restore(cluster_state, args.get("host", ""), wall)
+            return cluster_state if restored is cluster_state else _next_revision(cluster_state, restored)
         case "update":
             updated = code_updates.command(cluster_state, args, wall)
             return cluster_state if updated is cluster_state else _next_revision(cluster_state, updated)

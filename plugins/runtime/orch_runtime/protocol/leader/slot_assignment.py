@@ -30,7 +30,8 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
 from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation
-from orch_core.contracts.status import AgentProgress, Offer
+from orch_core.contracts.status import AgentProgress, Offer, ProcessState
+from orch_runtime.protocol.leader.bad_hosts import Capacity, is_set_aside, machine_of, set_aside
 from orch_runtime.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
 
 LOST_S = 3.0
@@ -46,7 +47,7 @@ def assign(
 
     `now` is on the leader's clock and `wall` is Unix time. `trained` is true once all members have left their loops.
     """
-    offers = _offers(observed, now)
+    offers = _offers(cluster_state, observed, now)
     if (
         not (offers or cluster_state.assignments)
         or cluster_state.finished is not None
@@ -90,19 +91,19 @@ def has_agent(slot: SlotId, cluster_state: ClusterState, observed: Observed, now
 
 def can_make_room(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
     """Return whether some agent could give up a slot to run the main worker, whose own host is lost."""
-    return _slot_to_yield(cluster_state, cluster_state.assignment_of, _offers(observed, now)) is not None
+    return _slot_to_yield(cluster_state, cluster_state.assignment_of, _offers(cluster_state, observed, now)) is not None
 
 
 def unhosted(cluster_state: ClusterState, observed: Observed, now: float) -> int:
     """Count the slots that are waiting for an agent. This is always 0 in a job with a single agent."""
     if any(heard.status.offer is None for heard in observed.agents.values()):
         return 0
-    return len(_waiting(cluster_state, _offers(observed, now), observed, now)[0])
+    return len(_waiting(cluster_state, _offers(cluster_state, observed, now), observed, now)[0])
 
 
 def without_device(cluster_state: ClusterState, observed: Observed, now: float) -> int:
     """Count the slots that are waiting only because devices have failed on hosts that can still run a worker."""
-    offers = _offers(observed, now)
+    offers = _offers(cluster_state, observed, now)
     lost = sum(observed.agents[agent].status.lost_room for agent, offer in offers.items() if offer.room)
     return min(lost, unhosted(cluster_state, observed, now)) if lost else 0
 
@@ -112,7 +113,7 @@ def main_lacks_device(cluster_state: ClusterState, observed: Observed, now: floa
     failed = {one.agent for one in cluster_state.out_of_service}
     if not any(a.place == MAIN and a.agent in failed for a in cluster_state.assignments):
         return False
-    return MAIN in _waiting(cluster_state, _offers(observed, now), observed, now)[0]
+    return MAIN in _waiting(cluster_state, _offers(cluster_state, observed, now), observed, now)[0]
 
 
 def _waiting(
@@ -216,15 +217,36 @@ def _slot_to_yield(
 
 
 def heard_agents(cluster_state: ClusterState, observed: Observed, now: float) -> tuple[AgentProgress, ...]:
-    """Return the capacity and load of each agent that offers workers and is neither lost nor leaving."""
+    """Return the capacity and load of each agent that offers workers and is neither lost nor leaving.
+
+    An agent on a host that is set aside has no room, and only its live workers count as its load.
+    """
     wanted_slots = cluster_state.wanted_slot_set
     held = Counter(a.agent for a in cluster_state.assignments if a.place in wanted_slots)
-    offers = _offers(observed, now)
-    return tuple(
-        AgentProgress(_host(agent, observed), offer.room, min(held[agent], offer.room) if lost else held[agent], lost)
-        for agent, offer in offers.items()
-        if offer.room + (lost := observed.agents[agent].status.lost_room)
-    )
+    agents = []
+    for agent, offer in _offers(cluster_state, observed, now).items():
+        status = observed.agents[agent].status
+        if status.offer is None or not status.offer.room + (lost := status.lost_room):
+            continue
+        workers = min(held[agent], offer.room) if lost else held[agent]
+        if is_set_aside(cluster_state, status):
+            workers, lost = sum(report.state is not ProcessState.EXITED for report in status.processes), 0
+        agents.append(AgentProgress(status.host, offer.room, workers, lost, machine_of(status)))
+    return tuple(agents)
+
+
+def capacity(cluster_state: ClusterState, observed: Observed, now: float) -> Capacity:
+    """Return the load and the free room of the hosts in service, and the number of slots that wait for one."""
+    offers, aside = _offers(cluster_state, observed, now), set_aside(cluster_state)
+    waiting, held = _waiting(cluster_state, offers, observed, now)
+    load: Counter[str] = Counter()
+    free: Counter[str] = Counter()
+    for agent, offer in offers.items():
+        status = observed.agents[agent].status
+        if (machine := machine_of(status)) not in aside and offer.room:
+            load[machine] += held[agent]
+            free[machine] += 0 if offer.places else max(0, offer.workers - held[agent])
+    return Capacity(load, free, len(waiting))
 
 
 def conflict(cluster_state: ClusterState, agent: AgentId, slots: Collection[SlotId]) -> Assignment | None:
@@ -297,10 +319,15 @@ def _allowed_incarnation(newest: Slot | None) -> int:
     return _incarnation(newest) + (newest is None or newest.state is IncarnationState.GONE)
 
 
-def _offers(observed: Observed, now: float) -> Mapping[AgentId, Offer]:
-    """Return the offers of the agents that are not lost."""
-    found = {agent: heard for agent, heard in observed.agents.items() if now <= _lost_at(agent, observed)}
-    return {agent: heard.status.offer for agent, heard in found.items() if heard.status.offer is not None}
+def _offers(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[AgentId, Offer]:
+    """Return the offers of the agents that are not lost. A host that is set aside has no room."""
+    found = {agent: heard.status for agent, heard in observed.agents.items() if now <= _lost_at(agent, observed)}
+    aside = set_aside(cluster_state)
+    return {
+        agent: Offer(0) if aside and machine_of(status) in aside else status.offer
+        for agent, status in found.items()
+        if status.offer is not None
+    }
 
 
 def _last_sign_at(worker: WorkerId, agent: AgentId, observed: Observed) -> float:

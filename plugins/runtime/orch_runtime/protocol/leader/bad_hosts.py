@@ -1,0 +1,286 @@
+"""The rule by which the leader sets a bad host aside, for `orch run` and for modes such as `orch torchrun`.
+
+A host is *set aside*, so that it gets no new workers, when all of these hold:
+
+* Workers keep failing on it: REPEATS times within MEMORY_S. Workers that fail together count once. SIGKILL and SIGTERM
+  usually come from outside, so they need KILLS. A failure that would end the job needs no repetition, and neither does
+  the loss of a device or a process that cannot be killed.
+* They do not fail in the same way on most other hosts, or on any other in the case of those two signals.
+* Other hosts can take its workers, or the launcher can be asked for a replacement.
+
+The first failures cannot tell a bad host from a script that fails in one slot, so setting a host aside is also an
+experiment. If the slot fails again on its next host, the script is at fault: the first host is *cleared*, and no host
+is set aside for that slot until it has not failed for MEMORY_S. So a broken script costs one move for each slot, and
+then uses up its restarts.
+
+A host returns to service as *needed* when workers have had no other host for MISSED_S, and none is on its way. It is
+*restored* by the user's command. A host that fails the site's health check is set aside whether or not it can be
+replaced, until it passes.
+
+Hosts are identified by `AgentStatus.machine`, so a record also applies to later agents on the same machine.
+"""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Literal
+
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, amended
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.host_messages import BadHost, HostFailure
+from orch_core.contracts.ids import WorkerId, slot_and_incarnation
+from orch_core.contracts.status import AgentStatus
+from orch_runtime.protocol.leader.failure_detector import SILENCE_S, Observed
+
+REPEATS, KILLS = 2, 4
+MEMORY_S = 3600.0  # long enough for several starts of a script that loads a large model
+TOGETHER_S = 10.0  # failures of different slots within this time are one incident
+MISSED_S = 20.0  # a launcher that has another host has requested it by then
+FAILED_CHECKS = 2  # a job whose check has failed on this many more hosts than it needs, and never passed, fails
+FAILURES_KEPT, EVIDENCE_KEPT, HOSTS_KEPT, TEXT_LIMIT = 32, 4, 64, 300
+
+HEALTH_CHECK = "health_check"
+FROM_OUTSIDE = ("SIGKILL", "SIGTERM")
+CONCLUSIVE = ("device", "unkillable")
+
+
+class Verdict(Enum):
+    """The rule's answer to one failure."""
+
+    SET_ASIDE = auto()  # the host's failures do not count against the restart limit
+    SUSPECT = auto()  # the failure counts for now, and the host is set aside if workers keep failing there
+    COUNTS = auto()  # the script is at fault, or no other host can take the workers
+
+
+@dataclass(frozen=True, slots=True)
+class Capacity:
+    """The room on the job's hosts, in workers. Both maps are by machine, and have only hosts in service."""
+
+    load: Mapping[str, int]
+    free: Mapping[str, int]
+    waiting: int = 0  # workers that the job needs and that no host has
+    slack: int = 0  # workers without which the job can continue just as well
+
+
+@dataclass(frozen=True, slots=True)
+class Judgement:
+    """The result of :func:`judge`."""
+
+    cluster_state: ClusterState
+    verdict: Verdict
+    refunded: tuple[HostFailure, ...] = ()  # the earlier failures of a host that has just been set aside
+
+
+def machine_of(status: AgentStatus) -> str:
+    """Return the name by which the rule knows an agent's host."""
+    return status.machine or status.host
+
+
+def set_aside(cluster_state: ClusterState) -> Mapping[str, BadHost]:
+    """Return the records of the hosts that are set aside, by machine."""
+    return {host.machine: host for host in cluster_state.bad_hosts if host.standing == "set_aside"}
+
+
+def is_set_aside(cluster_state: ClusterState, status: AgentStatus) -> bool:
+    """Return whether an agent's host is set aside."""
+    return bool(cluster_state.bad_hosts) and machine_of(status) in set_aside(cluster_state)
+
+
+def may_get_workers(cluster_state: ClusterState, status: AgentStatus) -> bool:
+    """Return whether an agent's host is in service and has passed the health check, if there is one."""
+    return status.health == "" and not is_set_aside(cluster_state, status)
+
+
+def is_recorded(cluster_state: ClusterState, worker: WorkerId) -> bool:
+    """Return whether the cluster state has a failure of `worker` that :func:`judge` has recorded."""
+    evidence = (one for host in cluster_state.bad_hosts for one in host.evidence)
+    return any(one.worker == worker for one in (*cluster_state.host_failures, *evidence))
+
+
+def judge(cluster_state: ClusterState, failure: HostFailure, capacity: Capacity, *, is_last: bool = False) -> Judgement:
+    """Record a failure, and set its host aside or clear another one. Call this once for each failure.
+
+    `is_last` means that the failure ends the job if it counts.
+    """
+    failure = replace(failure, text=failure.text[:TEXT_LIMIT])
+    recent = [one for one in cluster_state.host_failures if failure.at - one.at < MEMORY_S]
+    state = replace(cluster_state, host_failures=(*recent, failure)[-FAILURES_KEPT:])
+    if failure.machine in set_aside(state):
+        return Judgement(state, Verdict.SET_ASIDE)
+    own = [one for one in _open_failures(state) if one.machine == failure.machine]
+    keeps_failing = is_last or _keeps_failing(own)
+    if (followed := _followed(state, failure, keeps_failing=keeps_failing)) is not None:
+        return Judgement(_clear(state, followed, failure), Verdict.COUNTS)
+    if _is_widespread(state, failure, capacity) or not _can_replace(state, failure.machine, capacity):
+        return Judgement(state, Verdict.COUNTS)
+    if not keeps_failing:
+        return Judgement(state, Verdict.SUSPECT)
+    return Judgement(_set_aside(state, own), Verdict.SET_ASIDE, tuple(own[:-1]))
+
+
+def review(
+    cluster_state: ClusterState, observed: Observed, capacity: Capacity, now: float, wall: float
+) -> ClusterState:
+    """Apply the results of health checks, and return a host to service if the job has no other. Call on each decision.
+
+    `now` is on the leader's clock and `wall` is Unix time. The job fails if the health check passes on no host.
+    """
+    if cluster_state.is_ending:
+        return cluster_state
+    statuses = [heard.status for heard in observed.agents.values() if now - heard.at <= SILENCE_S]
+    cluster_state = _follow_health_checks(cluster_state, statuses, wall)
+    if not cluster_state.bad_hosts or now - observed.leading_since <= SILENCE_S:
+        return cluster_state
+    is_short = capacity.waiting > sum(capacity.free.values())
+    is_missed = is_short and not any(status.coming for status in statuses)
+    for host in set_aside(cluster_state).values():
+        replaced_at = wall if host.replaced_at is None and not is_short else host.replaced_at
+        missed_since = None if not is_missed else wall if host.missed_since is None else host.missed_since
+        if (replaced_at, missed_since) != (host.replaced_at, host.missed_since):
+            cluster_state = _with(cluster_state, replace(host, replaced_at=replaced_at, missed_since=missed_since))
+    hosts = set_aside(cluster_state).values()
+    missed = [host for host in hosts if host.missed_since is not None and wall - host.missed_since >= MISSED_S]
+    if (needed := next((host for host in missed if not _is_unhealthy(host)), None)) is not None:
+        return _take_back(cluster_state, needed, "needed", "no other host can take its workers", wall)
+    return _fail_if_none_is_healthy(cluster_state, capacity, wall, has_no_more=bool(missed))
+
+
+def restore(cluster_state: ClusterState, machine: str, wall: float) -> ClusterState:
+    """Return a host to service at the user's command, with its devices. Raises ConfigurationError for a wrong name."""
+    known = {host.machine: host for host in cluster_state.bad_hosts}
+    out = [*set_aside(cluster_state), *(one.machine or one.host for one in cluster_state.out_of_service)]
+    if machine in out:
+        host = known.get(machine, BadHost(machine, "set_aside", wall))
+        return _take_back(cluster_state, host, "restored", "the user has restored it", wall)
+    if machine in known:
+        return cluster_state  # a command may arrive twice
+    others = f"these are: {', '.join(dict.fromkeys(out))}" if out else "all hosts are in service"
+    raise ConfigurationError(f"no host {machine!r} is set aside or has a device out of service; {others}")
+
+
+def _open_failures(cluster_state: ClusterState) -> Sequence[HostFailure]:
+    """Return the recent failures that no decision about their host has settled."""
+    aside, since = set_aside(cluster_state), {host.machine: host.since for host in cluster_state.bad_hosts}
+    failures = (one for one in cluster_state.host_failures if one.machine not in aside)
+    return [one for one in failures if one.machine not in since or one.at > since[one.machine]]
+
+
+def _keeps_failing(own: Sequence[HostFailure]) -> bool:
+    crashes = [one for one in own if one.cause not in FROM_OUTSIDE]
+    if own[-1].cause in FROM_OUTSIDE:
+        return _incidents(own) >= KILLS
+    return own[-1].cause in CONCLUSIVE or _incidents(crashes) >= REPEATS
+
+
+def _incidents(failures: Iterable[HostFailure]) -> int:
+    count, began_at, slots = 0, float("-inf"), set[str]()
+    for failure in failures:
+        if _slot(failure) in slots or failure.at - began_at >= TOGETHER_S:
+            count, began_at, slots = count + 1, failure.at, set()
+        slots.add(_slot(failure))
+    return count
+
+
+def _followed(cluster_state: ClusterState, failure: HostFailure, *, keeps_failing: bool) -> BadHost | None:
+    """Return the host that was blamed for failures of this slot, if they have continued without it."""
+    for host in cluster_state.bad_hosts:
+        same_slot = [one for one in host.evidence if _slot(one) == _slot(failure)]
+        if host.standing == "cleared":
+            is_open = failure.at - host.since < MEMORY_S
+        else:
+            is_open = host.standing == "set_aside" and failure.at - (host.replaced_at or failure.at) < MEMORY_S
+        if is_open and same_slot and (keeps_failing or any(_is_alike(one, failure) for one in same_slot)):
+            return host
+    return None
+
+
+def _is_widespread(cluster_state: ClusterState, failure: HostFailure, capacity: Capacity) -> bool:
+    failing = {one.machine for one in _open_failures(cluster_state) if _is_alike(one, failure)}
+    working = failing | {machine for machine, load in capacity.load.items() if load}
+    return len(failing) > 1 and (failure.cause in FROM_OUTSIDE or 2 * len(failing) > len(working))
+
+
+def _can_replace(cluster_state: ClusterState, machine: str, capacity: Capacity) -> bool:
+    room = capacity.slack + sum(free for other, free in capacity.free.items() if other != machine)
+    if room >= max(1, capacity.load.get(machine, 0) + capacity.waiting):
+        return True
+    was_needed = any(host.machine == machine and host.standing == "needed" for host in cluster_state.bad_hosts)
+    return _has_launcher(cluster_state) and cluster_state.manager is not None and not was_needed
+
+
+def _follow_health_checks(cluster_state: ClusterState, statuses: Sequence[AgentStatus], wall: float) -> ClusterState:
+    failed = {machine_of(status): status.health for status in statuses if status.health}
+    aside = set_aside(cluster_state)
+    for machine in sorted(failed.keys() - aside.keys()):
+        cluster_state = _set_aside(cluster_state, [HostFailure(machine, None, HEALTH_CHECK, failed[machine], wall)])
+    for host in aside.values():
+        if _is_unhealthy(host) and {one.health for one in statuses if machine_of(one) == host.machine} == {""}:
+            cluster_state = _take_back(cluster_state, host, "cleared", "it has passed the health check", wall)
+    return cluster_state
+
+
+def _fail_if_none_is_healthy(
+    cluster_state: ClusterState, capacity: Capacity, wall: float, *, has_no_more: bool
+) -> ClusterState:
+    """Fail a job that has never had a worker, instead of trying every host of a cluster with a broken check."""
+    job, failed = cluster_state.job, [host for host in set_aside(cluster_state).values() if _is_unhealthy(host)]
+    if not failed or cluster_state.places or job.cluster is None or not _has_launcher(cluster_state):
+        return cluster_state
+    limit = min(HOSTS_KEPT, -(-cluster_state.wanted // job.cluster.per_host) + job.cluster.spares + FAILED_CHECKS)
+    if len(failed) < limit and not (has_no_more and not capacity.load):
+        return cluster_state
+    last = failed[-1].evidence[-1]
+    message = f"too few hosts pass the health check ({last.machine}: {last.text}): run it there to see why"
+    return amended(cluster_state, failure=Failure(WorkerId("agent"), "host", message, at=wall))
+
+
+def _set_aside(cluster_state: ClusterState, evidence: Sequence[HostFailure]) -> ClusterState:
+    last = evidence[-1]
+    count = f"{len(evidence)} workers have failed there, and last " if len(evidence) > 1 else ""
+    text = f"host {last.machine} is set aside: {count}{last.text}"
+    event = Event(last.at, "host_set_aside", text, last.worker, step=last.step, host=last.machine, cause=last.cause)
+    host = BadHost(last.machine, "set_aside", last.at, tuple(evidence[-EVIDENCE_KEPT:]))
+    return _with(cluster_state, host).with_events([event])
+
+
+def _clear(cluster_state: ClusterState, host: BadHost, failure: HostFailure) -> ClusterState:
+    if host.standing == "cleared":
+        return _with(cluster_state, replace(host, since=failure.at))
+    why = f"{_slot(failure)} fails on {failure.machine} too, so the script is the likely cause"
+    return _take_back(cluster_state, host, "cleared", why, failure.at)
+
+
+def _take_back(
+    cluster_state: ClusterState,
+    host: BadHost,
+    standing: Literal["cleared", "needed", "restored"],
+    why: str,
+    wall: float,
+) -> ClusterState:
+    text = f"host {host.machine} is back in service: {why}"
+    event = Event(wall, "host_in_service", text, host=host.machine, cause=standing)
+    return _with(cluster_state, BadHost(host.machine, standing, wall, host.evidence)).with_events([event])
+
+
+def _with(cluster_state: ClusterState, host: BadHost) -> ClusterState:
+    """Store a host's record. Beyond HOSTS_KEPT the oldest record goes, preferably that of a host in service."""
+    hosts = list(({one.machine: one for one in cluster_state.bad_hosts} | {host.machine: host}).values())
+    if len(hosts) > HOSTS_KEPT:
+        hosts.remove(min(hosts[:-1], key=lambda one: (one.standing == "set_aside", one.since)))
+    return replace(cluster_state, bad_hosts=tuple(hosts))
+
+
+def _has_launcher(cluster_state: ClusterState) -> bool:
+    return cluster_state.job.cluster is not None and bool(cluster_state.job.cluster.backend)
+
+
+def _is_unhealthy(host: BadHost) -> bool:
+    return any(one.cause == HEALTH_CHECK for one in host.evidence)
+
+
+def _is_alike(one: HostFailure, other: HostFailure) -> bool:
+    return (one.cause, one.signature) == (other.cause, other.signature)
+
+
+def _slot(failure: HostFailure) -> str:
+    return "" if failure.worker is None else slot_and_incarnation(failure.worker)[0]
