@@ -122,6 +122,10 @@ class Launcher(ABC):
         """
         return ""
 
+    def warnings(self) -> Sequence[str]:
+        """Return what the user should know when a job is submitted, as sentences without a full stop."""
+        return ()
+
     def attempts(self) -> int:
         """Return how many agents in a row may fail to connect before a job that never had an agent fails."""
         return 1

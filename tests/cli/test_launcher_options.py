@@ -52,6 +52,14 @@ def test_a_dry_run_shows_the_commands_and_leaves_nothing(orch: Orch, tmp_path: P
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
 
 
+def test_a_library_path_that_ssh_leaves_behind_is_reported(orch: Orch, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/efa/lib")
+    typed = ["run", "--on", "ssh:h1", "--workers", "8", "--host", "10.0.0.1", "--dry-run", "--on-opt"]
+    code, _, told = orch(*typed, "env=AWS_*", "train.py")
+    assert (code, told.rpartition(", use ")[2]) == (0, "--on-opt 'env=AWS_*,LD_LIBRARY_PATH'\n")
+    assert orch(*typed, "env=LD_*", "train.py")[::2] == (0, "")
+
+
 def test_a_job_is_unfinished_until_it_has_a_summary(tmp_path: Path) -> None:
     for on in ("", "ssh:h1"):
         claimed = folders.claim(tmp_path, "job")

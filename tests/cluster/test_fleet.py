@@ -21,7 +21,7 @@ from orch_core.contracts.cluster_state import (
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_core.contracts.launch import AgentState, Launcher
+from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
 from orch_runtime.cluster import fleet as module
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
@@ -323,3 +323,30 @@ def test_the_backend_learns_each_move_of_the_coordinators_once(tmp_path: Path) -
         job.on_update("x0", "x1")
         job.fleet._look()
     assert job.hosts.told == [["a:1"], ["b:1"]]
+
+
+class Queue(Hosts, GroupLauncher):
+    """A fake launcher whose groups wait until a test admits them."""
+
+    def start_group(self, count: int, workers: int) -> None:
+        self.running |= {f"g{index}": AgentState.PENDING for index in range(count)}
+
+    def preview_group(self, count: int, workers: int) -> str:
+        return ""
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "then"), [(Queue, "g0 g1", "g0 g1 a0"), (Hosts, "a0 a1 a2", "a0 a1 a2")], ids=["groups", "older"]
+)
+def test_needed_agents_are_requested_as_a_group_if_the_launcher_can(tmp_path: Path, kind, first, then) -> None:
+    hosts, outputs = kind(), RemoteLogs(tmp_path, lambda worker: tmp_path / worker, 0.0)
+    fleet = Fleet(LauncherBackend("here", hosts, 1, 3, needed=2), outputs, print, print)
+
+    def look() -> str:
+        fleet._start_at = 0.0
+        fleet._look()
+        return " ".join(hosts.running)
+
+    assert [look(), look()] == [first, first]
+    hosts.running = dict.fromkeys(hosts.running, AgentState.RUNNING)
+    assert look() == then

@@ -11,6 +11,7 @@ from orch_runtime.protocol.agent.fleet_size import (
     SILENT_S,
     AgentRecord,
     FleetRequest,
+    first_to_start,
     observe,
     pause_s,
     reconcile,
@@ -96,3 +97,21 @@ def test_starts_that_come_to_nothing_are_repeated_more_and_more_seldom() -> None
     pauses = [pause_s(failures) for failures in range(30)]
     assert pauses == sorted(pauses)
     assert (pauses[0], pauses[-1]) == (0.0, LONGEST_PAUSE_S)
+
+
+@pytest.mark.parametrize(
+    ("running", "pending", "expected"),
+    [
+        (0, 0, (4, True)),
+        (0, 4, (0, False)),  # the other two would be idle, on hosts that the group needs
+        (4, 0, (2, False)),
+        (3, 0, (3, False)),  # any one of them completes the job
+        (2, 0, (2, True)),
+        (1, 2, (1, False)),
+    ],
+)
+def test_the_agents_that_a_job_cannot_do_without_come_first_and_together(running, pending, expected) -> None:
+    """The job needs four agents and wants six."""
+    lost = AgentRecord("lost", 0.0, heard_at=NOW - SILENT_S)
+    agents = [lost, *[heard("runs")] * running, *[coming("waits", is_pending=True)] * pending]
+    assert first_to_start(reconcile(6, 1, agents, NOW).start, 4, agents, NOW) == expected

@@ -44,6 +44,7 @@ class Ssh(Launcher):
         self._changed = threading.Condition()
         self._watchers: dict[str, Watcher] = {}
         self._started_at = dict.fromkeys(hosts, 0.0)
+        self._excluded: Collection[str] = ()
         self._unlisted: set[str] = set()  # started since the last list; the caller must see even a start that fails
 
     def room(self, workers: int) -> int:
@@ -55,6 +56,12 @@ class Ssh(Launcher):
 
     def neighbour(self) -> str:
         return self._hosts[0].rpartition("@")[2]
+
+    def warnings(self) -> Sequence[str]:
+        return self._variables.warnings()
+
+    def exclude(self, machines: Collection[str]) -> None:
+        self._excluded = {*machines}
 
     def take_over(self) -> None:
         """Check that this host can log in to another host of the list. Some hosts may be down, so one is enough."""
@@ -74,7 +81,7 @@ class Ssh(Launcher):
 
     def start(self, count: int, workers: int) -> None:
         watchers = self._survey()
-        free = [host for host, watcher in watchers.items() if not watcher.has_agent]
+        free = [host for host, watcher in watchers.items() if not watcher.has_agent and host not in self._excluded]
         for host in sorted(free, key=lambda host: (_doubt(watchers[host]), self._started_at[host]))[:count]:
             script = watchers[host].scripts.start(workers, self._variables.for_agent(host))
             watchers[host].request(script, starts_agent=True)

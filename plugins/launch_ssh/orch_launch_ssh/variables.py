@@ -6,17 +6,21 @@ command line.
 """
 
 import re
-from collections.abc import Mapping
+import shlex
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.launch import MACHINE
 
 ALWAYS = (
     *("OMP_*", "MKL_*", "KMP_*", "OPENBLAS_*", "PYTHONPATH"),
     *("TORCH_*", "PYTORCH_*", "CUBLAS_*", "NCCL_*", "HF_*", "TRANSFORMERS_*", "TOKENIZERS_*"),
+    *("FI_*", "UCX_*"),  # libfabric and UCX, which NCCL's network plugins use
     *("WANDB_*", "MLFLOW_*"),
 )
+LIBRARIES = "LD_LIBRARY_PATH"
 HOST = "ORCH_SSH_HOST"  # set for an agent: its host's name in the list
 FORWARDED = "ORCH_SSH_FORWARDED"  # set for an agent: the names of the variables that were forwarded to it
 
@@ -43,6 +47,16 @@ class Variables:
         if missing:
             raise ConfigurationError(f"--on-opt env={self.named}: {', '.join(missing)} is not set here")
 
+    def warnings(self) -> Sequence[str]:
+        """Return a warning if LD_LIBRARY_PATH is set and stays here. Without its network plugin, NCCL uses TCP."""
+        if not self.environment.get(LIBRARIES) or any(fnmatchcase(LIBRARIES, name) for name in _split(self.named)):
+            return ()
+        option = shlex.quote("env=" + ",".join([*_split(self.named), LIBRARIES]))
+        return (
+            f"{LIBRARIES} is set here, but is not passed to the hosts: if they need it, for example for NCCL's network "
+            f"plugin, use --on-opt {option}",
+        )
+
     def for_agent(self, host: str) -> Mapping[str, str]:
         """Return the variables to set for the agent on `host`. Raises ConfigurationError as :meth:`check` does."""
         self.check()
@@ -53,7 +67,7 @@ class Variables:
             if re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII)  # a shell cannot export other names
             and any(fnmatchcase(name, pattern) for pattern in patterns)
         }
-        return {**chosen, HOST: host, FORWARDED: ",".join(chosen)}
+        return {**chosen, HOST: host, MACHINE: host, FORWARDED: ",".join(chosen)}
 
 
 def _split(names: str) -> list[str]:

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.launch import AgentCommand, AgentState
+from orch_core.contracts.launch import MACHINE, AgentCommand, AgentState
 from orch_launch_ssh import launcher
 from orch_launch_ssh.output import OutputCopy
 from orch_launch_ssh.plugin import orch_make_launcher
+from orch_launch_ssh.variables import Variables
 
 TOKEN = "0123456789abcdef"
 HERE = """#!/bin/sh
@@ -141,6 +142,24 @@ def test_libraries_find_their_variables_and_others_arrive_if_they_are_named(
     reader = site.launcher("h1", {"env": "SEDS"})  # as `orch logs` in another shell
     with pytest.raises(ConfigurationError, match="SEDS is not set here"):
         reader.start(1, 1)
+
+
+def test_the_variables_of_network_plugins_are_forwarded() -> None:
+    forwarded = {"FI_PROVIDER": "efa", "UCX_TLS": "rc"}
+    sent = Variables("", {**forwarded, "LD_LIBRARY_PATH": "/opt/efa"}).for_agent("h1")
+    assert {name: value for name, value in sent.items() if not name.startswith("ORCH_")} == forwarded
+    assert sent[MACHINE] == "h1"
+
+
+def test_an_excluded_host_gets_no_agent_until_it_is_taken_back(site: Site) -> None:
+    ssh = site.launcher("h1,h2")
+    ssh.exclude(["h1"])
+    ssh.start(2, 1)
+    assert [*ssh.agents()] == ["h2"]
+    site.until(lambda: "--join" in site.output("h2"))
+    ssh.exclude([])
+    ssh.start(1, 1)
+    assert "h1" in ssh.agents()
 
 
 def test_an_agent_outlives_the_connection_and_is_found_again(site: Site) -> None:

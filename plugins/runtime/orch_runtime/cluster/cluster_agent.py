@@ -24,6 +24,7 @@ from orch_runtime.agent.report.display_interface import JobDisplay
 from orch_runtime.cluster.dashboard_duty import DashboardDuty
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.protocol.agent.fleet_size import needed_agents
 from orch_runtime.protocol.agent.worker_restarts import Process
 
 RETRY_S = 300.0  # an agent that could not use the backend offers to try again after this time
@@ -136,7 +137,8 @@ class ClusterAgent(Agent):
     ) -> Fleet:
         cluster = self._job.spec.cluster
         assert cluster is not None
-        backend = LauncherBackend(str(cluster), launcher, cluster.per_host, begins_with, cluster.spares)
+        needed = needed_agents(self._job.spec.min_workers, cluster.per_host)
+        backend = LauncherBackend(str(cluster), launcher, cluster.per_host, begins_with, cluster.spares, needed)
 
         def fail(failure: Failure) -> None:
             self._loop.call_soon_threadsafe(lambda: self.failed(failure, own=True))

@@ -20,11 +20,19 @@ from functools import partial
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.ids import WorkerId
-from orch_core.contracts.launch import AgentState, Launcher
+from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
 from orch_core.contracts.status import AgentProgress, Progress
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.local.priority import carry_data
-from orch_runtime.protocol.agent.fleet_size import AgentRecord, observe, orphans, pause_s, reconcile, with_lost_room
+from orch_runtime.protocol.agent.fleet_size import (
+    AgentRecord,
+    first_to_start,
+    observe,
+    orphans,
+    pause_s,
+    reconcile,
+    with_lost_room,
+)
 from orch_runtime.protocol.agent.worker_restarts import Process
 
 READ_S = 0.2
@@ -47,6 +55,7 @@ class LauncherBackend:
     # which may already have agents.
     begins_with: int = 0
     spares: int = 0  # agents in addition to those that the workers need
+    needed: int = 1  # the job cannot train with fewer agents
 
 
 class Fleet:
@@ -215,10 +224,16 @@ class Fleet:
             self._start(plan.start, now)
 
     def _start(self, count: int, now: float) -> None:
+        start = self._launcher.start
+        if isinstance(self._launcher, GroupLauncher):
+            count, is_group = first_to_start(count, self._backend.needed, tuple(self._agents.values()), now)
+            start = self._launcher.start_group if is_group else start
+        if not count:
+            return
         logger.info("event=agents-asked-for count=%d", count)
         self._start_at = now + pause_s(max(1, self._failures))
         try:
-            self._launcher.start(count, self._backend.room)
+            start(count, self._backend.room)
         except OrchError as error:
             self._start_failed(self._backend.name, str(error), now)
         except Exception as error:  # plugin code

@@ -6,6 +6,7 @@ If the job is unfinished, the same command attaches again, and restarts that age
 import os
 import socket
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from orch_core.contracts.consensus import ReplicaMembership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
-from orch_core.contracts.launch import Launcher
+from orch_core.contracts.launch import GroupLauncher, Launcher
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder
 from orch_runtime.agent.folder import JobFolder
@@ -29,6 +30,7 @@ from orch_runtime.cli.output import resume_command
 from orch_runtime.cluster import launcher_factory, sent_folder
 from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 from orch_runtime.local.resource_limits import prepare_host
+from orch_runtime.protocol.agent.fleet_size import needed_agents
 
 ANY_PORT = 22  # any port will do for looking up the route to a host
 
@@ -37,13 +39,13 @@ def execute(options: RunOptions, on: On) -> int:
     visible_processes()
     root, name = folder.home(), _name(options)
     if on.dry_run:
-        click.echo(_preview(options, on, root / name))
+        _preview(options, on, root / name)
         return 0
     continues = f"job {name} continues, with the options that it was started with"
     if folder.is_unfinished(root / name) and folder.is_held_here(root / name):
         click.echo(f"orch: {continues}", err=True)
         return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
-    spec, host = _plan(options, on, root / name)
+    spec, host, warnings = _plan(options, on, root / name)
     prepare_host(0, spec.workers + spec.servers, coordinators=1)
     claimed = folder.reclaim(root / name) if folder.is_unfinished(root / name) else folder.claim(root, name)
     try:
@@ -56,7 +58,7 @@ def execute(options: RunOptions, on: On) -> int:
             spec, pinned = code_pinning.pin(spec, claimed.path) if options.pins_code else (spec, [])
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
-            words += [_survival(spec), *([sent] if sent else []), *pinned]
+            words += [_survival(spec), *([sent] if sent else []), *pinned, *warnings]
         submit_host_daemon.remember(claimed, job, options)
         submit_host_daemon.start(claimed, job, words)
     finally:
@@ -75,8 +77,8 @@ def _name(options: RunOptions) -> JobName:
     return folder.made_up_name(options.asked.script)
 
 
-def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
-    """Ask the backend for its defaults, and return the job's spec and the address at which agents reach this host."""
+def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequence[str]]:
+    """Return the job's spec with the backend's defaults, this host's address for agents, and the backend's warnings."""
     spec = options.spec(path.name)
     moves = options.coordinators > 1 and _can_move(spec.consensus, path)
     cluster = ClusterSpec(
@@ -95,7 +97,7 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str]:
     try:
         cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
         grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
-        return replace(spec, cluster=cluster, grace_s=grace_s), on.host or _own_host(launcher)
+        return replace(spec, cluster=cluster, grace_s=grace_s), on.host or _own_host(launcher), launcher.warnings()
     finally:
         launcher.detach()
 
@@ -107,10 +109,20 @@ def _can_move(consensus: str, path: Path) -> bool:
     return isinstance(replica, ReplicaMembership)
 
 
-def _preview(options: RunOptions, on: On, path: Path) -> str:
-    spec, host = _plan(options, on, path)
+def _preview(options: RunOptions, on: On, path: Path) -> None:
+    """Print the first request to the backend. Remarks go to standard error, since the request may be a manifest."""
+    spec, host, warnings = _plan(options, on, path)
     assert spec.cluster is not None
-    return _launcher(spec, on, path, host).preview(_agents(spec), spec.cluster.per_host)
+    launcher, count, room = _launcher(spec, on, path, host), _agents(spec), spec.cluster.per_host
+    needed = needed_agents(spec.min_workers, room)
+    if isinstance(launcher, GroupLauncher) and needed > 1:
+        click.echo(launcher.preview_group(needed, room))
+        if count > needed:
+            warnings = [*warnings, f"once these {needed} hosts run, orch asks for {count - needed} more, one by one"]
+    else:
+        click.echo(launcher.preview(count, room))
+    for warning in warnings:
+        click.echo(f"orch: {warning}", err=True)
 
 
 def _agents(spec: JobSpec) -> int:

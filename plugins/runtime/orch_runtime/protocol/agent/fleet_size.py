@@ -82,6 +82,24 @@ def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float,
     return FleetRequest(hand_back=tuple(agent.name for agent in (*waiting, *idle) if agent.is_ours)[:spare])
 
 
+def first_to_start(count: int, needed: int, agents: Sequence[AgentRecord], now: float) -> tuple[int, bool]:
+    """Return how many of `count` missing agents to request now, and whether to request them as a group.
+
+    The job cannot train with fewer than `needed` agents. If it lacks several of those, they form a group. Further
+    agents are requested once the group has its hosts: they would be idle until then, on hosts that the group may need.
+    """
+    present = [agent for agent in agents if agent.is_here(now) or agent.is_coming(now)]
+    if needed - sum(agent.is_here(now) or not agent.is_pending for agent in present) < 2:
+        return count, False
+    count = min(count, max(0, needed - len(present)))
+    return count, count > 1
+
+
+def needed_agents(min_workers: int, room: int) -> int:
+    """Return the number of agents without which a job cannot train, with `room` workers per agent."""
+    return -(-min_workers // room)
+
+
 def with_lost_room(wanted: int, agents: Iterable[AgentProgress]) -> int:
     """Return the number of workers to plan for, which includes the room that agents have lost to failed devices.
 
