@@ -40,6 +40,11 @@ def free_bytes(folder: Path) -> int | None:
     return system.f_bavail * system.f_frsize if system.f_blocks else None
 
 
+def is_full(error: OSError) -> bool:
+    """Return whether a write has failed because the disk is full or a quota is used up."""
+    return error.errno in (errno.ENOSPC, errno.EDQUOT)
+
+
 def write_atomically(
     path: Path, content: bytes | Callable[[IO[bytes]], object], *, mode: int = 0o666, temporary: Path | None = None
 ) -> None:

@@ -13,8 +13,14 @@ A file that has grown large is rewritten with only the snapshot and the tail: te
 folder. A file that is deleted while its replica runs is rewritten from memory in the same way. A failed write or sync
 is never retried, because the kernel may drop a page that failed to sync and then treat it as clean. The log is then
 unusable until it is reopened.
+
+**A full disk** is the exception. Two *reserves* are allocated beside the log. When a write finds no room, the whole
+state is written from memory over a reserve, padded with zeros, and synced. The log's name then becomes a hard link to
+that reserve, and later records overwrite the zeros. The reserve that is the log is never the one to be overwritten, so
+the two take turns until there is room again. This needs no new block, except on a copy-on-write file system.
 """
 
+import contextlib
 import errno
 import fcntl
 import json
@@ -23,12 +29,13 @@ import os
 import secrets
 import struct
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from orch_consensus_raft.events import Persist
+from orch_consensus_raft.log import Log
 from orch_consensus_raft.messages import (
     NOTHING,
     UNNAMED,
@@ -42,13 +49,14 @@ from orch_consensus_raft.messages import (
 )
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import CoordinatorId
-from orch_core.filesystem import flush_folder
+from orch_core.filesystem import flush_folder, is_full
 
 FORMAT = 3
 FIXED_FORMAT = 2  # the format of earlier releases whose configurations have only voters
 UNNAMED_FORMAT = 1  # the format of earlier releases, without disk ids and configurations
-REWRITE_BYTES = 4 * 1024 * 1024  # a file is rewritten when it is larger than this ...
-REWRITE_FACTOR = 8  # ... and larger than this many times its size after the last rewrite
+REWRITE_BYTES = 2 * 1024 * 1024  # a file is rewritten when it is larger than this ...
+REWRITE_FACTOR = 8  # ... and larger than this many documents
+RESERVE_BYTES, RESERVE_FACTOR = 512 * 1024, 4  # likewise, the size of each reserve
 
 _HEAD = struct.Struct("!8sQII")
 _SIZE = struct.Struct("!Q")
@@ -119,10 +127,11 @@ class WriteAheadLog:
 
     def __init__(self, folder: Path, owner: CoordinatorId) -> None:
         self.path = folder / "raft.log"
+        self._temporary, self._reserves = folder / "raft.tmp", (folder / "raft.reserve0", folder / "raft.reserve1")
         self._owner = owner
         self._disk = DiskId("")
         self._file = self._lock = -1
-        self._size = self._fresh_size = 0
+        self._size = 0
         self._broken = False
 
     def open(self) -> Saved:
@@ -135,7 +144,8 @@ class WriteAheadLog:
             self._make_folder()
             saved = self._read() if self.path.exists() else Saved(disk=_new_disk())
             self._disk = saved.disk
-            self._rewrite(saved)  # also proves that the disk is writable
+            with self._or_in_reserve(saved):
+                self._rewrite(saved)  # also proves that the disk is writable
         except OSError as error:
             self.close()
             raise ConfigurationError(
@@ -166,11 +176,13 @@ class WriteAheadLog:
                 logger.warning("log was deleted, written anew replica=%s file=%s", self._owner, self.path)
                 self._make_folder()
                 self._rewrite(memory)
-            elif self._size + len(body) > max(REWRITE_BYTES, REWRITE_FACTOR * self._fresh_size):
-                self._rewrite(memory)
-            else:
-                self._size += _write_record(self._file, body)
-                os.fdatasync(self._file)
+                return
+            with self._or_in_reserve(memory):
+                if self._size + len(body) > max(REWRITE_BYTES, REWRITE_FACTOR * _document_bytes(memory)):
+                    self._rewrite(memory)
+                else:
+                    self._size += _write_all(self._file, _record(body))
+                    os.fdatasync(self._file)
         except OSError:
             self._broken = True
             raise
@@ -185,10 +197,12 @@ class WriteAheadLog:
             return False
 
     def close(self) -> None:
-        """Close the file and release the lock. May be called more than once."""
+        """Close the file and release the lock, and the reserves unless a write has failed. Idempotent."""
+        with contextlib.suppress(OSError):
+            for reserve in self._reserves if self._file >= 0 and not self._broken and self._is_in_place() else ():
+                reserve.unlink()
         for descriptor in (self._file, self._lock):
-            if descriptor >= 0:
-                os.close(descriptor)
+            _close(descriptor)
         self._file = self._lock = -1
 
     def _make_folder(self) -> None:
@@ -206,7 +220,7 @@ class WriteAheadLog:
         data = self.path.read_bytes()
         framing = self._framing_of(data)
         bodies, sound = framing.split(data)
-        if sound < len(data):
+        if data[sound:].strip(b"\0"):  # a reserve ends in zeros
             if framing.has_record_behind(data, sound):
                 raise self._damage(f"the record at byte {sound} is damaged and later ones are not")
             logger.warning(
@@ -256,22 +270,59 @@ class WriteAheadLog:
         )
 
     def _rewrite(self, memory: Saved) -> None:
-        temporary = self.path.with_suffix(".tmp")
-        header = json.dumps({"format": FORMAT, "owner": self._owner, "disk": self._disk}).encode()
-        body = encode_saved(memory, memory.snapshot.index + 1, whole=True)
-        file = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        self._temporary.unlink(missing_ok=True)  # after a crash it may be a link to a reserve
+        file = os.open(self._temporary, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
-            size = _write_record(file, header) + _write_record(file, body)
+            size = _write_all(file, self._whole(memory))
             os.fsync(file)
-            os.rename(temporary, self.path)
-            flush_folder(self.path.parent)
+            self._install(file, size)
         except OSError:
-            os.close(file)
+            _close(file)
             raise
-        old, self._file = self._file, file
-        self._size = self._fresh_size = size
-        if old >= 0:
-            os.close(old)
+        for reserve in self._reserves:
+            _allocate(reserve, _reserve_bytes(memory))
+
+    @contextlib.contextmanager
+    def _or_in_reserve(self, memory: Saved) -> Iterator[None]:
+        """Make `memory` durable in a reserve if the block finds the disk full. Raises the block's error otherwise."""
+        try:
+            yield
+        except OSError as error:
+            if not is_full(error):
+                raise
+            try:
+                self._rewrite_in_reserve(memory)
+            except OSError as second:
+                raise error from second
+
+    def _rewrite_in_reserve(self, memory: Saved) -> None:
+        log = Log(memory)  # a state that was just read has all entries since the last rewrite
+        data = self._whole(replace(memory, snapshot=log.base, entries=log.tail))
+        self._temporary.unlink(missing_ok=True)
+        flush_folder(self.path.parent)  # or a power failure could give the log's name back to the other reserve
+        reserve = next(one for one in self._reserves if not one.samefile(self.path))
+        file = os.open(reserve, os.O_RDWR | os.O_CLOEXEC)
+        try:
+            padded = data.ljust(min(os.fstat(file).st_size, _reserve_bytes(memory)), b"\0")
+            os.ftruncate(file, _write_all(file, padded))
+            os.fdatasync(file)
+            os.lseek(file, len(data), os.SEEK_SET)
+            os.link(reserve, self._temporary)
+            self._install(file, len(data))
+        except OSError:
+            _close(file)
+            raise
+
+    def _whole(self, memory: Saved) -> bytes:
+        header = json.dumps({"format": FORMAT, "owner": self._owner, "disk": self._disk}).encode()
+        return _record(header) + _record(encode_saved(memory, memory.snapshot.index + 1, whole=True))
+
+    def _install(self, file: int, size: int) -> None:
+        """Make the synced temporary file the log, and append to `file` from now on."""
+        os.rename(self._temporary, self.path)
+        flush_folder(self.path.parent)
+        old, self._file, self._size = self._file, file, size
+        _close(old)
 
 
 def _new_disk() -> DiskId:
@@ -284,12 +335,42 @@ class LogInUse(ConfigurationError):
     """
 
 
-def _write_record(file: int, body: bytes) -> int:
-    record = memoryview((CRC32C or ZLIB).record(body))
-    written = 0
-    while written < len(record):
-        written += os.write(file, record[written:])
+def _document_bytes(memory: Saved) -> int:
+    """Return the size of the largest document in a state."""
+    committed = memory.snapshot.document
+    documents = (None if committed is None else committed.document, *(entry.document for entry in memory.entries))
+    return max(len(document or b"") for document in documents)
+
+
+def _reserve_bytes(memory: Saved) -> int:
+    return max(RESERVE_BYTES, RESERVE_FACTOR * _document_bytes(memory))
+
+
+def _allocate(path: Path, size: int) -> None:
+    """Give a file at least `size` bytes of the disk, if there is room."""
+    file = -1
+    with contextlib.suppress(OSError):
+        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        os.posix_fallocate(file, 0, size)
+    _close(file)
+
+
+def _record(body: bytes) -> bytes:
+    return (CRC32C or ZLIB).record(body)
+
+
+def _write_all(file: int, data: bytes) -> int:
+    view, written = memoryview(data), 0
+    while written < len(view):
+        written += os.write(file, view[written:])
     return written
+
+
+def _close(file: int) -> None:
+    """Close a descriptor, if it is one. A network file system may repeat a write's error here."""
+    if file >= 0:
+        with contextlib.suppress(OSError):
+            os.close(file)
 
 
 def _replay(bodies: Sequence[bytes]) -> Saved:

@@ -18,6 +18,7 @@ from orch_consensus_raft.wal import WriteAheadLog
 from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, Term
+from tests.support.small_disk import fill, make_room, small_disk
 
 ME = CoordinatorId("c0")
 
@@ -380,3 +381,95 @@ def test_a_log_is_readable_after_google_crc32c_was_installed_and_says_so_after_i
     monkeypatch.setattr(wal, "CRC32C", None)
     with pytest.raises(ConfigurationError, match="install it again"):
         opened(tmp_path)
+
+
+def commit(log: WriteAheadLog, index: int, size: int = 60_000) -> Saved:
+    """Write a document as a replica does that has committed the one before, and return the state after it."""
+    before, document = (b"%06d" % number * (size // 6) for number in (index - 1, index))
+    snapshot = Snapshot(index - 1, Term(1), Committed(before, Term(1), index - 1)) if index > 1 else NOTHING
+    memory = Saved(HardState(Term(1), ME, index - 1), snapshot, (Entry(Term(1), document),))
+    log.write([persist(index, document, commit=index - 1)], memory)
+    return memory
+
+
+def killed(log: WriteAheadLog, folder: Path) -> tuple[WriteAheadLog, Saved]:
+    """Open the log again as after SIGKILL, which closes its descriptors and does nothing else."""
+    log._broken = True
+    log.close()
+    return opened(folder)
+
+
+@pytest.mark.usefixtures("no_syncs")
+def test_restarts_do_not_let_the_file_grow(tmp_path: Path) -> None:
+    log, _ = opened(tmp_path)
+    for index in range(1, 200):
+        commit(log, index)
+        assert log.path.stat().st_size <= wal.REWRITE_BYTES
+        if index % 30 == 0:
+            log, _ = killed(log, tmp_path)
+    log.close()
+    assert sorted(os.listdir(tmp_path)) == ["raft.lock", "raft.log"]
+
+
+def test_a_log_on_a_full_disk_takes_writes_and_kills_until_there_is_room_again(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "disk") as disk:
+        log, _ = opened(disk)
+        for index in range(1, 120):
+            if is_full := 20 <= index < 70:
+                fill(disk)
+            elif index == 70:
+                make_room(disk)
+            memory = commit(log, index)
+            if is_full:
+                fill(disk)  # with what the log has given up
+            if index % 10 == 0:
+                log, saved = killed(log, disk)
+                assert (saved.snapshot.index + len(saved.entries), saved.entries[-1]) == (index, memory.entries[-1])
+            assert log.path.stat().st_nlink == 2 or not is_full
+        assert log.path.stat().st_nlink == 1
+        log.close()
+
+
+def test_a_state_that_fits_into_no_reserve_is_refused_and_the_log_stays_whole(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "disk") as disk:
+        log, _ = opened(disk)
+        fill(disk)
+        memory = commit(log, 1)
+        fill(disk)
+        with pytest.raises(OSError, match="No space left"):
+            commit(log, 2, size=2 * wal.RESERVE_BYTES)
+        log, saved = killed(log, disk)
+        log.close()
+        assert saved.entries == memory.entries
+
+
+def test_a_crash_between_any_two_lines_on_a_full_disk_leaves_the_state_before_or_after(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wal, "RESERVE_BYTES", 16_384)
+    monkeypatch.setattr(wal, "RESERVE_FACTOR", 0)
+    number, outcomes, crashed = 0, set(), True
+    with small_disk(tmp_path / "disk", "128k") as disk:
+        while crashed:
+            number += 1
+            log, _ = opened(disk / "log")
+            for index in (1, 2):  # they fill the first reserve
+                fill(disk)
+                commit(log, index, 6000)
+            fill(disk)
+            before = open_descriptors()
+            crashed = crash_before_line(number, lambda log=log: commit(log, 3, 6000))
+            for leaked in open_descriptors() - before - {log._file}:
+                os.close(leaked)
+            fill(disk)
+            log, saved = killed(log, disk / "log")
+            outcomes.add(newest := saved.snapshot.index + len(saved.entries))
+            assert documents(saved)[-1] == b"%06d" % newest * 1000
+            log.close()
+            shutil.rmtree(disk / "log")
+            make_room(disk)
+    assert (outcomes, newest) == ({2, 3}, 3)
+
+
+def open_descriptors() -> set[int]:
+    return {int(path.name) for path in list(Path("/proc/self/fd").iterdir()) if "raft." in os.path.realpath(path)}
