@@ -414,6 +414,7 @@ class ClusterState:
     findings_from: int = 0  # the guard's findings about earlier steps have become events
     host_failures: tuple[HostFailure, ...] = ()  # the newest ones
     bad_hosts: tuple[BadHost, ...] = ()
+    full_disks: tuple[str, ...] = ()  # the hosts whose agents report a full disk
 
     @property
     def is_large(self) -> bool:

@@ -191,6 +191,7 @@ class AgentStatus:
     mode_report: str = ""  # the report of the plugin that `JobSpec.mode` names, as JSON
     machine: str = ""  # the launcher backend's name for its host; if empty, `host`
     health: str | None = ""  # why the site's health check has failed; None until it has a result
+    disk_is_full: bool = False  # the one with its job folder
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus

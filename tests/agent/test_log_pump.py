@@ -123,3 +123,13 @@ def test_a_full_disk_is_said_once_and_the_lines_are_still_shown(pump):
 def write_all(fd, data):
     while data:
         data = data[os.write(fd, data) :]
+
+
+def test_output_is_shown_although_its_log_cannot_be_created(pump, tmp_path):
+    for worker in ("w0.1", "w0.2"):
+        write = pump.open(worker, tmp_path / "missing" / worker)
+        os.write(write, b"one\n")
+        os.close(write)
+    pump.close()
+    assert sorted(pump.told) == [("w0.1", "one\n"), ("w0.2", "one\n")]
+    assert len(pump.warned) == 1

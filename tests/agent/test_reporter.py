@@ -22,6 +22,7 @@ from orch_runtime.agent.report.reporter import (
 )
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.job_summary import summarize
+from tests.support.small_disk import fill, make_room, small_disk
 
 SPEC = JobSpec(name="job", workers=2, seed=7, shards=6)
 
@@ -152,3 +153,15 @@ def test_an_agent_that_is_started_again_is_not_taken_for_its_own_past(monkeypatc
     later = time.time_ns() + 100_000_000  # programs take longer to start
     monkeypatch.setattr(time, "time_ns", lambda: later)
     assert Reporter("a", AgentId("a")).status((), None, None, "").sequence > told.sequence
+
+
+def test_events_wait_for_room_on_the_disk_and_no_line_is_torn(tmp_path):
+    with small_disk(tmp_path / "disk", "64k") as disk:
+        log = EventLog(disk / "events.jsonl", lambda _: None)
+        log.append(cluster_state(events=events(0, 1), events_total=1))
+        fill(disk)
+        log.append(cluster_state(events=events(0, 200), events_total=200))
+        make_room(disk)
+        log.append(cluster_state(events=events(0, 201), events_total=201))
+        lines = (disk / "events.jsonl").read_text().splitlines()
+    assert [json.loads(line)["at"] for line in lines] == list(range(201))

@@ -26,6 +26,7 @@ from orch_runtime.cli.output import display
 from orch_runtime.cli.output.display import Display, StatusFormatter, failure_text, summary_text
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.job_summary import summarize
+from tests.support.small_disk import fill, make_room, small_disk
 
 SPEC = JobSpec(name="job", workers=2)
 VIEW = View(1, (ViewMember("w0.1", ""), ViewMember("w1.1", "")), Cause.START, "all are ready", 0, 0.5)
@@ -191,7 +192,7 @@ def test_of_a_job_that_continues_only_what_is_new_is_told():
     story = StatusFormatter(since=2.0)
     assert story.new_messages(snapshot()) == []
     events = (*DOCUMENT.events, Event(3.0, "died", "w1.1 died"))
-    newer = replace(DOCUMENT, events=events, events_total=3, recoveries=(RECOVERY, RECOVERY))
+    newer = replace(DOCUMENT, events=events, events_total=3, recoveries=(RECOVERY, replace(RECOVERY, view=3)))
     assert [line.split()[0] for line in story.new_messages(snapshot(cluster_state=newer))] == ["w1.1", "recovered"]
 
 
@@ -328,3 +329,24 @@ def test_of_the_checkpoints_after_short_epochs_two_a_minute_are_told():
     assert StatusFormatter().new_messages(snapshot(cluster_state=cluster_state)) == ["at 1", "at 31", "at 61"]
     by_steps = replace(cluster_state, job=replace(SPEC, checkpoint_every_steps=5))
     assert len(StatusFormatter().new_messages(snapshot(cluster_state=by_steps))) == len(events)
+
+
+def test_recoveries_are_still_printed_when_the_cluster_state_drops_the_oldest():
+    formatter, printed = StatusFormatter(), []
+    for newest in range(2, 12):
+        kept = tuple(replace(RECOVERY, view=view) for view in range(2, newest + 1))[-3:]
+        printed += formatter.new_messages(snapshot(cluster_state=replace(DOCUMENT, events=(), recoveries=kept)))
+    assert len(printed) == 10
+
+
+def test_output_to_a_file_continues_on_a_new_line_when_the_disk_has_room_again(tmp_path):
+    with small_disk(tmp_path / "disk", "64k") as disk, (disk / "out").open("a") as file:
+        stream = display._Stream(file)
+        stream.write("first\n")
+        fill(disk)
+        stream.write("x" * 100_000 + "\n")
+        stream.write("lost\n")
+        make_room(disk)
+        stream.write("last\n")
+        first, torn, last = (disk / "out").read_text().splitlines()
+    assert (first, set(torn), last) == ("first", {"x"}, "last")

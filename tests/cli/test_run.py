@@ -41,7 +41,7 @@ def test_a_full_disk_is_exit_2_with_the_path(orch, script, tmp_path, monkeypatch
     def full(*_):
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(folders, "_check_space", full)
+    monkeypatch.setattr(folders, "check_space", full)
     monkeypatch.setenv("ORCH_HOME", str(tmp_path / "home"))
     code, _, err = orch("run", "--workers", "1", "--job", "mine", str(script))
     assert code == 2

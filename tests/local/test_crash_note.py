@@ -6,6 +6,7 @@ from contextlib import closing
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.status import Note
 from orch_runtime.local.crash_note import SAMPLES_KEPT, NoteWriter, read_note, read_view, write_view
+from tests.support.small_disk import fill, small_disk
 
 
 def test_the_newest_note_is_read(tmp_path):
@@ -65,3 +66,16 @@ def test_the_newest_view_is_read_and_anything_else_is_not_known(tmp_path):
         assert read_view(path) == number
     path.write_bytes(b"")
     assert read_view(path) is None
+
+
+def test_a_full_disk_costs_the_notes_and_leaves_no_outdated_one(tmp_path):
+    with small_disk(tmp_path / "disk", "64k") as disk, closing(NoteWriter(disk / "w0.1")) as writer:
+        writer.write(Note(Step(1), Shard(2)))
+        fill(disk)
+        writer.write(None)
+        writer.write(Note(Step(2), Shard(3)))
+        assert read_note(disk / "w0.1") is None
+        fill(disk)
+        with closing(NoteWriter(disk / "notes" / "w0.2")) as later:
+            later.write(Note(Step(2), Shard(3)))
+        assert read_note(disk / "notes" / "w0.2") is None

@@ -21,7 +21,7 @@ import torch
 
 from orch_adapters.object_changes import can_send
 from orch_adapters.script_variables import script_frames
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import is_full, write_atomically
 from orch_runtime.api.training import bytes_of, current, decode, encode, frame_variables
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ def main_first() -> Iterator[None]:
     marker = _await_marker()
     yield
     if marker is not None and current().is_main:
-        write_atomically(marker, b"")
+        _mark(marker, b"")
 
 
 def wait_for_main() -> None:
@@ -57,8 +57,18 @@ def from_main(value: T) -> T:
         stored = bytearray(marker.read_bytes())
         return cast(T, decode(torch.frombuffer(stored, dtype=torch.uint8))["value"]) if stored else value
     if marker is not None and current().is_main:
-        write_atomically(marker, bytes(bytes_of(encode({"value": value}))) if can_send(value, math.inf) else b"")
+        _mark(marker, bytes(bytes_of(encode({"value": value}))) if can_send(value, math.inf) else b"")
     return value
+
+
+def _mark(marker: Path, content: bytes) -> None:
+    """Write the main worker's file. On a full disk the others do without it, as on a host that cannot see it."""
+    try:
+        marker.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(marker, content)
+    except OSError as error:
+        if not is_full(error):
+            raise
 
 
 def _await_marker() -> Path | None:
@@ -68,7 +78,6 @@ def _await_marker() -> Path | None:
         return None
     marker = session.setting.folder / "main-first" / f"{session.setting.started_at}-{_place(sys._getframe())}"
     if session.is_main:
-        marker.parent.mkdir(parents=True, exist_ok=True)
         return marker
     session.tell_doing("waiting for the main worker")
     while session.main_prepares and not marker.exists():

@@ -133,3 +133,18 @@ def test_after_a_rollback_the_repeated_steps_write_their_files_again(tmp_path):
     FileSaver(tmp_path, generation=1).save(path, "healed", 5)
     FileSaver(tmp_path).save(path, "from an old worker", 10)
     assert torch.load(path) == "healed"
+
+
+@pytest.mark.parametrize("call", ["open", "pwrite"])
+def test_a_full_disk_under_the_jobs_folder_does_not_prevent_a_save_elsewhere(tmp_path, monkeypatch, call):
+    real = getattr(os, call)
+
+    def full(target, *rest):
+        if call == "open" and "saves" not in os.fspath(target).split(os.sep):
+            return real(target, *rest)
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, full)
+        FileSaver(tmp_path).save(tmp_path / "m.pt", {"step": 1}, 1)
+    assert torch.load(tmp_path / "m.pt", weights_only=True) == {"step": 1}

@@ -12,6 +12,7 @@ import asyncio
 import logging
 import os
 import signal
+import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -28,6 +29,7 @@ from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
 from orch_runtime.agent.folder import HOST, JobFolder
+from orch_runtime.agent.folder_upkeep import FolderUpkeep
 from orch_runtime.agent.leader_connection import Connect, LeaderConnection
 from orch_runtime.agent.report.curve_keeper import CurveKeeper
 from orch_runtime.agent.report.display_interface import JobDisplay, JobSnapshot
@@ -51,6 +53,7 @@ from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited
 from orch_runtime.protocol.job_summary import exit_code, summarize
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
+from orch_runtime.protocol.leader.full_disks import disk_event
 from orch_runtime.rpc.leader_stream import LeaderStream, Whereabouts
 from orch_runtime.rpc.wire import MAIN_AGENT
 
@@ -92,6 +95,7 @@ class Agent:
     * `LeaderConnection` exchanges statuses and cluster states with the leader.
     * `Workers` and `Coordinators` manage the child processes.
     * `CodeKeeper` provides the code and arguments for new workers.
+    * `FolderUpkeep` keeps the job's folder small, and notices a full disk.
     * `Shutdown` decides when and how the job ends on this host.
     * `EventReporter` passes events to the event log, telemetry and plugins.
     """
@@ -117,7 +121,8 @@ class Agent:
         leaders = {c.address: str(c.id) for c in job.coordinators}
         ids = [c.id for c in job.coordinators] if part.coordinators is None else part.coordinators
         self._spawner = Spawner(folder.path)
-        self._pump = LogPump(display.output, display.announce)
+        self._upkeep, self._disk_was_full = FolderUpkeep(folder.path, self.in_background), False
+        self._pump = LogPump(display.output, display.announce, self._upkeep.found_full)
         self._reporter = Reporter(part.host, part.agent, part.offer)
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
         is_launched = part.has_workers and job.spec.cluster is not None and bool(job.spec.cluster.backend)
@@ -160,7 +165,7 @@ class Agent:
                 shows_all_ranks=part.shows_all_ranks,
             )
         self._closing = Shutdown(job.spec.grace_s, leaders.values(), led_at=time.monotonic())
-        events = EventLog(folder.path / "events.jsonl", display.announce)
+        events = EventLog(folder.path / "events.jsonl", display.announce, self._upkeep.found_full)
         self._event_reporter = EventReporter(job, events, part.agent, part.exports)
         self._wakeup = asyncio.Event()
         self._refreshed_at = float("-inf")
@@ -280,6 +285,7 @@ class Agent:
         if self._leader_connection.is_led:
             closing.led_at = now
         self._leader_connection.look(now, self._report_event)
+        self._look_at_disk(now)
         if cluster_state is not None:
             self._follow_code(cluster_state)
         dues = [
@@ -298,6 +304,18 @@ class Agent:
         self._report(now)
         self._display.show(self._snapshot())
         return [due for due in dues if due is not None]
+
+    def _look_at_disk(self, now: float) -> None:
+        """Report that the disk has become full or has room again: through the leader, if the job has other hosts."""
+        self._upkeep.look(now)
+        if (is_full := self._upkeep.disk_is_full) == self._disk_was_full:
+            return
+        self._disk_was_full, is_alone = is_full, self._part.agent is None
+        self._reporter.disk_is_full = is_full and not is_alone
+        if is_alone or not self._leader_connection.is_led:
+            event = disk_event(self._part.host or socket.gethostname(), time.time(), is_full=is_full)
+            self.announce(event.text)
+            self._event_reporter.add(event)
 
     def _follow_code(self, cluster_state: ClusterState) -> None:
         """Make new workers run the version that the cluster state names, once this host has it."""

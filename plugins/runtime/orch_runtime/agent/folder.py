@@ -205,7 +205,7 @@ def claim(root: Path, name: JobName) -> JobFolder:
         (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)
-        _check_space(path)
+        check_space(path)
         on_error.pop_all()
     return JobFolder(path, lock, before)
 
@@ -442,7 +442,7 @@ def bring_back(path: Path) -> None:
             os.close(lock)
 
 
-def _check_space(path: Path) -> None:
+def check_space(path: Path) -> None:
     """Write a test file to detect a full disk now, before a log entry or a Raft vote fails to be stored."""
     write_atomically(path / ".space", b"\0" * 65536)
     (path / ".space").unlink()

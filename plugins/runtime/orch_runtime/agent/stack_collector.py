@@ -2,7 +2,9 @@
 
 import logging
 import operator
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,6 +18,7 @@ from orch_runtime.local.crash_note import read_note
 ANSWER_S = 1.0  # timeout; a stopped process or one in an uninterruptible call does not respond
 SETTLE_S = 0.05  # a dump is complete when its file has not grown for this long
 LEAST_SHOWN = 1024  # characters of each process's stacks; the files in the job folder are complete
+FILE_LIMIT = 128 * 1024  # bytes; a larger file is emptied before the next dump
 
 logger = logging.getLogger(__name__)
 
@@ -65,6 +68,10 @@ class StackCollector:
         return [stack_dumps.path_of(self._folder, name) for name in self._names(entry)]
 
     def _ask(self, entry: Stuck, children: Mapping[str, Child], now: float) -> _Request:
+        for path in self._paths(entry):  # a worker that is not replaced may hang any number of times
+            if stack_dumps.size(path) > FILE_LIMIT:
+                with suppress(OSError):
+                    os.truncate(path, 0)
         sizes = [stack_dumps.size(path) for path in self._paths(entry)]
         for child in map(children.get, self._names(entry)):
             if child is not None and stack_dumps.answers(child.pid):

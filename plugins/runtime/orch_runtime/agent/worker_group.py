@@ -10,6 +10,7 @@ import logging
 import secrets
 import signal
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 from orch_core.contracts.errors import ConfigurationError
@@ -174,7 +175,8 @@ class WorkerGroup:
         elif self.exit_code == 0 and code not in (0, -signal.SIGKILL):  # rank 0 has exited while this one was failing
             self.exit_code, self.ended_by = code, rank
         elif self._exits is not None and not self._exits.read():
-            self._exits.write(str(rank).encode())
+            with suppress(OSError):  # it may be in a full /dev/shm; the early exit is then noticed later
+                self._exits.write(str(rank).encode())
         if not self._group.busy:
             self._owner.ended(self)
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.local.bounded_log import BoundedLog
 from orch_runtime.local.resource_limits import raise_file_limit
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ def run_agent(
     make_agent: "Callable[[JobFolder, JobFile, JobDisplay, Part], Agent] | None" = None,
     hint: "Callable[[Failure | None], list[str]]" = lambda _: [],
     run: "Run" = asyncio.run,
+    is_launched: bool = False,
 ) -> int:
     """Run this host's agent to its end, print and save the job summary, and return the exit code.
 
@@ -57,6 +59,7 @@ def run_agent(
         make_agent: Creates the agent, if that is not a plain `Agent`.
         hint: Returns advice about a failure, which is printed instead of the instructions for resuming.
         run: Runs the agent's coroutine in an event loop.
+        is_launched: Whether a launcher collects this process's output.
     """
     from orch_runtime.agent.agent import WHOLE_JOB, Agent
     from orch_runtime.cli.output.display import Display
@@ -64,7 +67,7 @@ def run_agent(
 
     part = part or WHOLE_JOB
     known = () if part.cluster_state is None else part.cluster_state.events
-    display = Display(folder.path, since=max((event.at for event in known), default=0.0))
+    display = Display(folder.path, since=max((event.at for event in known), default=0.0), is_collected=is_launched)
     display.start()
     final_text = ""
     try:
@@ -141,9 +144,9 @@ def closing_text(
 @contextlib.contextmanager
 def log_to(path: Path) -> Iterator[None]:
     """Write this process's log records to a file from a background thread, so the event loop never blocks on disk."""
-    logging.raiseExceptions = False  # a full disk must not print a traceback for every record
+    logging.raiseExceptions = False  # a full queue must not print a traceback for every record
     waiting: queue.Queue[logging.LogRecord] = queue.Queue(LOG_LIMIT)
-    handler = logging.FileHandler(path, encoding="utf-8", delay=True)
+    handler = BoundedLog(path)
     handler.setFormatter(logging.Formatter(LOG_FORMAT))
     listener = logging.handlers.QueueListener(waiting, handler)
     root = logging.getLogger()
@@ -155,5 +158,6 @@ def log_to(path: Path) -> Iterator[None]:
         yield
     finally:
         root.removeHandler(entry)
-        listener.stop()
+        with contextlib.suppress(queue.Full):  # the disk hangs
+            listener.stop()
         handler.close()

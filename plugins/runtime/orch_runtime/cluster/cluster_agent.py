@@ -52,12 +52,13 @@ class ClusterAgent(Agent):
         super().__init__(folder, job, display, part)
         self._duties, self._reporter.ports = duties, duties.ports
         if job.spec.cluster is not None and not job.whereabouts:
-            self._whereabouts = lambda: [one.address for one in read_description(folder.path).coordinators]
+            self._whereabouts = self._addresses
         self._fleet: Fleet | None = None
         self._cluster_state: ClusterState | None = None  # the newest that `_follow` has handled
         self._moved_job = job  # with the coordinators of that state
         self._unsaved: tuple[ClusterState, JobFile] | None = None
         self._lock = threading.Lock()  # of `_unsaved`
+        self._is_behind = False  # the last save has failed
         self._retry_at = math.inf
 
     def _start(self) -> None:
@@ -79,11 +80,19 @@ class ClusterAgent(Agent):
         if self._duties.dashboard is not None:
             self._duties.dashboard.placement = cluster_state.dashboard
         has_moved = cluster_state.coordinators != (() if before is None else before.coordinators)
-        if has_moved or self._own_coordinators() or (self._part.agent == SUBMITTER and cluster_state.coordinators):
+        if has_moved:  # new workers do not depend on job.json, which a full disk keeps from being written
+            self._worker_variables["ORCH_COORDINATORS"] = ",".join(one.address for one in cluster_state.coordinators)
+        is_submitter = self._part.agent == SUBMITTER and bool(cluster_state.coordinators)
+        if has_moved or self._is_behind or self._own_coordinators() or is_submitter:
             self._moved_job = saved_states.moved(self._moved_job, cluster_state.coordinators, cluster_state.revision)
             with self._lock:
                 self._unsaved = cluster_state, self._moved_job
             self.in_background(self._save)
+
+    def _addresses(self) -> list[str]:
+        """Return the coordinators' addresses from the disk, unless this agent knows newer ones. Blocks."""
+        newest = max(read_description(self._folder.path), self._moved_job, key=lambda job: job.revision)
+        return [one.address for one in newest.coordinators]
 
     def _look(self, now: float) -> list[float]:
         if now >= self._retry_at:
@@ -124,8 +133,11 @@ class ClusterAgent(Agent):
         try:
             saved_states.save(self._folder.path, cluster_state)
             self._folder.write(job)
+            self._is_behind = False
         except (OSError, ConfigurationError) as error:
-            logger.warning("event=state-unsaved why=%r", str(error))
+            if not self._is_behind:
+                logger.warning("event=state-unsaved why=%r", str(error))
+            self._is_behind = True
             own = [one for one in own if one in self._coordinators.ids]
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._coordinators.keep, own)

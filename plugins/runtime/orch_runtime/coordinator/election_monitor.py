@@ -4,6 +4,7 @@ It also explains to the user why a coordinator cannot vote yet.
 """
 
 import asyncio
+import contextlib
 import logging
 import sys
 import time
@@ -109,4 +110,5 @@ class Obstacles:
 def say(text: str) -> None:
     """Write a warning to the log and to the terminal."""
     logger.warning("event=obstacle text=%r", text)
-    print(f"orch: {text}", file=sys.stderr, flush=True)
+    with contextlib.suppress(OSError):  # under an agent this is a file, and its disk may be full
+        print(f"orch: {text}", file=sys.stderr, flush=True)

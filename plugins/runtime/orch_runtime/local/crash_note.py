@@ -1,15 +1,19 @@
 """Crash notes: files in which a worker records its current pass and newest view, to be read if it is killed.
 
-The note file is memory-mapped, so writing a note needs no system call and the note survives whenever the process dies.
+A note is one write into the page cache, so it survives whenever the process dies. The file is not memory-mapped,
+because the kernel kills a process that writes to a mapped page for which the disk has no room. Allocating the file
+first does not prevent that on a copy-on-write or network file system.
+
 Writes alternate between two slots, each with a counter and a checksum. If a kill interrupts a write, the reader gets
 the previous note.
 """
 
 import json
-import mmap
+import logging
 import os
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 from orch_core.contracts.codec import decode, encode
@@ -20,31 +24,45 @@ from orch_core.contracts.status import Note
 SLOT_BYTES = 16 * 1024  # room for about 2,000 sample indices; a note keeps at most SAMPLES_KEPT
 SAMPLES_KEPT = 1024
 
+logger = logging.getLogger(__name__)
+
 
 class NoteWriter:
-    """The writer of a worker's crash note file. Only one thread may use it."""
+    """The writer of a worker's crash note file. Only one thread may use it.
+
+    It raises no OSError. After a failed write it empties the file and writes no more, because an outdated note would
+    blame the wrong shard.
+    """
 
     def __init__(self, path: Path) -> None:
-        path.parent.mkdir(parents=True, exist_ok=True)
-        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        self._file, self._count = -1, 0
         try:
-            os.ftruncate(file, 2 * SLOT_BYTES)
-            self._memory = mmap.mmap(file, 2 * SLOT_BYTES)
-        finally:
-            os.close(file)
-        self._count = 0
+            path.parent.mkdir(parents=True, exist_ok=True)
+            self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
+        except OSError as error:
+            logger.info("event=no-crash-notes why=%r", str(error))  # the agent warns of a full disk
 
     def write(self, note: Note | None) -> None:
         """Record the pass that is being computed, or None if no pass is running."""
+        if self._file < 0:
+            return
         self._count += 1
         text = b"null" if note is None else encode(_truncated(note))
         body = b"%010d %s" % (self._count, text)
         record = b"%08x %05d %s" % (zlib.crc32(body), len(body), body)
-        at = self._count % 2 * SLOT_BYTES
-        self._memory[at : at + len(record)] = record
+        with suppress(OSError):
+            if os.pwrite(self._file, record, self._count % 2 * SLOT_BYTES) == len(record):
+                return
+        with suppress(OSError):
+            os.ftruncate(self._file, 0)
+        self.close()
 
     def close(self) -> None:
-        self._memory.close()
+        """Close the file. May be called more than once."""
+        file, self._file = self._file, -1
+        if file >= 0:
+            with suppress(OSError):  # a network file system reports failed writes here
+                os.close(file)
 
 
 def read_note(path: Path) -> Note | None:

@@ -3,7 +3,6 @@
 Disk writes, process table scans and hooks run on their own threads, so that they never block the agent's loop.
 """
 
-import functools
 import logging
 import queue
 import threading
@@ -41,7 +40,7 @@ class EventReporter:
 
     def __init__(self, job: JobFile, events: EventLog, agent: AgentId | None, exports: bool | None = None) -> None:
         self._job, self._events, self._agent, self._always = job, events, agent, exports
-        self._reported_view = ViewNumber(0)
+        self._reported_view, self._queued_events = ViewNumber(0), 0
         self.tasks, self._hooks = BackgroundExecutor("agent-chores"), BackgroundExecutor("agent-hooks")
 
     def start(self) -> None:
@@ -62,12 +61,20 @@ class EventReporter:
 
     def report_local(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
         """Log and record an event that only this agent has observed."""
-        logger.warning("event=%s text=%r", kind, text)
-        self.tasks.do(self._events.add, Event(time.time(), kind, text, step=step, took_s=took_s))
+        self.add(Event(time.time(), kind, text, step=step, took_s=took_s))
+
+    def add(self, event: Event) -> None:
+        """Log and record an event that is not in the cluster state."""
+        logger.warning("event=%s text=%r", event.kind, event.text)
+        self.tasks.do(self._events.add, event)
 
     def on_update(self, cluster_state: ClusterState, processes: Iterable[Process]) -> None:
         """Record the new events in a cluster state, and report its new views. `processes` are this host's workers."""
-        self.tasks.do(functools.partial(self._events.append, exports=self._exports(cluster_state)), cluster_state)
+        if (new := cluster_state.events_total - self._queued_events) > 0:
+            # Only the new events are queued: behind a disk that hangs, whole states would fill the memory.
+            self._queued_events, events = cluster_state.events_total, cluster_state.events[-new:]
+            news = ClusterState(self._job.spec, self._job.started_at, events=events, events_total=self._queued_events)
+            self.tasks.do(self._events.append, news, exports=self._exports(cluster_state))
         for view in cluster_state.views_from(self._reported_view + 1):
             self._reported_view = view.number
             self._export_deaths(cluster_state, view, processes)

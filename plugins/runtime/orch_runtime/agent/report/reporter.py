@@ -3,9 +3,12 @@
 import json
 import logging
 import math
+import os
 import socket
 import time
+from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -17,10 +20,12 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
 from orch_core.contracts.summary import Summary
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import is_full, write_atomically
 from orch_runtime.protocol.agent.device_pool import DevicePool, reduced
 from orch_runtime.protocol.agent.worker_restarts import Process, processes_to_report
 from orch_runtime.protocol.job_summary import summary_json
+
+UNWRITTEN_KEPT = 4096
 
 logger = logging.getLogger(__name__)
 
@@ -52,6 +57,7 @@ class Reporter:
         self.ports: tuple[str, str] | None = None
         self.dashboard: DashboardStatus | None = None
         self.mode_report = ""
+        self.disk_is_full = False
         self.agent = agent or AgentId(f"agent-{self._host}")
         self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room)
         self._sequence = first_sequence()
@@ -95,6 +101,7 @@ class Reporter:
             room=room,
             lost_room=0 if self.offer is None or offer is None else self.offer.room - offer.room,
             mode_report=self.mode_report,
+            disk_is_full=self.disk_is_full,
         )
 
     def _report(self, process: Process) -> ProcessReport:
@@ -132,14 +139,17 @@ def read_failure(folder: Path, process: str) -> Failure | None:
 class EventLog:
     """The writer of ``events.jsonl``, which holds each event of the cluster state once, plus this agent's own events.
 
-    Write errors, such as a full disk, do not stop training. Events that are already in the file come from an earlier
-    agent that exited before the job ended, and are not written again.
+    Write errors, such as a full disk, do not stop training: the newest UNWRITTEN_KEPT events are written with the next
+    one that can be. Events that are already in the file come from an earlier agent that exited before the job ended,
+    and are not written again.
     """
 
-    def __init__(self, path: Path, warn: Callable[[str], None]) -> None:
+    def __init__(self, path: Path, warn: Callable[[str], None], on_full: Callable[[], None] | None = None) -> None:
+        """Prepare to write. `warn` is called for the first error, but `on_full` for each one of a full disk."""
         self._path = path
-        self._warn = warn
+        self._warn, self._on_full = warn, on_full
         self._written = 0
+        self._unwritten: deque[str] = deque(maxlen=UNWRITTEN_KEPT)
         self._known_until = _newest(path)  # Unix time, seconds
         self._warned = False
 
@@ -170,15 +180,30 @@ class EventLog:
         self._write([_line(event)])
 
     def _write(self, lines: list[str]) -> None:
+        self._unwritten += lines
         try:
-            with self._path.open("a", encoding="utf-8") as file:
-                file.write("".join(f"{line}\n" for line in lines))
+            _append_whole(self._path, "".join(f"{line}\n" for line in self._unwritten).encode(errors="replace"))
+            self._unwritten.clear()
         except OSError as error:
-            if not self._warned:
+            if self._on_full is not None and is_full(error):
+                self._on_full()
+            elif not self._warned:
                 self._warned = True
                 self._warn(
                     f"events cannot be written to {self._path} ({error.strerror}); training continues without them"
                 )
+
+
+def _append_whole(path: Path, data: bytes) -> None:
+    """Append all of `data` to a file, or nothing, because half a line would spoil the next one. Raises OSError."""
+    size = path.stat().st_size if path.exists() else 0
+    try:
+        with path.open("ab") as file:
+            file.write(data)
+    except OSError:
+        with suppress(OSError):
+            os.truncate(path, size)
+        raise
 
 
 def _newest(path: Path) -> float:

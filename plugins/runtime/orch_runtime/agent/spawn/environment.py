@@ -59,7 +59,7 @@ def environment(base: Mapping[str, str], job: JobFile, folder: JobFolder) -> dic
     env.update(
         ORCH_JOB=job.job,
         ORCH_HOME=str(folder.path.parent),
-        # Workers find coordinators that move in job.json.
+        # `ClusterAgent` keeps this up to date if the coordinators move. Until then, workers find them in job.json.
         ORCH_COORDINATORS="" if job.spec.coordinators_move else ",".join(c.address for c in job.coordinators),
         PYTHONUNBUFFERED="1",
         PYTHONUTF8="1",

@@ -13,9 +13,11 @@ import selectors
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from orch_core.filesystem import is_full
 from orch_runtime.local.priority import lower_priority
 
 READ_SIZE = 256 * 1024
@@ -134,11 +136,12 @@ class LogPump:
     """The thread that copies the output of all child processes from their pipes to log files and to the display.
 
     `show` is called on that thread and must not block. `warn` is called at most once, when a log cannot be written.
+    If the job's disk is full, `on_full` is called instead, each time.
     """
 
-    def __init__(self, show: Show, warn: Callable[[str], None]) -> None:
+    def __init__(self, show: Show, warn: Callable[[str], None], on_full: Callable[[], None] | None = None) -> None:
         self._show = show
-        self._warn = warn
+        self._warn, self._on_full = warn, on_full
         self._warned = False
         self._selector = selectors.DefaultSelector()
         self._wake_read, self._wake_write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -155,17 +158,16 @@ class LogPump:
     def open(self, worker: str, path: Path, *, shown: bool = True, copy: Path | None = None) -> int:
         """Start capturing a new worker's output to `path`, and return the write end of its pipe.
 
-        `copy` is a second file to write. The caller closes the descriptor after spawning the worker. Raises OSError.
+        `copy` is a second file to write. The caller closes the descriptor after spawning the worker. Output is shown
+        even if its files cannot be created. Raises OSError if there is no pipe.
         """
+        read, write = os.pipe2(os.O_CLOEXEC)
         files: list[int] = []
-        try:
-            for one in (path,) if copy is None else (path, copy):
+        for one in (path,) if copy is None else (path, copy):
+            try:
                 files.append(os.open(one, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600))
-            read, write = os.pipe2(os.O_CLOEXEC)
-        except OSError:
-            for file in files:
-                os.close(file)
-            raise
+            except OSError as error:
+                self._report(worker, error, is_copy=one != path)
         os.set_blocking(read, False)
         try:
             fcntl.fcntl(write, fcntl.F_SETPIPE_SZ, PIPE_SIZE)
@@ -253,20 +255,26 @@ class LogPump:
         self._selector.unregister(source.pipe)
         self._display(source, source.lines.end())
         for descriptor in (source.pipe, *source.files):
-            os.close(descriptor)
+            with suppress(OSError):  # a network file system reports failed writes here
+                os.close(descriptor)
 
     def _display(self, source: _Source, text: str) -> None:
         if text and source.shown:
             self._show(source.worker, text)
 
     def _write(self, source: _Source, data: bytes) -> None:
-        try:
-            for file in source.files:
+        for file in source.files:
+            try:
                 view = memoryview(data)
                 while view:
                     view = view[os.write(file, view) :]
-        except OSError as error:
-            if not self._warned:
-                self._warned = True
-                why = "the disk is full" if error.errno == errno.ENOSPC else (error.strerror or str(error))
-                self._warn(f"the log of {source.worker} cannot be written ({why}); training continues without it")
+            except OSError as error:
+                self._report(source.worker, error, is_copy=file != source.files[0])
+
+    def _report(self, worker: str, error: OSError, *, is_copy: bool) -> None:
+        if self._on_full is not None and is_full(error) and not is_copy:
+            self._on_full()
+        elif not self._warned:
+            self._warned = True
+            why = "the disk is full" if error.errno == errno.ENOSPC else (error.strerror or str(error))
+            self._warn(f"the log of {worker} cannot be written ({why}); training continues without it")

@@ -132,6 +132,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_runtime.cli import code_pinning
     from orch_runtime.coordinator.main import run_replica
     from orch_runtime.coordinator.status_document import unheard
+    from orch_runtime.local.bounded_log import BoundedLog
     from orch_runtime.local.priority import raise_priority
     from orch_runtime.local.resource_limits import prepare_host
     from orch_runtime.protocol.job_summary import INTERRUPTED, exit_code, summarize
@@ -147,7 +148,7 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
             write_atomically(folder / DESCRIPTION, codec.encode(job), mode=0o600)
         except OSError as error:
             raise ConfigurationError(f"the folder {folder} cannot be used: {error.strerror or error}") from error
-        logging.basicConfig(filename=folder / "coordinator.log", level=logging.INFO, format=LOG_FORMAT)
+        logging.basicConfig(handlers=[BoundedLog(folder / "coordinator.log")], level=logging.INFO, format=LOG_FORMAT)
         click.echo(f"orch: coordinator {me} of job {job.job}, in {folder}", err=True)
         for message in pinned:
             click.echo(f"orch: {message}", err=True)

@@ -25,6 +25,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Reco
 from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
+from orch_core.filesystem import is_full
 from orch_core.host_summary import slot_ranges
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.spawn.log_pump import clean
@@ -37,6 +38,7 @@ OUTPUT_LIMIT = 64 * 1024 * 1024  # maximum number of characters of worker output
 ENTRY_SIZE = 256  # overhead that is counted for each queue entry
 REFRESH_S = 0.25
 PLAIN_S = 5.0
+COLLECTED_SLOWDOWN = 1.05  # the ratio of two consecutive intervals between status lines
 STILL_S = 3.0  # after this long without a step, the last measured speed is no longer shown
 BLOCKED_S = 10.0  # on close, give up on a terminal that accepts no output for this long
 WRITE_SIZE = 64 * 1024
@@ -51,11 +53,21 @@ QUIET_EVENTS = frozenset(
 
 
 class Display:
-    """A `JobDisplay` that writes to stdout and stderr. Events up to the Unix time `since` are not printed."""
+    """A `JobDisplay` that writes to stdout and stderr. Events up to the Unix time `since` are not printed.
+
+    If the output `is_collected` by a launcher, status lines become ever rarer, so that a week adds only a few hundred.
+    """
 
     def __init__(
-        self, folder: Path, out: TextIO | None = None, own: TextIO | None = None, *, since: float = 0.0
+        self,
+        folder: Path,
+        out: TextIO | None = None,
+        own: TextIO | None = None,
+        *,
+        since: float = 0.0,
+        is_collected: bool = False,
     ) -> None:
+        self._plain_s, self._slowdown = PLAIN_S, COLLECTED_SLOWDOWN if is_collected else 1.0
         self._folder = folder
         self._out = _Stream(sys.stdout if out is None else out)
         self._own = _Stream(sys.stderr if own is None else own)
@@ -175,7 +187,7 @@ class Display:
             self._own.write(f"\r\x1b[2K\x1b[2m{text}\x1b[0m")
             self._live = True
         elif now >= self._plain_at:
-            self._plain_at = now + PLAIN_S
+            self._plain_at, self._plain_s = now + self._plain_s, self._plain_s * self._slowdown
             if text != self._plain_text:
                 self._plain_text = text
                 self._own.write(f"orch: {text}\n")
@@ -212,7 +224,7 @@ class StatusFormatter:
     def __init__(self, since: float = 0.0) -> None:
         self._since = since
         self._events = 0
-        self._recoveries = 0
+        self._recoveries: set[int] = set()  # the views of those that have been reported
         self._saved_at = float("-inf")  # time of the last checkpoint that was printed
         self._doing: dict[WorkerId, tuple[str, float]] = {}  # worker -> (activity, start time)
         self._step: tuple[int, float] | None = None  # (latest step, time when it was first seen)
@@ -223,7 +235,7 @@ class StatusFormatter:
         if cluster_state is None:
             return []
         if not self._events and self._since:
-            self._recoveries = len(cluster_state.recoveries)
+            self._recoveries = {r.view for r in cluster_state.recoveries}
         new = cluster_state.events_total - self._events
         self._events = max(self._events, cluster_state.events_total)
         events = cluster_state.events[-new:] if new > 0 else ()
@@ -234,8 +246,8 @@ class StatusFormatter:
             starts = cluster_state.views_total <= 1
             news = large_job_messages.event_lines(one for one in told if not (starts and one[0] == "assigned"))
         if not cluster_state.job.mode:  # a mode describes its recoveries in events
-            news += [recovery_text(r) for r in cluster_state.recoveries[self._recoveries :]]
-        self._recoveries = max(self._recoveries, len(cluster_state.recoveries))
+            news += [recovery_text(r) for r in cluster_state.recoveries if r.view not in self._recoveries]
+        self._recoveries = {r.view for r in cluster_state.recoveries} or self._recoveries
         return news
 
     def _is_news(self, event: Event, job: JobSpec) -> bool:
@@ -544,10 +556,11 @@ def _number(value: float | None) -> str:
 
 
 class _Stream:
-    """A writer to a stream's file descriptor that tolerates full, closed and non-blocking pipes."""
+    """A writer to a stream's file descriptor that tolerates a full disk, and full, closed and non-blocking pipes."""
 
     def __init__(self, stream: TextIO | None) -> None:
         self.written = 0
+        self._is_in_line = self._is_torn = False  # a full disk has cut off the last line
         self._encoding = getattr(stream, "encoding", None) or "utf-8"
         self._fd = -1
         try:
@@ -562,15 +575,17 @@ class _Stream:
     def write(self, text: str) -> None:
         if self._dead or not text:
             return
-        data = memoryview(text.encode(self._encoding, "backslashreplace"))
+        data = memoryview(("\n" * self._is_torn + text).encode(self._encoding, "backslashreplace"))
         while data:
             try:
                 done = os.write(self._fd, data[:WRITE_SIZE])
             except BlockingIOError:
                 select.select([], [self._fd], [], 1.0)
                 continue
-            except OSError:
-                self._dead = True  # the reader has closed the pipe; training continues
+            except OSError as error:
+                self._dead = not is_full(error)  # the reader has closed the pipe; training continues
+                self._is_torn = self._is_in_line
                 return
+            self._is_in_line, self._is_torn = done > 0 and data[done - 1] != ord("\n"), False
             self.written += done
             data = data[done:]

@@ -1,5 +1,6 @@
 """Incremental reading of the log files in a job's folder."""
 
+import os
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -15,20 +16,22 @@ class LogTail:
 
     def __init__(self, show: Callable[[str, str], None]) -> None:
         self._show = show
-        self._at: dict[Path, int] = {}
-        self._lines: dict[Path, Lines] = {}
+        self._at: dict[str, int] = {}
+        self._lines: dict[Path, Lines] = {}  # of the files that end in the middle of a line
 
     def skip(self, paths: Iterable[Path]) -> None:
         """Ignore what the files contain now."""
-        self._at |= {path: path.stat().st_size for path in paths}
+        self._at |= {str(path): path.stat().st_size for path in paths}
 
     def read(self, paths: Iterable[Path]) -> None:
         """Show the complete lines that are new in the files. Raises ConfigurationError."""
         for path in paths:
-            lines = self._lines.setdefault(path, Lines())
+            lines = self._lines.pop(path, None) or Lines()
             while data := self._next(path):
                 if text := lines.feed(data, 0.0):
                     self._show(path.stem, text)
+            if lines.tail:
+                self._lines[path] = lines
 
     def end(self) -> None:
         """Show the last lines, which have no newline."""
@@ -37,13 +40,14 @@ class LogTail:
                 self._show(path.stem, text)
 
     def _next(self, path: Path) -> bytes:
+        at = self._at.get(str(path), 0)
         try:
             with path.open("rb") as file:
-                file.seek(self._at.get(path, 0))
+                at = file.seek(at if at <= os.fstat(file.fileno()).st_size else 0)  # orch's own logs are rotated
                 data = file.read(READ_SIZE)
         except OSError as error:
             raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
-        self._at[path] = self._at.get(path, 0) + len(data)
+        self._at[str(path)] = at + len(data)
         return data
 
 

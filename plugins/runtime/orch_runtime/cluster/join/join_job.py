@@ -121,7 +121,9 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
             ):
                 duties = Duties(ports, partial(make_launcher, job), duty)
                 make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched)
-                return run_agent(claimed, job, summary, part=part, make_agent=make_agent, run=runner.run)
+                return run_agent(
+                    claimed, job, summary, part=part, make_agent=make_agent, run=runner.run, is_launched=is_launched
+                )
 
 
 def describe_host(spec: JobSpec, cluster_state: ClusterState, secret: str, *, insecure: bool) -> JobFile:

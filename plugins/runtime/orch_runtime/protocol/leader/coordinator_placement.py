@@ -145,6 +145,7 @@ class CoordinatorPlacement:
             return
         reports_since = heard.phase_since if heard.back_at is None else heard.back_at  # an agent has only one phase
         if now - reports_since >= CATCH_UP_S:  # otherwise the whole host may have been away
+            self._avoided = {agent: span for agent, span in self._avoided.items() if agent in observed.agents}
             self._avoided[replica.agent] = (now + 2 * for_s, 2 * for_s)
 
     def _free_agents(
@@ -155,7 +156,8 @@ class CoordinatorPlacement:
         free = []
         for agent, heard in sorted(observed.agents.items(), key=lambda item: (item[0] == SUBMITTER, item[0])):
             status = heard.status
-            if status.ports is None or status.leaving or agent in busy or now - heard.at > LOST_S:
+            is_unfit = status.leaving or status.disk_is_full
+            if status.ports is None or is_unfit or agent in busy or now - heard.at > LOST_S:
                 continue
             if host_of(status.ports[0]) not in taken and now >= self._avoided.get(agent, (0.0, 0.0))[0]:
                 taken.add(host_of(status.ports[0]))

@@ -26,6 +26,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import WORKERS_LIMIT
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_runtime.protocol.leader import full_disks
 from orch_runtime.protocol.leader.failure_detector import (
     LARGE_JOB_SILENCE_S,
     MISSED_S,
@@ -164,7 +165,7 @@ class LeaderState:
         assert self.cluster_state is not None
         decision = self._decide(self.cluster_state, self.observed, self.now, wall)
         self._again = decision.look_again_at
-        return decision.cluster_state
+        return decision.cluster_state or full_disks.noted(self.cluster_state, self.observed, wall)
 
     def committed(self, cluster_state: ClusterState) -> None:
         """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""

@@ -6,7 +6,7 @@ file: all writers on a host use the same temporary name, so no file is left behi
 repeated and write again, because the earlier files may have a damaged state.
 
 The lock is per host. Members on several hosts that share a file system write the same contents once per host, each host
-through its own temporary file.
+through its own temporary file. So does each member of a host whose job folder is on a full disk.
 
 Sharded tensors are gathered to local rank 0, and only in the worker that writes.
 """
@@ -17,14 +17,14 @@ import json
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.filesystem import write_atomically
+from orch_core.filesystem import is_full, write_atomically
 from orch_runtime.local import local_ranks
 from orch_runtime.worker.sharded import whole_tensors
 
@@ -70,7 +70,14 @@ class FileSaver:
         if self._folder is None:
             yield ""
             return
-        with _locked(self._folder / "saves", target) as record:
+        with ExitStack() as stack:
+            try:
+                record = stack.enter_context(_locked(self._folder / "saves", target))
+            except OSError as error:
+                if not is_full(error):
+                    raise
+                yield f"{secrets.token_hex(4)}."
+                return
             newest, mark = _last(record)
             if newest >= call:
                 yield None
@@ -91,7 +98,8 @@ def _locked(folder: Path, target: Path) -> Iterator[int]:
         fcntl.flock(record, fcntl.LOCK_EX)
         yield record
     finally:
-        os.close(record)
+        with suppress(OSError):  # a network file system reports failed writes here
+            os.close(record)
 
 
 def _last(record: int) -> tuple[Call, str]:
@@ -108,7 +116,11 @@ def _last(record: int) -> tuple[Call, str]:
 
 def _note(record: int, call: Call, mark: str) -> None:
     generation, step, ordinal = call
-    os.pwrite(record, json.dumps([step, ordinal, mark, generation]).encode().ljust(64), 0)
+    try:
+        os.pwrite(record, json.dumps([step, ordinal, mark, generation]).encode().ljust(64), 0)
+    except OSError as error:
+        if not is_full(error):
+            raise
 
 
 def _write(target: Path, obj: Any, mark: str = "") -> None:

@@ -1,0 +1,82 @@
+"""The agent's care for its job folder: it keeps orch's own files small, and notices a full disk.
+
+The event log, the workers' output, checkpoints, curves and pinned code are never touched here.
+"""
+
+import contextlib
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from orch_core.contracts.ids import slot_and_incarnation, worker_and_local_rank
+from orch_core.filesystem import free_bytes
+from orch_runtime.agent.folder import check_space
+from orch_runtime.local import bounded_log
+
+LOOK_S = 5.0
+HUNG_S = 600.0  # work that has not begun by then is queued again
+FULL_BYTES, ROOM_BYTES = 256 * 1024, 4 * 1024 * 1024  # a disk is full below the first, and until it has the second
+INCARNATIONS_KEPT = 3  # of each slot, in each of PROCESS_FOLDERS
+PROCESS_FOLDERS = ("notes", "stacks", "failures")
+HELPER_LOGS = ("coordinator-*/log", "logs/nursery.out", "logs/store.out", "dashboard.log", "messages")
+
+
+class FolderUpkeep:
+    """The periodic work on the job folder at `path`. `in_background` queues a call that may block on the disk."""
+
+    def __init__(self, path: Path, in_background: Callable[..., None]) -> None:
+        self.disk_is_full = False
+        self._path, self._in_background = path, in_background
+        self._due_at = float("-inf")
+
+    def look(self, now: float) -> None:
+        """Queue the work if it is due. `now` is monotonic time."""
+        if now >= self._due_at:
+            self._due_at = now + HUNG_S
+            self._in_background(self._work, now)
+
+    def found_full(self) -> None:
+        """Record that a write has found no room, which is the only sign of a quota. Any thread may call this."""
+        self.disk_is_full = True
+
+    def _work(self, now: float) -> None:
+        self._due_at = now + LOOK_S
+        tidy(self._path)
+        with contextlib.suppress(OSError):
+            free = free_bytes(self._path)
+            if free is not None and free < FULL_BYTES:
+                self.disk_is_full = True
+            elif self.disk_is_full and (free is None or free >= ROOM_BYTES):
+                check_space(self._path)
+                self.disk_is_full = False
+
+
+def tidy(folder: Path) -> None:
+    """Delete the files of old incarnations, and rotate the logs of orch's helper processes. Errors are ignored."""
+    for name in PROCESS_FOLDERS:
+        with contextlib.suppress(OSError):
+            for path in _outdated(folder / name):
+                os.unlink(path)
+    for pattern in HELPER_LOGS:
+        with contextlib.suppress(OSError):
+            for log in folder.glob(pattern):
+                bounded_log.rotate(log)
+
+
+def _outdated(folder: Path) -> Iterator[str]:
+    """Yield the files that are followed by INCARNATIONS_KEPT others of the same kind, slot and local rank.
+
+    A slot's next incarnation starts only after the agent has read what the previous one left, so these are not in use.
+    Empty files count separately, or those of workers that never hung would displace the stacks of one that did.
+    """
+    kinds: defaultdict[object, list[tuple[int, str]]] = defaultdict(list)
+    for entry in list(os.scandir(folder)):
+        process = entry.name.removesuffix(".json").removesuffix(".view")
+        with contextlib.suppress(ValueError, OSError):
+            worker, local_rank = worker_and_local_rank(process)
+            slot, incarnation = slot_and_incarnation(worker)
+            kind = slot, local_rank, entry.name.removeprefix(process), entry.stat().st_size > 0
+            kinds[kind].append((incarnation, entry.path))
+    for files in kinds.values():
+        yield from (path for _, path in sorted(files)[:-INCARNATIONS_KEPT])

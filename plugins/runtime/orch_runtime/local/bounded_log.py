@@ -1,0 +1,53 @@
+"""Size limits for orch's own logs. A log that reaches its limit moves to ``NAME.1``, and replaces that file."""
+
+import contextlib
+import logging
+import os
+import shutil
+from pathlib import Path
+from typing import BinaryIO
+
+LIMIT_BYTES = 512 * 1024
+
+
+class BoundedLog(logging.Handler):
+    """A logging handler that appends to a file of limited size, and drops the records that the disk does not take."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+        self._path = path
+        self._file: BinaryIO | None = None
+
+    def emit(self, record: logging.LogRecord) -> None:
+        line = f"{self.format(record)}\n".encode(errors="backslashreplace")
+        with contextlib.suppress(OSError):
+            self._file = self._file or self._path.open("ab", buffering=0)
+            self._file.write(line)
+            if self._file.tell() > LIMIT_BYTES:
+                self._close_file()
+                self._path.replace(_older(self._path))
+
+    def close(self) -> None:
+        self._close_file()
+        super().close()
+
+    def _close_file(self) -> None:
+        file, self._file = self._file, None
+        if file is not None:
+            with contextlib.suppress(OSError):  # a network file system reports failed writes here
+                file.close()
+
+
+def rotate(path: Path) -> None:
+    """Empty a log that another process has open for appending, if it is over the limit. Raises OSError.
+
+    A line that is written between the copy and the truncation is lost.
+    """
+    if path.stat().st_size > LIMIT_BYTES:
+        with contextlib.suppress(OSError):  # on a full disk the space matters more than the copy
+            shutil.copy(path, _older(path))
+        os.truncate(path, 0)
+
+
+def _older(path: Path) -> Path:
+    return path.with_name(f"{path.name}.1")

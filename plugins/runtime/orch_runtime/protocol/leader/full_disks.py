@@ -1,0 +1,39 @@
+"""The leader's record of the hosts whose job folders are on full disks.
+
+Such a host keeps training. Its own logs cannot tell anybody, so the leader makes an event of it, in every mode.
+"""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Event
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+HOSTS_KEPT = 1024  # a host that is lost with a full disk never reports that it has room again
+
+
+def disk_event(host: str, wall: float, *, is_full: bool) -> Event:
+    """Return the event that a host's disk has become full, or has room again."""
+    if not is_full:
+        return Event(wall, "disk-freed", f"the disk of {host} has room again", host=host)
+    text = (
+        f"the disk of {host} that holds the job's folder is full: training continues, but logs and checkpoints cannot "
+        "be written there until you make room"
+    )
+    return Event(wall, "disk-full", text, host=host)
+
+
+def noted(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState | None:
+    """Return the next cluster state if an agent reports a change of its disk, or None."""
+    reporting = [heard.status for heard in observed.agents.values()]
+    known, full = {*cluster_state.full_disks}, {status.host for status in reporting if status.disk_is_full}
+    if not (known or full) or cluster_state.status.final:
+        return None
+    freed = known.intersection(status.host for status in reporting) - full
+    kept = [host for host in cluster_state.full_disks if host not in freed]
+    filled = sorted(full - known)[: HOSTS_KEPT - len(known & full)]
+    if not (filled or freed):
+        return None
+    kept.sort(key=full.__contains__)  # those that no longer report are dropped first
+    events = [disk_event(host, wall, is_full=host in full) for host in (*filled, *sorted(freed))]
+    hosts = (*kept, *filled)[-HOSTS_KEPT:]
+    return replace(cluster_state.with_events(events), full_disks=hosts, revision=cluster_state.revision + 1)

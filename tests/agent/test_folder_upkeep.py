@@ -1,0 +1,90 @@
+"""Tests that orch's own files in a job's folder stay small, and that a full disk is noticed."""
+
+import errno
+import logging
+import os
+from contextlib import closing
+
+from orch_runtime.agent import folder_upkeep
+from orch_runtime.agent.folder_upkeep import LOOK_S, FolderUpkeep, tidy
+from orch_runtime.cli.output.log_tail import LogTail
+from orch_runtime.local import bounded_log
+from orch_runtime.local.bounded_log import BoundedLog
+from tests.support.small_disk import fill, make_room, small_disk
+
+
+def write(path, text="x"):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(text)
+
+
+def upkeep_of(folder):
+    return FolderUpkeep(folder, lambda task, *arguments: task(*arguments))
+
+
+def test_each_slot_keeps_the_files_of_its_newest_incarnations_and_all_output(tmp_path):
+    write(tmp_path / "notes" / "w0.1")
+    write(tmp_path / "notes" / "mine.txt")
+    for number in range(1, 13):
+        for name in ("notes/w1.{}", "notes/w1.{}:1", "notes/w1.{}.view", "failures/w1.{}.json", "logs/w1.{}.out"):
+            write(tmp_path / name.format(number))
+        write(tmp_path / "stacks" / f"w1.{number}", "it hung here" if number == 2 else "")
+    tidy(tmp_path)
+    newest = ["w1.10", "w1.11", "w1.12"]
+    notes = {"w0.1", "mine.txt", *(name + end for name in newest for end in ("", ":1", ".view"))}
+    assert {*os.listdir(tmp_path / "notes")} == notes
+    assert {*os.listdir(tmp_path / "failures")} == {f"{name}.json" for name in newest}
+    assert {*os.listdir(tmp_path / "stacks")} == {"w1.2", *newest}
+    assert len(os.listdir(tmp_path / "logs")) == 12
+
+
+def test_a_coordinators_log_is_rotated_under_its_writer_and_its_reader(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_log, "LIMIT_BYTES", 100)
+    log, shown = tmp_path / "coordinator-c0" / "log", []
+    write(log, "")
+    tail = LogTail(lambda _, text: shown.append(text))
+    with log.open("ab", buffering=0) as file:
+        for number in range(100):
+            file.write(b"line %d\n" % number)
+            tail.read([log])
+            tidy(tmp_path)
+    assert "".join(shown) == "".join(f"line {number}\n" for number in range(100))
+    assert sum(path.stat().st_size for path in log.parent.iterdir()) < 220
+
+
+def test_the_agents_log_keeps_its_newest_lines_and_outlasts_a_disk_that_refuses(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_log, "LIMIT_BYTES", 100)
+    path = tmp_path / "later" / "agent.log"
+    with closing(BoundedLog(path)) as log:
+        log.handle(logging.makeLogRecord({"msg": "lost"}))
+        path.parent.mkdir()
+        for number in range(100):
+            log.handle(logging.makeLogRecord({"msg": f"line {number}"}))
+    kept = path.with_name("agent.log.1").read_text() + path.read_text()
+    assert 100 < len(kept) < 220
+    assert "".join(f"line {number}\n" for number in range(100)).endswith(kept)
+
+
+def test_a_full_disk_is_noticed_and_so_is_its_end(tmp_path):
+    with small_disk(tmp_path / "disk") as disk:
+        upkeep = upkeep_of(disk)
+        fill(disk)
+        upkeep.look(0.0)
+        assert upkeep.disk_is_full
+        make_room(disk)
+        upkeep.look(LOOK_S)
+    assert not upkeep.disk_is_full
+
+
+def test_a_quota_counts_as_a_full_disk_for_as_long_as_writes_fail(tmp_path, monkeypatch):
+    def over_quota(_):
+        raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+
+    upkeep = upkeep_of(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(folder_upkeep, "check_space", over_quota)
+        upkeep.found_full()
+        upkeep.look(0.0)
+        assert upkeep.disk_is_full
+    upkeep.look(LOOK_S)
+    assert not upkeep.disk_is_full

@@ -1,0 +1,31 @@
+"""Tests of the leader's events about hosts with full disks."""
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.status import AgentStatus
+from orch_runtime.protocol.leader import full_disks
+from orch_runtime.protocol.leader.failure_detector import Observed, hear
+
+FIRST = ClusterState(JobSpec(name="job"), 1.0)
+
+
+def noted(state, **hosts):
+    agents = {host: hear(None, AgentStatus(host, 1, host, disk_is_full=full), 0.0) for host, full in hosts.items()}
+    return full_disks.noted(state, Observed(agents=agents), 2.0)
+
+
+def test_a_full_disk_and_its_end_are_one_event_each_also_under_a_new_leader():
+    assert noted(FIRST, a=False) is None
+    full = noted(FIRST, a=False, b=True)
+    assert noted(full, a=False, b=True) is None
+    assert noted(full, a=False) is None
+    freed = noted(full, a=False, b=False)
+    assert [(event.kind, event.host) for event in freed.events] == [("disk-full", "b"), ("disk-freed", "b")]
+    assert (freed.full_disks, freed.revision) == ((), 2)
+
+
+def test_lost_hosts_make_way_and_more_full_disks_than_fit_cause_no_endless_commits(monkeypatch):
+    monkeypatch.setattr(full_disks, "HOSTS_KEPT", 2)
+    state = noted(noted(FIRST, a=True, lost=True), a=True, b=True, c=True)
+    assert state.full_disks == ("a", "b")
+    assert noted(state, a=True, b=True, c=True) is None
