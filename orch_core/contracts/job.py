@@ -69,9 +69,15 @@ class ClusterSpec:
     python: str = ""  # the agents' interpreter
     code: str = ""  # the SHA-256 of the archive of the script's folder, if that is sent to the hosts
     follows: float = 0.0  # the start time of a job at the same endpoint whose end the first host has seen
+    endpoint: str = ""  # without a backend: the address at which the commands meet
+    scheduler_job: str = ""  # without a backend: the first host's scheduler job, such as "SLURM_JOB_ID=7"
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend
+
+    def is_of_another(self, scheduler_job: str) -> bool:
+        """Return whether both this job's `scheduler_job` and the given one are known, and differ."""
+        return bool(self.scheduler_job and scheduler_job) and self.scheduler_job != scheduler_job
 
 
 @dataclass(frozen=True, slots=True)

@@ -119,7 +119,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
         service = Service(job, consensus, board, leader, folder.parent)
         stack.push_async_callback(consensus.close)  # also if the start fails halfway
         await consensus.start()
-        await start_server(service, _listening(row.address), stack, job.tls_token)
+        await start_server(service, _serving(job, row.address), stack, job.tls_token)
         gc.freeze()  # later collections, which stop consensus, skip all that has been imported
         logger.info("event=serving address=%s peers=%s", row.address, row.peer_address)
         async with asyncio.TaskGroup() as group:
@@ -160,6 +160,14 @@ def _listening(address: str) -> str:
     """Return the address to bind so that other hosts can reach this one at `address`."""
     host, port = split(address)
     return joined(to_listen_on(host), port)
+
+
+def _serving(job: JobFile, address: str) -> str:
+    """Return the address to bind for clients. One that stands in for a forwarded endpoint accepts them on all."""
+    endpoint, (host, port) = "" if job.spec.cluster is None else job.spec.cluster.endpoint, split(address)
+    if endpoint and endpoint != address and split(endpoint)[1] == port and leaves_host(address):
+        return joined("::" if ":" in host else "0.0.0.0", port)
+    return _listening(address)
 
 
 async def start_server(service: Service, address: str, stack: contextlib.AsyncExitStack, token: str = "") -> None:

@@ -3,16 +3,16 @@
 This file maps torchrun's flags to a `PeerHost`, which founds or joins the job.
 """
 
-import contextlib
 import os
+import shlex
 from functools import partial
 from pathlib import Path
 
-from orch_core.contracts.address import host_of, split
+import click
+
+from orch_core.contracts.address import split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
-from orch_core.network import links
-from orch_core.network.hosts import own_address
 from orch_runtime.api.cli import TOKEN, RunOptions, token
 from orch_runtime.api.cluster import PeerHost
 from orch_torchrun.settings import MODE, settings_of
@@ -38,36 +38,12 @@ def execute(
     """
     spec = options.spec(options.job or f"torchrun-{split(endpoint)[1]}")
     settings = settings_of(spec)
-    with contextlib.ExitStack() as stack:
-        has_endpoint = _claim_endpoint(endpoint, stack, founds=founds)
-        host = PeerHost(spec, settings.processes, endpoint, has_endpoint, secret, insecure)
-        address = partial(_own_address, endpoint, local_address, has_endpoint=has_endpoint)
-        return host.run(options, settings.join_timeout_s or 0.0, partial(_check_fit, own=spec), address)
-
-
-def _claim_endpoint(endpoint: str, stack: contextlib.ExitStack, *, founds: bool | None) -> bool:
-    """Return whether this command owns the endpoint. Raises ConfigurationError if it should, but cannot."""
-    lock = None
-    with contextlib.suppress(ConfigurationError):  # the name of a host that is still starting may be unknown
-        lock = None if founds is False else links.claim(endpoint)
-    if lock is not None:
-        stack.enter_context(lock)
-    elif founds:
-        raise ConfigurationError(
-            f"this command is the job's first host, but {endpoint} is not an address of this host, or another "
-            "command uses it: give each host its own --node-rank, and each job its own port"
-        )
-    return lock is not None
-
-
-def _own_address(endpoint: str, given: str | None, *, has_endpoint: bool) -> str:
-    try:
-        return given or (host_of(endpoint) if has_endpoint else own_address(*split(endpoint)))
-    except OSError as error:
-        raise ConfigurationError(f"there is no route to {endpoint}: give --local-addr") from error
+    host = PeerHost(spec, settings.processes, endpoint, founds, secret, insecure, local_address)
+    return host.run(options, settings.join_timeout_s or 0.0, partial(_check_fit, own=spec))
 
 
 def _check_fit(running: JobSpec, own: JobSpec) -> None:
+    """Raise ConfigurationError if this command cannot join a running job, and warn if it has another script line."""
     if (running.mode, running.name) != (MODE, own.name):
         raise ConfigurationError(
             f"the job {running.name!r} uses this endpoint, but this command is for {own.name!r}: give all hosts the "
@@ -78,3 +54,14 @@ def _check_fit(running: JobSpec, own: JobSpec) -> None:
         raise ConfigurationError(f"the job has --nnodes {theirs.min_hosts}:{theirs.max_hosts}: give the same here")
     if (theirs.node_rank is None) != (ours.node_rank is None):
         raise ConfigurationError("the job has another --rdzv-backend: give all hosts the same")
+    if _script_line(running) != _script_line(own):
+        click.echo(
+            f"orch: WARNING: this host runs `{_script_line(own)}`, but the job was started with "
+            f"`{_script_line(running)}`. They train together, as under torchrun; if they are two jobs, give each its "
+            "own port",
+            err=True,
+        )
+
+
+def _script_line(spec: JobSpec) -> str:
+    return shlex.join(["-m"] * spec.module + [spec.script, *spec.args])

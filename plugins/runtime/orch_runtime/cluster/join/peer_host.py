@@ -6,7 +6,6 @@ The command on the endpoint's host founds the job: its coordinator listens at th
 
 import asyncio
 import contextlib
-import glob
 import os
 import socket
 import time
@@ -17,6 +16,7 @@ from itertools import count
 
 import click
 
+from orch_core.contracts.address import host_of, joined, split
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.errors import ConfigurationError
@@ -24,6 +24,7 @@ from orch_core.contracts.ids import AgentId, CoordinatorId
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Offer
+from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
 from orch_runtime.cli import code_pinning
@@ -32,8 +33,12 @@ from orch_runtime.cli.job_dashboard import show_dashboard
 from orch_runtime.cli.options.network_options import check_addresses
 from orch_runtime.cli.options.run_checks import visible_processes
 from orch_runtime.cli.options.run_options import RunOptions
+from orch_runtime.cli.output import resume_command
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import send_to_dashboard
+from orch_runtime.cluster.join import endpoint_claim
+from orch_runtime.cluster.join.endpoint_claim import EndpointClaim
+from orch_runtime.cluster.join.job_identity import JobIdentity, Traces
 from orch_runtime.cluster.join.join_job import LOOK_S, cluster_states, describe_host
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.launcher_factory import RECEIVER
@@ -53,38 +58,44 @@ class PeerHost:
     spec: JobSpec  # as this host's command line gives it
     workers: int  # on this host
     endpoint: str
-    has_endpoint: bool  # whether this command has claimed the endpoint, and so founds the job unless it finds it
+    is_first: bool | None  # whether it listens at the endpoint; None: if it is the first command on that host
     secret: str
     insecure: bool
+    local_address: str | None = None  # at which other hosts reach this one; None: that of the route to the endpoint
 
-    def run(
-        self, options: RunOptions, patience_s: float, check: Callable[[JobSpec], None], own_address: Callable[[], str]
-    ) -> int:
+    @property
+    def _identity(self) -> JobIdentity:
+        return JobIdentity.of(self.endpoint, os.environ)
+
+    def run(self, options: RunOptions, patience_s: float, check: Callable[[JobSpec], None]) -> int:
         """Found or join the job, run this host's agent until the job ends or the host leaves, and return the exit code.
 
         Args:
             options: The options of `orch run` for the coordinators, the dashboard and the summary.
-            patience_s: How long to wait for the job at another host's endpoint.
+            patience_s: How long to wait for the endpoint's name, and for the job at another host's endpoint.
             check: Raises ConfigurationError if the job that was found is not the one of this command.
-            own_address: Returns the address at which other hosts reach this one. Called once the endpoint is known.
         """
         visible_processes()
         check_addresses([self.endpoint], self.secret, insecure=self.insecure)
         with contextlib.ExitStack() as stack:
             runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into a closed one
-            earlier, follows = _earlier_jobs(self.spec.name, self.endpoint)
-            if (found := runner.run(self._find_job(earlier, patience_s))) is not None:
+            traces = self._identity.traces(folder.home(), self.spec.name, resume_command.as_typed())
+            claim, found = runner.run(self._meet(traces, patience_s, stack))
+            if found is not None:
                 check(found.job)
             claimed, name = _claim_folder(self.spec)
             stack.callback(claimed.close)
             stack.enter_context(log_to(claimed.path / "agent.log"))
-            agent, address = AgentId(f"{name}-{claimed.identity()}"), own_address()
-            ports = claimed.reserve_ports(address)
-            if self.has_endpoint:
-                claimed.reserve([self.endpoint])
-                ports = self.endpoint, ports[1]
+            agent, address = AgentId(f"{name}-{claimed.identity()}"), self._own_address(claim, found)
+            ports = self._reserve_ports(claimed, address, claim)
             cluster = ClusterSpec(
-                "", per_host=self.workers, coordinators=options.coordinators, folder=str(claimed.path), follows=follows
+                "",
+                per_host=self.workers,
+                coordinators=options.coordinators,
+                folder=str(claimed.path),
+                follows=traces.ended,
+                endpoint=self.endpoint,
+                scheduler_job=self._identity.scheduler_job,
             )
             spec, words = self.spec, list[str]()
             if options.pins_code and found is not None and _is_same_script(spec, found.job):
@@ -109,32 +120,98 @@ class PeerHost:
             make_agent = partial(JoinedAgent, duties=Duties(ports, _no_launcher), is_launched=False)
             return run_agent(claimed, job, options.summary, words, part=part, make_agent=make_agent, run=runner.run)
 
-    async def _find_job(self, earlier: Sequence[str], patience_s: float) -> ClusterState | None:
-        """Return the job's cluster state, or None if this command has to found it. Raises ConfigurationError."""
-        if self.has_endpoint:
-            return await self._search(earlier, REJOIN_S) if earlier else None
+    async def _meet(
+        self, traces: Traces, patience_s: float, stack: contextlib.ExitStack
+    ) -> tuple[EndpointClaim | None, ClusterState | None]:
+        """Return this command's claim to the endpoint, if any, and the job's state, or None if it has to found the job.
+
+        Raises ConfigurationError.
+        """
+        claim = None
+        if self.is_first is not False:
+            if (found := await self._await_name(traces, patience_s)) is not None:
+                return None, found
+            claim = endpoint_claim.claim(self.endpoint, must=bool(self.is_first))
+        if claim is not None:
+            stack.enter_context(claim.lock)
+            return claim, await self._search(traces, REJOIN_S, asks_endpoint=False)
         click.echo(f"orch: asking {self.endpoint} for the job", err=True)
-        if (found := await self._search([self.endpoint, *earlier], patience_s)) is None:
+        if (found := await self._search(traces, patience_s, asks_endpoint=True)) is None:
             raise ConfigurationError(
                 f"no job was found at {self.endpoint} within {patience_s:g} s: check that the command runs on "
                 "that host, with the same token"
             )
-        return found
+        if found.job.cluster is not None:
+            self._identity.check_scheduler_job(found.job.cluster)
+        return None, found
 
-    async def _search(self, addresses: Sequence[str], patience_s: float) -> ClusterState | None:
-        """Return the state of the job whose leader answers at one of the addresses, or None after `patience_s`."""
+    async def _await_name(self, traces: Traces, patience_s: float) -> ClusterState | None:
+        """Wait until the endpoint's name resolves, or return the job if it has continued without that host."""
+        name, until = host_of(self.endpoint), time.monotonic() + patience_s
+        for attempt in count():
+            if await asyncio.to_thread(endpoint_claim.is_known, self.endpoint):
+                break
+            if time.monotonic() >= until:
+                raise ConfigurationError(
+                    f"the host {name!r} is still not known here after {patience_s:g} s: check its name, or give its IP "
+                    "address"
+                )
+            if not attempt:
+                click.echo(f"orch: the host {name!r} is not known yet: waiting up to {patience_s:g} s", err=True)
+            if not self.is_first and (found := await self._search(traces, REJOIN_S, asks_endpoint=False)) is not None:
+                return found
+            await asyncio.sleep(LOOK_S)
+        return None
+
+    async def _search(self, traces: Traces, patience_s: float, *, asks_endpoint: bool) -> ClusterState | None:
+        """Return the job's state, or None if no leader has sent it within `patience_s`.
+
+        The job at the endpoint is this command's, however its founder has spelled that address. Any other address may
+        have passed to another job since it was written down.
+        """
         tls_token = "" if self.insecure else self.secret
-        search = asyncio.ensure_future(_first_open_state(addresses, self.secret, tls_token))
+        places = dict.fromkeys(traces.coordinators, self._identity.contradicts)
+        places |= {(self.endpoint,): lambda _: False} if asks_endpoint else {}
+        if not places:
+            return None
+        searches = [asyncio.ensure_future(_first_open_state(*one, self.secret, tls_token)) for one in places.items()]
+        addresses = sorted({address for place in places for address in place})
         try:
             async with asyncio.timeout(patience_s):
-                while not (await asyncio.wait([search], timeout=LOOK_S))[0]:
+                while not (done := (await asyncio.wait(searches, timeout=LOOK_S, return_when="FIRST_COMPLETED"))[0]):
                     await check_tls_mode(addresses, self.secret, tls_token, socket.gethostname())
         except TimeoutError:
             return None
         finally:
-            search.cancel()
-            await asyncio.wait([search])
-        return search.result()
+            for search in searches:
+                search.cancel()
+            await asyncio.wait(searches)
+        return done.pop().result()
+
+    def _own_address(self, claim: EndpointClaim | None, found: ClusterState | None) -> str:
+        """Return the address at which other hosts reach this one. Raises ConfigurationError."""
+        if self.local_address or (claim is not None and not claim.is_forwarded):
+            return self.local_address or host_of(self.endpoint)
+        for other in (self.endpoint, *(one.address for one in (() if found is None else found.coordinators))):
+            with contextlib.suppress(OSError, ConfigurationError):  # the endpoint's host may be lost, with its name
+                return own_address(*split(other))
+        raise ConfigurationError(f"there is no route to {self.endpoint}: give --local-addr")
+
+    def _reserve_ports(self, claimed: folder.JobFolder, address: str, claim: EndpointClaim | None) -> tuple[str, str]:
+        """Reserve the two addresses of this host's coordinator. The endpoint's host uses its port for clients."""
+        for_clients, for_peers = claimed.reserve_ports(address)
+        if claim is None:
+            return for_clients, for_peers
+        if not claim.is_forwarded:
+            claimed.reserve([self.endpoint])
+            return self.endpoint, for_peers
+        click.echo(
+            f"orch: {self.endpoint} is not an address of this host, which listens on all of its own instead. If that "
+            "address does not lead here, give each host its own --node-rank",
+            err=True,
+        )
+        claimed.reserve([endpoint_claim.on_all_addresses(self.endpoint)])
+        return joined(address, split(self.endpoint)[1]), for_peers
 
     def _description(self, own: JobSpec, state: ClusterState, *, founds: bool) -> JobFile:
         """Return this host's job.json. As under torchrun, each host runs the script and flags of its own command."""
@@ -144,37 +221,21 @@ class PeerHost:
         return saved_states.moved(replace(job, founder=FOUNDER if founds else ""), state.coordinators, state.revision)
 
 
-async def _first_open_state(addresses: Sequence[str], secret: str, tls_token: str) -> ClusterState:
+async def _first_open_state(
+    addresses: Sequence[str], is_foreign: Callable[[ClusterSpec | None], bool], secret: str, tls_token: str
+) -> ClusterState:
     """Wait for a job that is not ending. In a script with several commands, the previous job may still answer."""
     while True:
         async with LeaderStream(addresses, secret, socket.gethostname(), tls_token) as stream:
-            if (state := await anext(cluster_states(stream), None)) is not None and not state.is_ending:
-                return state
+            state = await anext(cluster_states(stream), None)
+        if state is not None and not state.is_ending and not is_foreign(state.job.cluster):
+            return state
         await asyncio.sleep(LOOK_S)
 
 
 def _is_same_script(own: JobSpec, job: JobSpec) -> bool:
     """Return whether a host's command names the job's script, in any folder, and so runs the job's stored code."""
     return (own.module, os.path.basename(own.script)) == (job.module, os.path.basename(job.script))
-
-
-def _earlier_jobs(job: str, endpoint: str) -> tuple[list[str], float]:
-    """Read the visible folders of jobs with this name.
-
-    Returns the coordinators of unfinished jobs, other than the endpoint, and the start time of the newest job that has
-    ended, or 0.
-    """
-    found: list[str] = []
-    ended = 0.0
-    for path in folder.home().glob(f"{glob.escape(job)}@*"):
-        with contextlib.suppress(ConfigurationError):
-            described = folder.read_description(path)
-            saved = None if described.spec.cluster is None else saved_states.newest(path, described)
-            if saved is None or not saved.status.final:
-                found += [one.address for one in described.coordinators]
-            else:
-                ended = max(ended, saved.started_at)
-    return sorted({*found} - {endpoint}), ended
 
 
 def _claim_folder(spec: JobSpec) -> tuple[folder.JobFolder, str]:

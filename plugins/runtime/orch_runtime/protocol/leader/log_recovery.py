@@ -75,6 +75,12 @@ class Memory:
             return  # the previous command of a job script has used the same endpoint
         if own.job.cluster is not None and own.job.cluster.follows == cluster_state.started_at != 0:
             return  # likewise, but this client has missed that job's end
+        if (
+            own.job.cluster
+            and (other := cluster_state.job.cluster)
+            and own.job.cluster.is_of_another(other.scheduler_job)
+        ):
+            return  # a host of another scheduler job is still looking for its coordinator at this endpoint
         # A state without a view may be from a start whose log was lost too, before it had recovered anything.
         if own.view is None or cluster_state.view is None or dict(mark(own)).keys() & dict(mark(cluster_state)).keys():
             self._since = self._since if self._known else now

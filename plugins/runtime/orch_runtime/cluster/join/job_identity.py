@@ -1,0 +1,88 @@
+"""The identity of a job for which the user runs one command on each host: its endpoint and the scheduler's job id.
+
+A name does not identify such a job. Job scripts often have a fixed one, and are submitted several times from one shared
+folder, with one token. So the visible job folders are only hints at where the job's coordinators may have moved.
+"""
+
+import contextlib
+import glob
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from orch_core.contracts.address import split
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import ClusterSpec, JobFile
+from orch_core.network.hosts import endpoints
+from orch_runtime.agent import folder, saved_states
+
+SCHEDULER_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
+
+
+@dataclass(frozen=True, slots=True)
+class Traces:
+    """What the visible job folders say about jobs with one name and identity."""
+
+    coordinators: frozenset[tuple[str, ...]] = frozenset()  # of each unfinished job, without the endpoint
+    ended: float = 0.0  # the start time of the newest job that has ended, or 0
+
+
+@dataclass(frozen=True, slots=True)
+class JobIdentity:
+    """The job that a command was started for."""
+
+    endpoint: str
+    scheduler_job: str = ""  # see `ClusterSpec.scheduler_job`
+
+    @staticmethod
+    def of(endpoint: str, environment: Mapping[str, str]) -> "JobIdentity":
+        """Return the identity for a command with this endpoint and environment."""
+        found = (f"{name}={environment[name]}" for name in SCHEDULER_VARIABLES if environment.get(name))
+        return JobIdentity(endpoint, next(found, ""))
+
+    def contradicts(self, cluster: ClusterSpec | None) -> bool:
+        """Return whether a job is known to be another one. A job of an earlier release has recorded no identity."""
+        if cluster is None or cluster.backend:
+            return True
+        has_other_endpoint = bool(cluster.endpoint) and not _is_same_address(cluster.endpoint, self.endpoint)
+        return has_other_endpoint or cluster.is_of_another(self.scheduler_job)
+
+    def check_scheduler_job(self, cluster: ClusterSpec) -> None:
+        """Raise ConfigurationError if the job that has answered at the endpoint belongs to another scheduler job."""
+        if cluster.is_of_another(self.scheduler_job):
+            raise ConfigurationError(
+                f"the job at {self.endpoint} was started with {cluster.scheduler_job}, and this command with "
+                f"{self.scheduler_job}: give each job its own port, or unset {self.scheduler_job.partition('=')[0]} to "
+                "add this host to that job"
+            )
+
+    def traces(self, home: Path, name: str, typed: tuple[str, ...]) -> Traces:
+        """Read the folders in `home` of the jobs with this identity and name. `typed` is this command's arguments."""
+        coordinators, ended = set[tuple[str, ...]](), 0.0
+        for path in home.glob(f"{glob.escape(name)}@*"):
+            with contextlib.suppress(ConfigurationError):
+                job = folder.read_description(path)
+                if job.spec.cluster is None or self.contradicts(job.spec.cluster):
+                    continue
+                if (saved := saved_states.newest(path, job)) is not None and saved.status.final:
+                    ended = max(ended, saved.started_at)
+                elif job.spec.cluster.endpoint or _was_repeated_here(path, job, typed):
+                    coordinators.add(tuple(one.address for one in job.coordinators if one.address != self.endpoint))
+        return Traces(frozenset(coordinators - {()}), ended)
+
+
+def _was_repeated_here(path: Path, job: JobFile, typed: tuple[str, ...]) -> bool:
+    """Return whether a folder without an identity is of the same command line on this host, and so of the same job."""
+    own = f"{job.job}@{socket.gethostname()}"
+    return job.again == typed and own in (path.name, path.name.rpartition("-")[0])
+
+
+def _is_same_address(one: str, other: str) -> bool:
+    """Return whether two addresses are equal, or name the same port of one host in two ways."""
+    if one == other or split(one)[1] != split(other)[1]:
+        return one == other
+    try:
+        return not {*endpoints(*split(one))}.isdisjoint(endpoints(*split(other)))
+    except ConfigurationError:  # the name of a lost host may be unknown
+        return False
