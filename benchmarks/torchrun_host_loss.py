@@ -7,7 +7,8 @@
 
 The hosts are network namespaces, each with its own command and one process of `workloads/torchrun_training.py`. A host
 is lost as in a power cut, so no connection is closed. The rendezvous endpoint is on host a. Each host rejoins before
-the next is lost. `restart_ms` is the time from the loss to the first step of a new process.
+the next is lost. `restart_ms` is the time from the loss to the first step of a new process. A silent host counts
+as lost after 2 s here, and after 15 s by default.
 """
 
 import argparse
@@ -39,7 +40,8 @@ class Command(Launched):
     """The `orch torchrun` command of one host."""
 
     def begin(self, nodes: str, endpoint: str) -> None:
-        meeting = ("--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-conf", "last_call_timeout=600")
+        conf = "last_call_timeout=600,keep_alive_interval=1,keep_alive_max_attempt=2"
+        meeting = ("--rdzv-backend", "c10d", "--rdzv-endpoint", endpoint, "--rdzv-conf", conf)
         script = (str(kills.WORKLOADS / "torchrun_training.py"), "snapshot.pt", "10")
         self._launch("torchrun", "--job", JOB, "--nnodes", nodes, *meeting, *script)
 

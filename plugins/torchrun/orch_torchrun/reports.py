@@ -5,6 +5,7 @@ import re
 from dataclasses import dataclass
 
 from orch_core.contracts import codec
+from orch_core.contracts.ids import AgentId
 
 FOLLOW_UP = re.compile(
     r"DistNetworkError|ncclRemoteError|remote process exited|NCCL communicator was aborted"
@@ -60,6 +61,12 @@ class RankReport:
     stopped_s: float = 0.0  # time for which it has been stopped, as by SIGSTOP
     stack: Stack | None = None  # None while it is working
     exit: Exit | None = None
+    is_unkillable: bool = False  # SIGKILL has not ended it, so its agent has given it up and made up its `exit`
+
+    @property
+    def late_s(self) -> float:
+        """The time without a step beyond that of two usual steps."""
+        return self.stalled_s - (2 / self.steps_per_s if self.steps_per_s else 0.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +94,9 @@ class HostReport:
     evidence: StartEvidence | None = None  # known once its first rank has begun a step
     job_started_at: float = 0.0  # as the agent's job file has it
     cut_short: str = ""  # see `Generation.cut_short`
+    probe_port: int = 0  # of the store at `store_port`
+    answering: tuple[AgentId, ...] = ()  # this and `refusing`: silent members, by what `agent.probes` has found
+    refusing: tuple[AgentId, ...] = ()
 
     def encode(self) -> str:
         """Return the value for `AgentStatus.mode_report`."""

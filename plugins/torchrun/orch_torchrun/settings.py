@@ -34,6 +34,7 @@ class Settings:
     join_timeout_s: float | None = None  # how long to wait for `min_hosts`; None: without a limit
     last_call_s: float = 30.0  # how long to wait for more hosts once there are enough
     patience_s: float = 10.0  # the unit of the limits in `leader.hangs`
+    keep_alive_s: float = 15.0  # how long a host may be silent while the script makes no step; see `leader.silence`
 
     def encode(self) -> str:
         """Return the value for `JobSpec.mode_settings`."""

@@ -22,6 +22,8 @@ class Member:
     address: str
     first_rank: int
     processes: int
+    probe_port: int = 0  # see `agent.probes`; 0: it has none
+    machine: str = ""  # the name by which the rule for bad hosts knows it
 
     @property
     def ranks(self) -> range:
@@ -39,6 +41,8 @@ class Ending:
     delay_s: float = 0.0  # how long agents wait before they signal their processes
     hang: Failure | None = None
     is_absence: bool = False  # a member is lost or leaving
+    absent_rank: int = 0  # the first rank of that member
+    is_local_hang: bool = False  # the other ranks wait for those of one host
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +60,21 @@ class Generation:
     is_estimate: bool = False  # `first_step` is unknown, so its steps count from 0
     is_stall_reported: bool = False
     cut_short: str = ""  # a message that names processes which ranks had left running, and which were killed
+    silent: tuple[AgentId, ...] = ()  # the members whose agents do not report, although their ranks may be training
+
+    @property
+    def needed(self) -> tuple[Member, ...]:
+        """The members that have not completed the script."""
+        return tuple(member for member in self.members if member.agent not in self.completed)
 
     @property
     def size(self) -> int:
         """The number of processes on all hosts."""
         return sum(member.processes for member in self.members)
+
+    def member_of(self, worker: WorkerId) -> Member:
+        """Return the member that runs a worker of this generation."""
+        return next(member for member in self.members if worker in map(self.worker, member.ranks))
 
     def worker(self, rank: int) -> WorkerId:
         """Return the id under which orch shows a rank of this generation."""

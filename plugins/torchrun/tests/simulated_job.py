@@ -4,6 +4,7 @@ import random
 from dataclasses import dataclass, field, replace
 from itertools import count
 
+from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.ids import AgentId, JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer
@@ -14,7 +15,8 @@ from orch_torchrun.reports import Exit, HostReport, RankReport, StartEvidence
 from orch_torchrun.settings import MODE, Settings
 from orch_torchrun.state import state_of
 
-TICK_S = 0.25
+TICK_S, GIVE_UP_S = 0.25, 60.0
+BAD = ("ValueError: bad", 'File "train.py", line 7, in main')
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer"
 
 
@@ -26,7 +28,14 @@ class Agent:
     node_rank: int | None = None
     is_up: bool = True
     is_cut_off: bool = False
+    refuses: bool = False  # while it is not up: its kernel is, and refuses probes
+    is_paused: bool = False  # only the agent: its ranks train, and its store answers
     is_leaving: bool = False
+    raises: tuple[str, str] | None = None  # the error and traceback of its first rank, before each first step
+    is_unkillable: bool = False
+    asked_at: float = 0.0
+    failure: Failure | None = None
+    health: str = ""
     seen: int = 0
     is_asked: bool = False
     ranks: dict[int, RankReport] = field(default_factory=dict)
@@ -51,6 +60,9 @@ class Job:
         self.agents, self.heard, self.leading_since = {}, {}, 0.0
         self.generations, self.step_of = {}, {}  # by number
         self.saved, self.computed, self.completed = 0, 0, set()
+        self.is_evaluating = False  # the script is healthy, but makes no steps
+        self.notices = 0.5  # the chance in each tick that a rank's collective fails without its peer; NCCL's never does
+        self.bad_rank = None  # raises before each first step, on any host
 
     @property
     def generation(self):
@@ -65,6 +77,13 @@ class Job:
 
     def add(self, name, node_rank=None):
         self.agents[name] = Agent(name, f"boot{next(self._numbers)}", next(self._numbers), node_rank)
+
+    def events(self, kind):
+        return [event for event in self.cluster.events if event.kind == kind]
+
+    def wait(self, seconds):
+        for _ in range(round(seconds / TICK_S)):
+            self.tick()
 
     def command(self, name, **args):
         self.cluster = commands.command(self.cluster, name, args, self.now)
@@ -92,7 +111,7 @@ class Job:
         self.now += TICK_S
         for generation in self.generations.values():
             self._train(generation)
-        for agent in [one for one in self.agents.values() if one.is_up]:
+        for agent in [one for one in self.agents.values() if one.is_up and not one.is_paused]:
             if not agent.is_cut_off and self.random.random() >= self.lag:
                 self._follow(agent)
             self._end(agent)
@@ -127,7 +146,9 @@ class Job:
                 if not agent.is_asked and self.random.random() >= self.lag:
                     self.completed.add((number, rank))
                     self._exit(agent, rank, 0)
-        elif len(running) == generation.size:
+        elif len(running) == generation.size and (broken := self._broken(running)):
+            self._exit(*broken, 1, *(broken[0].raises or BAD))
+        elif len(running) == generation.size and not self.is_evaluating:
             first = self.step_of.setdefault(number, self.saved)
             if first == self.steps:
                 return
@@ -140,8 +161,11 @@ class Job:
                 agent.ranks[rank] = replace(old, steps=old.steps + 1, first_step_at=began, last_step_at=self.now)
         elif not self._can_train(generation):
             for agent, rank in running:
-                if self.random.random() < 0.5:  # or it waits in its collective
+                if self.random.random() < self.notices and not agent.is_unkillable:  # or it waits in its collective
                     self._exit(agent, rank, 1, CLOSED)
+
+    def _broken(self, running):
+        return next(((agent, rank) for agent, rank in running if agent.raises or rank == self.bad_rank), None)
 
     def _exit(self, agent, rank, code, error="", traceback=""):
         skew = self.random.uniform(-5, 5)
@@ -164,17 +188,30 @@ class Job:
 
     def _end(self, agent):
         agent.is_asked |= agent.is_leaving
+        agent.asked_at = agent.asked_at if agent.is_asked else self.now
         for rank in agent.living if agent.is_asked else ():
-            if self.random.random() >= self.lag:
+            if agent.is_unkillable and self.now - agent.asked_at >= GIVE_UP_S:
+                self._exit(agent, rank, -9)
+                agent.ranks[rank] = replace(agent.ranks[rank], is_unkillable=True)
+            elif not agent.is_unkillable and self.random.random() >= self.lag:
                 self._exit(agent, rank, 0)
 
     def _report(self, agent):
+        ranks = [
+            replace(one, stalled_s=one.stalled_s or self.now - (one.last_step_at or one.started_at))
+            for one in agent.ranks.values()
+        ]
+        silent = [self.agents[name] for name in self.generation.silent] if self.generation else []
+        reached = [one for one in silent if not one.is_cut_off]
         report = HostReport(
             *(agent.boot, agent.name, self.settings.processes, agent.node_rank, True, agent.store_port, agent.seen),
-            *(bool(agent.living), tuple(agent.ranks.values()), agent.evidence),
+            *(bool(agent.living), tuple(ranks), agent.evidence),
+            answering=tuple(one.name for one in reached if one.is_up),
+            refusing=tuple(one.name for one in reached if not one.is_up and one.refuses),
         )
         name, offer = AgentId(agent.name), Offer(self.settings.processes)
         status = AgentStatus(name, next(self._numbers), name, offer=offer, leaving=agent.is_leaving)
+        status = replace(status, failure=agent.failure, health=agent.health)
         self.heard[name] = hear(self.heard.get(name), replace(status, mode_report=report.encode()), self.now)
 
     def _check(self):

@@ -56,6 +56,26 @@ def test_several_hosts_meet_where_torchruns_would(parse, flags, endpoint, founds
     assert meeting == (endpoint, founds)
 
 
+def test_the_flags_that_torch_2_14_adds_are_known(parse):
+    assert parse("--log_line_prefix_template '${hostname}:${rank}: ' train.py x")[0].asked.args == ("x",)
+    with pytest.raises(click.UsageError, match="--print-completion is not supported"):
+        parse("--print-completion bash")
+
+
+@pytest.mark.parametrize(
+    ("conf", "limit_s"),
+    [("", 15), ("keep_alive_interval=20", 60), ("keep_alive_interval=1,keep_alive_max_attempt=2", 2)],
+)
+def test_the_limit_of_a_silence_is_that_of_torchruns_heartbeats(parse, conf, limit_s):
+    assert settings_of(parse(f"--nnodes 2 --rdzv-conf={conf} train.py")[0].asked).keep_alive_s == limit_s
+
+
+@pytest.mark.parametrize(("conf", "limit_s"), [("", None), ("join_timeout=90", 90)])
+def test_with_on_a_job_waits_for_its_hosts_as_long_as_the_user_allows(parse, conf, limit_s):
+    spec = parse(f"--nnodes 2 --on ssh:a,b --rdzv-conf={conf} train.py")[0].asked
+    assert settings_of(spec).join_timeout_s == limit_s
+
+
 def test_with_on_each_host_gets_its_processes(parse):
     options, _ = parse("--nnodes 2:3 --nproc-per-node 4 --on ssh:a,b,c train.py")
     assert (options.asked.workers, options.asked.min_workers, options.on.per_host) == (12, 8, 4)
@@ -68,6 +88,7 @@ def test_with_on_each_host_gets_its_processes(parse):
         *("--rdzv-backend etcd --nnodes 2", "--rdzv-conf protocol=https", "--nnodes 3:2", "--nproc-per-node 0"),
         *("--tee 4", "--node-rank 2 --nnodes 2", "--standalone --nnodes 2", "--signals-to-handle SIGKILL"),
         *("--master-addr h --on ssh:a", "--nproc-per-node gpu --on ssh:a", "--no-python", "--local-ranks-filter a"),
+        *("--rdzv-conf keep_alive_max_attempt=1.5", "--rdzv-conf keep_alive_interval=soon"),
     ],
 )
 def test_what_cannot_be_honored_is_refused_by_name(parse, flags):

@@ -9,9 +9,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_torchrun.leader import generations, placement
 from orch_torchrun.leader.draft import Presence
 from orch_torchrun.settings import Settings
-from simulated_job import Job, started
+from simulated_job import BAD, Job, started
 
-BAD = ("ValueError: bad", 'File "train.py", line 7, in main')
 SEEDS = 60
 
 
@@ -31,6 +30,8 @@ def disturb(job):
         agent.is_leaving = True
     elif pick < 0.55:
         job.add(agent.name)  # its agent is started again
+    elif pick < 0.6:
+        agent.is_paused = not agent.is_paused
     elif pick < 0.7:
         agent.is_cut_off = not agent.is_cut_off
     elif pick < 0.75:
@@ -47,12 +48,14 @@ def random_schedule(seed):
     job = started(
         "abcd", low=1 + seed % 2, high=2 + seed % 3 // 2, seed=seed, lag=0.3, restart_limit=999, last_call_s=2
     )
+    job.notices = 0.5 if seed % 5 else 0.0
+    job.agents["b"].raises = BAD if seed % 7 == 3 else None
     for _ in range(160):
         if job.random.random() < 0.1 and not job.cluster.status.final:
             disturb(job)
         job.tick()
     for agent in list(job.agents.values()):
-        agent.is_cut_off = False
+        agent.is_cut_off, agent.is_paused, agent.raises = False, False, None
         if agent.is_leaving or not agent.is_up:
             job.add(agent.name)
     assert finish(job) == "finished"

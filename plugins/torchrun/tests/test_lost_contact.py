@@ -44,6 +44,12 @@ def test_an_agent_without_a_leader_kills_ranks_that_cannot_train(backend, ranks,
     assert not silent_for(9).must_kill(state, ranks)
 
 
+def test_an_agent_without_a_leader_spares_ranks_whose_steps_take_longer_than_its_limit():
+    slow = replace(TRAINING, steps_per_s=1 / 20, stalled_s=20.0)
+    assert not silent_for(60).must_kill(started().cluster, [slow])
+    assert silent_for(60).must_kill(started().cluster, [replace(slow, stalled_s=50.0)])
+
+
 def test_a_leader_that_is_heard_again_ends_the_silence():
     cut_off = silent_for(10)
     cut_off.hear(2.0)
@@ -73,6 +79,17 @@ def test_the_same_command_line_does_not_continue_a_job_whose_end_its_host_has_se
     spec = replace(old.job, cluster=ClusterSpec("", follows=follows))
     own, memory = replace(initial_cluster_state(spec, 9.0), lineage=(("new", 0),)), log_recovery.Memory(alone=True)
     memory.hear("b", old, own, 0.0)
+    assert (memory.recall(own, Observed({}, {}), 10.0, 10.0, "x") is not None) == is_recalled
+
+
+@pytest.mark.parametrize(("before", "is_recalled"), [("SLURM_JOB_ID=1", False), ("SLURM_JOB_ID=2", True), ("", True)])
+def test_the_same_command_line_does_not_continue_the_job_of_another_scheduler_job(before, is_recalled):
+    def state(scheduler_job, name):
+        spec = replace(started().cluster.job, cluster=ClusterSpec("", scheduler_job=scheduler_job))
+        return replace(initial_cluster_state(spec, 9.0), lineage=((name, 0),))
+
+    own, memory = state("SLURM_JOB_ID=2", "new"), log_recovery.Memory(alone=True)
+    memory.hear("b", state(before, "old"), own, 0.0)
     assert (memory.recall(own, Observed({}, {}), 10.0, 10.0, "x") is not None) == is_recalled
 
 

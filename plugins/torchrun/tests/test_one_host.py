@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from orch_testing.otlp import Receiver
-from torchrun_jobs import DDP, OURS, PATIENCE_S, THEIRS, Command, Here, events, run, summary
+from torchrun_jobs import DDP, OURS, PATIENCE_S, THEIRS, Command, Here, events, run, summary, unkillable
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
 
@@ -29,6 +29,16 @@ def test_ddp_ends_with_torchruns_weights_undisturbed_and_after_kills(tmp_path):
     assert [(one["step"], one["repeated_steps"]) for one in ended["recoveries"]] == [(10, 5), (20, 4), (20, 9)]
     assert (ended["steps"], ended["restarts"], ended["lost_steps"], ended["bit_exact"]) == (30, 3, 18, False)
     assert (summary(tmp_path / "calm")["steps"], summary(tmp_path / "calm")["restarts"]) == (30, 0)
+
+
+def test_a_rank_that_cannot_be_killed_is_given_up_and_delays_neither_the_restart_nor_the_end(tmp_path):
+    with Command(Here, tmp_path) as job:
+        job.begin("--hang-patience", "0.5", DDP, "--until", "end")
+        with unkillable(job.wait_for_steps(1)["workers"][0]["pid"]):
+            job.wait_for_steps(1, after_view=1)
+            (tmp_path / "end").touch()
+            assert job.end() == 0, job.output()
+        assert "SIGKILL has not ended w0.1" in job.output()
 
 
 @pytest.mark.thorough

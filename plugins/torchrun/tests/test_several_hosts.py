@@ -4,7 +4,6 @@ import contextlib
 import os
 import re
 import shutil
-import signal
 import sys
 import tempfile
 from pathlib import Path
@@ -14,7 +13,7 @@ import pytest
 from cluster import Cluster
 from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
-from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command
+from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, lose
 
 pytestmark = [
     pytest.mark.live,
@@ -22,15 +21,6 @@ pytestmark = [
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
 ]
 THOROUGH = pytest.mark.thorough
-
-
-def lose(hosts, name):
-    """Make a host vanish, as in a power cut: no connection is closed."""
-    hosts.isolate(name)
-    while pids := hosts[name].pids():
-        for pid in pids:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
 
 
 def addresses(status):
@@ -41,7 +31,7 @@ def addresses(status):
 def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_and_can_be_scaled(tmp_path, lost):
     with Hosts("abc") as hosts, contextlib.ExitStack() as stack:
         flags = ["--nnodes", "2:3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
-        words = [*flags, "--rdzv-conf", "last_call_timeout=600", DDP, "--until", "end"]
+        words = [*flags, "--rdzv-conf", "last_call_timeout=600,keep_alive_interval=1", DDP, "--until", "end"]
         jobs = {name: stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES)) for name in "abc"}
         for job in jobs.values():
             job.begin(*words)

@@ -1,10 +1,15 @@
 """Real jobs of `orch torchrun` and of torchrun for the tests of this plugin."""
 
+import contextlib
+import ctypes
 import json
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
+
+import pytest
 
 from tests.support.launched import JOB, ORCH, Launched
 
@@ -42,6 +47,28 @@ def events(folder, kind):
     return [event for event in map(json.loads, path.read_text().splitlines()) if event["kind"] == kind]
 
 
+def lose(hosts, name):
+    """Make a host vanish, as in a power cut: no connection is closed."""
+    hosts.isolate(name)
+    while pids := hosts[name].pids():
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def unkillable(pid):
+    """Send a process SIGKILL, and hold it at its exit as a tracer, as a driver that hangs would."""
+    seize, detach, trace_exit, ptrace = 0x4206, 17, 0x40, ctypes.CDLL(None).ptrace
+    if ptrace(seize, pid, None, ctypes.c_void_p(trace_exit)):
+        pytest.skip("this user may not trace processes")
+    try:
+        os.kill(pid, signal.SIGKILL)
+        yield
+    finally:
+        ptrace(detach, pid, None, None)
+
+
 class Here:
     """This machine, in the place of a network namespace."""
 
@@ -53,6 +80,10 @@ class Command(Launched):
 
     def begin(self, *words):
         self._launch("torchrun", "--job", JOB, *words)
+
+    @property
+    def pid(self):
+        return self._command.pid
 
     def wait_for_steps(self, workers, after_view=0):
         """Wait until a view later than `after_view`, with so many workers, has made a step, and return the status."""

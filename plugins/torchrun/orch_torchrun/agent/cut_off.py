@@ -32,5 +32,5 @@ class CutOff:
             return False
         is_replaceable = len(state.coordinators) > 1 or not state.job.cluster.backend
         has_failed = any(rank.exit is not None and rank.exit.code != 0 for rank in ranks)
-        is_stalled = all(rank.stalled_s >= self._limit_s for rank in ranks if rank.exit is None)
+        is_stalled = all(rank.late_s >= self._limit_s for rank in ranks if rank.exit is None)
         return has_failed or (is_replaceable and is_stalled)

@@ -1,8 +1,9 @@
 """This host's processes of one generation, from their start to the reports on their exits."""
 
 import os
+import signal
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
@@ -16,7 +17,10 @@ from orch_torchrun.agent.rank import Rank
 from orch_torchrun.agent.weight_history import WeightHistory
 from orch_torchrun.process.orders import Order, RankOrder
 from orch_torchrun.reports import RankReport, StartEvidence
+from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member
+
+UNKILLABLE_AFTER = 3  # in units of `Settings.patience_s`, since SIGKILL; the grace period has usually passed before
 
 
 class LocalGeneration:
@@ -50,8 +54,9 @@ class LocalGeneration:
 
     @property
     def busy(self) -> bool:
-        """Whether a rank is being forked or is alive, or a process that it has started may be."""
-        return self.group.busy or self._descendants.busy
+        """Whether a rank is being forked or is running, or a process that it has started may be."""
+        is_waiting = any(rank.is_running for rank in self.ranks.values()) if self.group.is_ending else self.group.busy
+        return is_waiting or self._descendants.busy
 
     @property
     def succeeded_at(self) -> float | None:
@@ -79,7 +84,7 @@ class LocalGeneration:
                 child.pid,
                 child.started_at,
                 self._exited_at.get(rank.worker),
-                child.exit_code,
+                None if rank.report is None or rank.report.exit is None else rank.report.exit.code,
                 left=rank.report is not None and rank.report.exit is not None and not rank.report.exit.is_own_failure,
             )
             for rank in self.ranks.values()
@@ -116,20 +121,29 @@ class LocalGeneration:
 
     def refresh(self, passed_s: float) -> None:
         """Update the reports on the live processes, `passed_s` seconds after the previous update."""
+        limit_s = UNKILLABLE_AFTER * settings_of(self._host.job.spec).patience_s
         for rank in self.ranks.values():
             rank.refresh(passed_s)
             self._look_for_evidence(rank)
+            if rank.is_running and (rank.killed_s or 0.0) >= limit_s:  # it hangs in a driver, and may do so for ever
+                self._host.supervisor.announce(f"SIGKILL has not ended {rank.worker} in {limit_s:g} s: it is given up")
+                self._ended(rank, -signal.SIGKILL, is_unkillable=True)
 
     def end(self, now: float, grace_s: float, number: int) -> float | None:
         """End the processes like :meth:`ProcessGroup.end`. From now on their exit codes mean nothing."""
         self._ask()
         self._descendants.end(grace_s, number)
-        return self.group.end(now, grace_s, number)
+        if not self.group.is_ending:
+            self._note_kill(rank for rank in self.ranks.values() if rank.child is not None and rank.child.stopped)
+        if (due := self.group.end(now, grace_s, number)) is None:
+            self._note_kill(self.ranks.values())
+        return due
 
     def kill(self) -> None:
         """Kill the processes at once."""
         self._ask()
         self.group.kill()
+        self._note_kill(self.ranks.values())
         self._descendants.kill()
 
     def close(self) -> None:
@@ -144,6 +158,10 @@ class LocalGeneration:
         if self.succeeded_at is not None and self._descendants.busy:  # an upload that is cut short is no success
             for rank in self.ranks.values():
                 rank.interrupted()
+
+    def _note_kill(self, ranks: Iterable[Rank]) -> None:
+        for rank in ranks:
+            rank.killed_s = rank.killed_s or 0.0
 
     def _look_for_evidence(self, rank: Rank) -> None:
         if self.evidence is None and rank.local_rank == 0 and rank.report is not None and rank.report.steps:
@@ -161,17 +179,21 @@ class LocalGeneration:
     def _exited(self, child: Child) -> None:
         host, rank = self._host, self.ranks[child.name]
         assert child.exit_code is not None
-        self._exited_at[child.name] = time.monotonic()
-        rank.exited(child.exit_code, self._asked_at)
+        if rank.is_running:  # and has not been given up
+            self._ended(rank, child.exit_code)
+        self._descendants.add(child)
+        if not self.group.busy:
+            self._descendants.limit(host.job.spec.grace_s)
+        host.supervisor.changed()
+
+    def _ended(self, rank: Rank, code: int, *, is_unkillable: bool = False) -> None:
+        self._exited_at[rank.worker] = time.monotonic()
+        rank.exited(code, self._asked_at, is_unkillable=is_unkillable)
         self._look_for_evidence(rank)
         if rank.local_rank == 0:
             self._history.add(self._generation.number, rank.counters())
         rank.close()
         self._journals.ended(rank.worker)
-        self._descendants.add(child)
-        if not self.group.busy:
-            self._descendants.limit(host.job.spec.grace_s)
-        host.supervisor.changed()
 
     def _gone(self, child: Child) -> None:
         self._host.pump.ended(child.name)  # not earlier: a descendant would die of SIGPIPE

@@ -29,6 +29,7 @@ from orch_torchrun.agent import environment
 from orch_torchrun.agent.cut_off import CutOff
 from orch_torchrun.agent.generation import LocalGeneration
 from orch_torchrun.agent.log_files import LogFolder
+from orch_torchrun.agent.probes import Probes
 from orch_torchrun.agent.stores import Stores
 from orch_torchrun.agent.weight_history import WeightHistory
 from orch_torchrun.reports import HostReport
@@ -52,7 +53,8 @@ class LocalRanks:
         self._logs, self._history = LogFolder(self._settings, host.folder.path), WeightHistory()
         self.journals = Journals(host.job.job, host.job.started_at)
         self._local: LocalGeneration | None = None  # of the generation `_seen`, if this host has started it
-        self._seen, self._cut_off = 0, CutOff(self._settings.patience_s)
+        self._seen, self._cut_off = 0, CutOff(max(self._settings.patience_s, self._settings.keep_alive_s))
+        self._probes = Probes(host.reporter.agent, self._settings.keep_alive_s)
         self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
         self._signal: int = signal.SIGTERM
         self._is_warm = self._handles_signals = self._is_replaced = False
@@ -101,6 +103,7 @@ class LocalRanks:
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if generation is not None and generation.number > self._seen and not self.busy:
             self._enter(generation, starts=continues)
+        self._probes.follow(generation)
         dues.append(self._end_if_due(generation, situation.intent, now, continues=continues))
         if continues and self._fork_server is not None:
             dues.append(self._fork_server.reconcile(now))
@@ -113,6 +116,7 @@ class LocalRanks:
     def close(self) -> None:
         if self._local is not None:
             self._local.close()
+        self._probes.follow(None)
         self._stores.close()
         if self._fork_server is not None:
             self._fork_server.close()
@@ -231,4 +235,7 @@ class LocalRanks:
             evidence=None if local is None else local.evidence,
             job_started_at=self._host.job.started_at,
             cut_short="" if local is None else local.cut_short,
+            probe_port=self._stores.probe_port,
+            answering=self._probes.answering,
+            refusing=self._probes.refusing,
         )

@@ -31,6 +31,7 @@ class Rank:
         self.folder: Path | None = None  # in torchrun's log folder
         self.pipes: dict[int, int] = {}  # redirected descriptor of the process -> the agent's end of its pipe
         self.child: Child | None = None
+        self.killed_s: float | None = None  # for how long the agent has run since it sent SIGKILL
         self._shared: SharedMemory | None = None
         self._probe: StallProbe | None = None
         self._recent: deque[tuple[int, float]] = deque(maxlen=RATE_SAMPLES)  # steps, and the time of the last one
@@ -39,6 +40,11 @@ class Rank:
     def counters_path(self) -> str:
         """The path at which the process opens its step counters, or "" if it has none."""
         return "" if self._shared is None else self._shared.path
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process has started, and has neither exited nor been given up."""
+        return self.report is not None and self.report.exit is None
 
     def open(self, logs: log_files.LogFolder, generation: int) -> int:
         """Create the process's files, and return the descriptor for its output. A full disk does not prevent that."""
@@ -83,6 +89,7 @@ class Rank:
         """Update the report on a live process, `passed_s` seconds after the previous update."""
         if self.report is None or self._probe is None or self.report.exit is not None:
             return
+        self.killed_s = None if self.killed_s is None else self.killed_s + passed_s
         steps, probe = self.report.steps, self._probe
         report = self._counted(self.report)
         probe.advance(passed_s, has_stepped=report.steps != steps)
@@ -90,11 +97,11 @@ class Rank:
             report, stalled_s=probe.stalled_s, quiet_s=probe.quiet_s, stopped_s=probe.stopped_s, stack=probe.stack
         )
 
-    def exited(self, code: int, asked_at: float | None) -> None:
+    def exited(self, code: int, asked_at: float | None, *, is_unkillable: bool = False) -> None:
         """Complete the report. `asked_at` is the Unix time at which the agent signaled the process, if it did."""
         assert self.report is not None
         ended = log_files.read_exit(self.folder, code, time.time(), asked_at)
-        self.report = replace(self._counted(self.report), stack=None, exit=ended)
+        self.report = replace(self._counted(self.report), stack=None, exit=ended, is_unkillable=is_unkillable)
 
     def interrupted(self) -> None:
         """Record that the process's exit code means nothing, because its descendants are ended before their time."""

@@ -28,7 +28,7 @@ class Stores:
     ) -> None:
         self._host, self._fork_server, self._variables = host, fork_server, variables
         self._address, self._fixed_port = address, port
-        self.port = 0  # of the spare, once it listens
+        self.port = self.probe_port = 0  # of the spare, once it listens
         self._spare: ProcessGroup | None = None
         self._used: list[ProcessGroup] = []
         self._port_file: ExitReport | None = None
@@ -47,7 +47,8 @@ class Stores:
         if self._port_file is None or self.port:
             return None
         if (written := self._port_file.read()).endswith(b"\n"):
-            self.port, self._failed_starts = int(written), 0
+            self.port, self.probe_port = map(int, written.split())
+            self._failed_starts = 0
             return None
         return now + POLL_S
 
@@ -86,7 +87,7 @@ class Stores:
     def _forget_spare(self) -> None:
         if self._port_file is not None:
             self._port_file.close()
-        self._spare, self._port_file, self.port = None, None, 0
+        self._spare, self._port_file, self.port, self.probe_port = None, None, 0, 0
 
     def _fail(self) -> None:
         hint = (

@@ -30,6 +30,7 @@ from orch_torchrun.cli import flag_values, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
 
 GRACE_S, JOIN_TIMEOUT_S, LAST_CALL_S = 30.0, 600.0, 30.0  # torchrun's defaults
+KEEP_ALIVE_INTERVAL_S, KEEP_ALIVE_ATTEMPTS = 5.0, 3  # likewise
 STATIC_PORT, C10D_PORT = 29_500, 29_400
 
 
@@ -103,8 +104,13 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
         tee=flag_values.streams("--tee", given["tee"], count),
         shown_ranks=flag_values.shown_ranks(given["local_ranks_filter"]),
         signals=flag_values.signals(given["signals_to_handle"] or SIGNALS),
+        join_timeout_s=conf.get("join_timeout")
+        if given["on"]
+        else None,  # a queue may take days, so there is no default
         last_call_s=conf.get("last_call_timeout", LAST_CALL_S),
         patience_s=given["hang_patience"],
+        keep_alive_s=conf.get("keep_alive_interval", KEEP_ALIVE_INTERVAL_S)
+        * conf.get("keep_alive_max_attempt", KEEP_ALIVE_ATTEMPTS),
     )
 
 

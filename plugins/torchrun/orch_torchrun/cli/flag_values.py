@@ -10,10 +10,8 @@ import sys
 from orch_core.contracts.address import joined
 from orch_runtime.api.cli import MOST_WORKERS, refuse
 
-CONF_WITHOUT_EFFECT = (  # they tune torchrun's own rendezvous, which orch's coordinators replace
-    *("read_timeout", "close_timeout", "heartbeat_timeout", "keep_alive_interval", "keep_alive_max_attempt"),
-    *("store_type", "use_libuv"),
-)
+# These options tune torchrun's own rendezvous, which orch's coordinators replace.
+CONF_WITHOUT_EFFECT = ("read_timeout", "close_timeout", "heartbeat_timeout", "store_type", "use_libuv")
 COUNT_DEVICES = "import sys, torch.distributed.run as run; print(run.determine_local_world_size(sys.argv[1]))"
 
 
@@ -84,10 +82,14 @@ def rendezvous_options(text: str | None) -> dict[str, float]:
         key, _, value = (part.strip() for part in pair.partition("="))
         if key == "is_host":
             found[key] = value.lower() in ("1", "true", "t", "yes", "y")
-        elif key in ("join_timeout", "timeout", "last_call_timeout"):
+        elif key in ("join_timeout", "timeout", "last_call_timeout", "keep_alive_interval"):
             if not re.fullmatch(r"\d+(\.\d*)?", value) or math.isinf(float(value)):
                 refuse(f"--rdzv-conf {pair} is wrong: give a number of seconds")
             found["join_timeout" if key == "timeout" else key] = float(value)
+        elif key == "keep_alive_max_attempt":
+            if not re.fullmatch(r"\d{1,9}", value):
+                refuse(f"--rdzv-conf {pair} is wrong: give a whole number")
+            found[key] = int(value)
         elif key not in CONF_WITHOUT_EFFECT:
             refuse(f"--rdzv-conf {key} is not supported by orch torchrun: leave it out")
     return found

@@ -14,6 +14,7 @@ OF_RUN = (
 )
 REFUSED = {  # flag -> the value that is accepted because it is torchrun's default, and what to do instead
     "--logs-specs": (None, "use --log-dir, --redirects and --tee"),
+    "--print-completion": (None, "it prints a completion script for torchrun itself, so run it there"),
     "--numa-binding": (None, "bind each process in the script, or with numactl and --no-python"),
     "--duplicate-stdout-filters": (None, "filter the output of orch logs"),
     "--duplicate-stderr-filters": (None, "filter the output of orch logs"),
@@ -39,7 +40,11 @@ def of_torchrun() -> list[click.Option]:
         _value("--rdzv-endpoint", "HOST[:PORT]", "With one command on each host: where the commands meet."),
         _value("--rdzv-backend", "static|c10d", "static orders the hosts by --node-rank, c10d by itself.  [static]"),
         _value("--rdzv-id", "ID", "The job's name, and the value of TORCHELASTIC_RUN_ID."),
-        _value("--rdzv-conf", "K=V,...", "join_timeout and last_call_timeout in seconds, and is_host."),
+        _value(
+            "--rdzv-conf",
+            "K=V,...",
+            "join_timeout, last_call_timeout and keep_alive_interval in seconds, keep_alive_max_attempt and is_host.",
+        ),
         _value("--node-rank", "N", "This host's position with the static backend.  [0]", type=click.IntRange(0)),
         _value("--master-addr", "HOST", "The host with --node-rank 0.  [127.0.0.1]"),
         _value("--master-port", "PORT", "The port on that host.  [29500]", type=click.IntRange(0, 65_535)),
@@ -59,6 +64,7 @@ def of_torchrun() -> list[click.Option]:
             help="Time from SIGTERM until the script is killed.  [30, or the launcher's default]",
         ),
         _value("--monitor-interval", "SECONDS", "Has no effect: exits are noticed at once.", type=float),
+        _value("--log-line-prefix-template", "TEXT", "Has no effect: each line begins with its worker's name."),
         _value("--start-method", "METHOD", "Has no effect.", type=click.Choice(["spawn", "fork", "forkserver"])),
         *(_value(name, "X", "", hidden=True) for name in REFUSED),
     ]

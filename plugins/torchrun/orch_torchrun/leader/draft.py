@@ -53,10 +53,22 @@ class Draft:
         """Replace fields of the core's cluster state."""
         self.cluster = replace(self.cluster, **fields)
 
-    def tell(self, kind: str, text: str, worker: WorkerId | None = None, **more: Any) -> None:
-        """Append an event."""
+    def tell(
+        self,
+        kind: str,
+        text: str,
+        worker: WorkerId | None = None,
+        *,
+        host: str | None = None,
+        cause: str | None = None,
+        **more: Any,
+    ) -> None:
+        """Append an event. `more` has further arguments of `ClusterState.told`."""
         view = None if self.state.generation is None else ViewNumber(self.generation.number)
-        self.cluster = self.cluster.told(self.wall, kind, text, worker, view, **more)
+        cluster = self.cluster.told(self.wall, kind, text, worker, view, **more)
+        self.cluster = replace(
+            cluster, events=(*cluster.events[:-1], replace(cluster.events[-1], host=host, cause=cause))
+        )
 
     def result(self) -> ClusterState:
         """Return the cluster state with all changes."""
@@ -79,11 +91,15 @@ class Draft:
         """Return whether an agent has not reported for LOST_S of this leader's term.
 
         SILENCE_S is enough if a coordinator on its host does not answer either, because then it is not just the agent
-        that is busy. A wrong verdict costs a restart, but is safe: see the invariants in `generations`.
+        that is busy. A silent agent gets no new processes, and `silence` decides about those that it has.
         """
-        heard, since = self.observed.agents.get(agent), self.observed.leading_since
         is_confirmed = any(one.agent == agent and one.id in self.observed.unheard for one in self.cluster.coordinators)
-        return self.now > (since if heard is None else max(heard.at, since)) + (SILENCE_S if is_confirmed else LOST_S)
+        return self.silent_s(agent) > (SILENCE_S if is_confirmed else LOST_S)
+
+    def silent_s(self, agent: AgentId) -> float:
+        """Return for how long an agent has not reported during this leader's term."""
+        heard, since = self.observed.agents.get(agent), self.observed.leading_since
+        return self.now - (since if heard is None else max(heard.at, since))
 
     def presence(self, member: Member) -> Presence:
         """Return whether the agent of a member of the current generation is still there."""

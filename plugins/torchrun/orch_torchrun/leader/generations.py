@@ -10,6 +10,7 @@ Invariants:
 * **Two generations never train at once.** The next one begins only when every member that still reports has ended its
   processes. A silent member's processes may be alive, but cannot complete a collective once any other member has ended.
   So at least one member must be known to have ended. They can still write files until their own agent kills them.
+  A process that SIGKILL has not ended counts as ended, because it will never run the script's code again.
 * **A job finishes only if every process of one generation has exited with code 0 by itself.** A script that handles
   SIGTERM may exit with 0 in the middle of its training. Nor may a process that a rank has left running have been
   killed, because it may have been writing a checkpoint.
@@ -21,8 +22,18 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
-from orch_runtime.api.rules import STALE_S, NextClusterState, Observed, dashboard_placement, fleet_placement
-from orch_torchrun.leader import commands, first_failure, hangs, placement, progress, repeated_steps, restart_limit
+from orch_runtime.api.rules import NextClusterState, Observed, dashboard_placement, fleet_placement
+from orch_torchrun.leader import (
+    blame,
+    commands,
+    first_failure,
+    hangs,
+    placement,
+    progress,
+    repeated_steps,
+    restart_limit,
+    silence,
+)
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Interruption, Member
 
@@ -40,6 +51,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         return NextClusterState(None)
     draft = Draft(cluster_state, observed, now, wall)
     _take_requests(draft)
+    blame.review(draft)
     if draft.state.generation is not None and not draft.generation.is_over:
         _watch(draft)
     if not draft.cluster.status.final and (draft.state.generation is None or draft.generation.is_over):
@@ -61,8 +73,11 @@ def _take_requests(draft: Draft) -> None:
     ]
     if how := next((status.stop for status in statuses if status.stop), ""):
         draft.cluster = commands.stop(draft.cluster, how, draft.wall)
-    if draft.cluster.failure is None:
-        draft.change_cluster(failure=next((status.failure for status in statuses if status.failure), None))
+    for status in statuses:
+        if status.failure is None or draft.cluster.failure is not None:
+            continue
+        if not blame.is_agent_excused(draft, status.agent, status.failure):
+            draft.change_cluster(failure=status.failure)
 
 
 def _watch(draft: Draft) -> None:
@@ -104,13 +119,12 @@ def _has_completed(draft: Draft, member: Member) -> bool:
 
 def _absent(draft: Draft) -> list[Member]:
     """Return the members that are lost or leaving, and whose processes are still needed."""
-    needed = [member for member in draft.generation.members if member.agent not in draft.generation.completed]
-    return [member for member in needed if draft.presence(member) is not Presence.PRESENT]
+    return [member for member in draft.generation.needed if draft.presence(member) is not Presence.PRESENT]
 
 
 def _ending_without(draft: Draft, member: Member) -> Ending:
     cause, phrase = ABSENCES[draft.presence(member)]
-    return Ending(cause, f"host {member.name} {phrase}", draft.wall, is_absence=True)
+    return Ending(cause, f"host {member.name} {phrase}", draft.wall, is_absence=True, absent_rank=member.first_rank)
 
 
 def _reason_to_end(draft: Draft) -> Ending | None:
@@ -118,8 +132,9 @@ def _reason_to_end(draft: Draft) -> Ending | None:
         return Ending(Cause.LEAVE, "the job ends", draft.wall)
     if _waits_for_all(draft):
         return None
+    silence.record(draft)
     for member in _absent(draft):
-        if draft.presence(member) is not Presence.SILENT or not _has_just_returned(draft):
+        if draft.presence(member) is not Presence.SILENT or silence.is_lost(draft, member):
             return _ending_without(draft, member)
     ranks = draft.ranks()
     if (first := first_failure.find(draft.generation, ranks)) is not None:
@@ -127,7 +142,7 @@ def _reason_to_end(draft: Draft) -> Ending | None:
     if any(rank.exit is not None and rank.exit.was_asked for rank in ranks):
         return Ending(Cause.UNREACHABLE, "a host has ended its processes while it had no leader", draft.wall)
     if (hang := hangs.watch(draft)) is not None:
-        return Ending(Cause.SILENCE, hang.message, draft.wall, hang=hang)
+        return Ending(Cause.SILENCE, hang.message, draft.wall, hang=hang, is_local_hang=hangs.is_local(draft))
     return placement.resize(draft)
 
 
@@ -140,12 +155,6 @@ def _waits_for_all(draft: Draft) -> bool:
         hint = f"if they are gone for good, run orch evict {generation.worker(0)} --dead"
         draft.tell("waiting", f"none of the script's hosts answers, and they may still be training: {hint}")
     return waits
-
-
-def _has_just_returned(draft: Draft) -> bool:
-    """Return whether a member has just ended a silence, so that the others may be about to end theirs."""
-    heard = [draft.observed.agents.get(member.agent) for member in draft.generation.members]
-    return any(one is not None and one.back_at is not None and draft.now - one.back_at < STALE_S for one in heard)
 
 
 def _is_over(draft: Draft) -> bool:
@@ -173,19 +182,25 @@ def _account_for_end(draft: Draft) -> None:
         first, ending = None, replace(_ending_without(draft, member), at=ending.at)
     if first is not None:
         ending = replace(ending, reason=first.failure.message)
-        draft.tell("died", ending.reason, first.failure.worker, stacks=first.failure.traceback)
+        worker, stacks = first.failure.worker, first.failure.traceback
+        draft.tell(
+            "died", ending.reason, worker, host=generation.member_of(worker).name, cause=first.cause, stacks=stacks
+        )
     elif ending.hang is not None:
-        first = first_failure.FirstFailure(ending.hang, "hang")
+        first = first_failure.FirstFailure(ending.hang, "hang", cause="stuck", is_local=ending.is_local_hang)
     elif ending.is_absence:
-        draft.tell("died" if ending.cause.is_failure else "drain", ending.reason)
+        worker, kind = generation.worker(ending.absent_rank), "died" if ending.cause.is_failure else "drain"
+        draft.tell(kind, ending.reason, host=generation.member_of(worker).name, cause=ending.cause.value)
         if ending.cause.is_failure and draft.settings.restart_limit is not None:
-            first = first_failure.FirstFailure(Failure(generation.worker(0), "host", ending.reason, at=ending.at), "")
+            first = first_failure.FirstFailure(Failure(worker, "host", ending.reason, at=ending.at), "")
     draft.change_generation(ending=ending)
     stepped = [rank.last_step_at for rank in ranks if rank.last_step_at is not None]
     if stepped or draft.state.interruption is None:
         draft.change(interruption=Interruption(ending.cause, max(stepped, default=ending.at), ending.at))
-    if first is not None:
-        restart_limit.charge(draft, first, max((rank.steps for rank in ranks), default=0))
+    steps = max((rank.steps for rank in ranks), default=0)
+    is_last = first is not None and restart_limit.is_last(draft, first, steps)
+    if not blame.is_excused(draft, first, is_last=is_last) and first is not None:
+        restart_limit.charge(draft, first, steps)
 
 
 def _absent_cause(draft: Draft, first: first_failure.FirstFailure) -> Member | None:

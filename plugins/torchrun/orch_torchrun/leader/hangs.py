@@ -29,7 +29,7 @@ def watch(draft: Draft) -> Failure | None:
     """Add an event when the running generation stalls, and return a failure if it must be ended."""
     generation, ranks = draft.generation, draft.ranks()
     live = [rank for rank in ranks if rank.exit is None]
-    needed = {rank for one in generation.members if one.agent not in generation.completed for rank in one.ranks}
+    needed = {rank for one in generation.needed for rank in one.ranks}
     if not live or needed - {rank.rank for rank in ranks}:
         return None
     patience_s, timeout_s = draft.settings.patience_s, draft.cluster.job.step_timeout_s
@@ -46,8 +46,16 @@ def watch(draft: Draft) -> Failure | None:
     worker, stalled_s = generation.worker(groups[0][0].rank), min(rank.stalled_s for rank in live)
     outcome = "all processes are ended" if must_end else "--step-timeout SECONDS would restart the script"
     draft.change_generation(is_stall_reported=True)
-    draft.tell("stuck", f"no step for {stalled_s:.0f} s: {message}; {outcome}", worker, stacks=stacks)
+    text = f"no step for {stalled_s:.0f} s: {message}; {outcome}"
+    draft.tell("stuck", text, worker, host=generation.member_of(worker).name, stacks=stacks)
     return Failure(worker, "hang", f"the script hung: {message}", stacks, at=draft.wall) if must_end else None
+
+
+def is_local(draft: Draft) -> bool:
+    """Return whether the ranks that most probably cause a hang are all on one host, and wait for no others."""
+    group, generation = _by_place(draft.ranks())[0], draft.generation
+    beside = generation.member_of(generation.worker(group[0].rank)).ranks
+    return all(rank.rank in beside and (rank.stopped_s or not _waits(rank)) for rank in group)
 
 
 def _is_hung(live: Sequence[RankReport], patience_s: float) -> bool:

@@ -7,12 +7,14 @@ The first host provides a store that no generation has used. An agent replaces i
 may have used it, so only the reports of agents that have seen the newest generation count.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.cluster_state import Assignment, Cause, Failure, View, ViewMember
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
+from orch_runtime.api.rules import bad_hosts
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Generation, Member
 
@@ -51,26 +53,37 @@ def begin_if_possible(draft: Draft) -> None:
         _begin(draft, agents)
 
 
+def available(draft: Draft) -> list[AgentId]:
+    """Return the agents that may become members, including those that are still importing torch."""
+    members = () if draft.state.generation is None else draft.generation.members
+    dead = {member.agent for member in members if _is_reported_but_dead(draft, member)}
+    statuses = {agent: draft.observed.agents[agent].status for agent in draft.reports if agent not in dead}
+    return [
+        agent
+        for agent, status in statuses.items()
+        if not (draft.is_silent(agent) or status.leaving) and bad_hosts.may_get_workers(draft.cluster, status)
+    ]
+
+
+def in_order(draft: Draft, agents: Iterable[AgentId]) -> list[AgentId]:
+    """Sort agents by the ranks that they would get. Of several with one `--node-rank`, only the senior one is kept."""
+    members = () if draft.state.generation is None else draft.generation.members
+    seniority = {member.agent: index for index, member in enumerate(members)}
+    ordered = sorted(agents, key=lambda agent: (seniority.get(agent, len(members)), agent))
+    by_node_rank = {draft.reports[agent].node_rank: agent for agent in reversed(ordered)}
+    numbered = [by_node_rank[rank] for rank in sorted(rank for rank in by_node_rank if rank is not None)]
+    return [*numbered, *(agent for agent in ordered if draft.reports[agent].node_rank is None)]
+
+
 def _newest_number(draft: Draft) -> int:
     return 0 if draft.state.generation is None else draft.generation.number
 
 
 def _candidates(draft: Draft) -> list[AgentId]:
     """Return the agents that the next generation would have, in the order of their ranks."""
-    members = () if draft.state.generation is None else draft.generation.members
-    seniority = {member.agent: index for index, member in enumerate(members)}
-    ready = [
-        agent
-        for agent, report in draft.reports.items()
-        if report.is_warm
-        and report.generation >= _newest_number(draft)
-        and not (draft.is_silent(agent) or draft.observed.agents[agent].status.leaving)
-    ]
-    dead = {member.agent for member in members if _is_reported_but_dead(draft, member)}
-    ready = sorted({*ready} - dead, key=lambda agent: (seniority.get(agent, len(members)), agent))
-    by_node_rank = {draft.reports[agent].node_rank: agent for agent in reversed(ready)}  # the senior one keeps a rank
-    numbered = [by_node_rank[rank] for rank in sorted(rank for rank in by_node_rank if rank is not None)]
-    return [*numbered, *(agent for agent in ready if draft.reports[agent].node_rank is None)][: wanted_hosts(draft)]
+    reports, newest = draft.reports, _newest_number(draft)
+    ready = [agent for agent in available(draft) if reports[agent].is_warm and reports[agent].generation >= newest]
+    return in_order(draft, ready)[: wanted_hosts(draft)]
 
 
 def _is_reported_but_dead(draft: Draft, member: Member) -> bool:
@@ -102,16 +115,19 @@ def _wait_for_hosts(draft: Draft, ready: int) -> None:
             draft.change_cluster(status=JobStatus.WAITING)
             draft.tell("waiting", f"{lack}: it waits for more")
     elif limit_s is not None and draft.wall - since >= limit_s:
-        message = f"{lack} after {limit_s:g} s: start the command on each host, or raise --rdzv-conf join_timeout=S"
+        is_launched = draft.cluster.job.cluster is not None and draft.cluster.job.cluster.backend
+        advice = "ask for fewer hosts" if is_launched else "start the command on each host"
+        message = f"{lack} after {limit_s:g} s: {advice}, or raise --rdzv-conf join_timeout=S"
         draft.change_cluster(failure=Failure(WorkerId("agent"), "host", message, at=draft.wall))
 
 
 def _begin(draft: Draft, agents: Sequence[AgentId]) -> None:
     members: list[Member] = []
     for agent in agents:
-        report, name = draft.reports[agent], draft.observed.agents[agent].status.host
+        report, status = draft.reports[agent], draft.observed.agents[agent].status
         first_rank = members[-1].ranks.stop if members else 0
-        members.append(Member(agent, report.boot, name, report.address, first_rank, report.processes))
+        member = Member(agent, report.boot, status.host, report.address, first_rank, report.processes)
+        members.append(replace(member, probe_port=report.probe_port, machine=bad_hosts.machine_of(status)))
     ending = None if draft.state.generation is None else draft.generation.ending
     # An agent is ahead of the leader only if a single coordinator has lost its log.
     number = max(_newest_number(draft), *(report.generation for report in draft.reports.values())) + 1

@@ -6,8 +6,10 @@
 * In both cases the job fails when it has failed in the same way four times in a row without getting further. The other
   rules would let a script that always raises in step 500 run for ever. A signal from outside is no fault of the script,
   so with `--max-restarts` signals are exempt.
+* The failures of a host that is set aside do not count: see `blame`.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from orch_runtime.api.rules import FIRST_DELAY_S, FORGIVING_STEPS, LONGEST_DELAY_S, WINDOW_S
@@ -20,13 +22,33 @@ REPEATS = 4
 
 def charge(draft: Draft, first: FirstFailure, steps: int) -> None:
     """Count the failure of a generation that has made `steps` steps, and fail the job if a limit is reached."""
+    failures = _with(draft, first, steps)
+    draft.change(failures=failures, not_before=draft.wall + _delay_s(failures.without_steps))
+    if why := _why_not(draft, failures):
+        draft.change_cluster(failure=replace(first.failure, message=f"{first.failure.message}; {why}"))
+
+
+def is_last(draft: Draft, first: FirstFailure, steps: int) -> bool:
+    """Return whether :func:`charge` would fail the job."""
+    return bool(_why_not(draft, _with(draft, first, steps)))
+
+
+def refund(draft: Draft, times: Sequence[float]) -> None:
+    """Take back the failures that were charged at these Unix times, and begin a new series of equal failures."""
+    before = draft.state.failures
+    recent = tuple(at for at in before.recent if at not in times)
+    draft.change(failures=Failures(max(0, before.total - len(times)), recent, best=before.best))
+
+
+def _with(draft: Draft, first: FirstFailure, steps: int) -> Failures:
+    """Return the record of failures with one more."""
     before, limit = draft.state.failures, draft.settings.restart_limit
     is_further = draft.generation.is_estimate or draft.cluster.reached > before.best
     recent = (
         () if steps >= FORGIVING_STEPS and is_further else [at for at in before.recent if draft.wall - at < WINDOW_S]
     )
     is_repeat = _is_repeat(draft, first, steps)
-    failures = Failures(
+    return Failures(
         total=before.total + 1,
         recent=() if limit is not None else (*recent, draft.wall),
         signature=first.signature,
@@ -35,9 +57,6 @@ def charge(draft: Draft, first: FirstFailure, steps: int) -> None:
         without_steps=0 if steps or first.failure.kind != "script" else before.without_steps + 1,
         best=max(before.best, draft.cluster.reached),
     )
-    draft.change(failures=failures, not_before=draft.wall + _delay_s(failures.without_steps))
-    if why := _why_not(failures, limit, draft.cluster.job.max_restarts):
-        draft.change_cluster(failure=replace(first.failure, message=f"{first.failure.message}; {why}"))
 
 
 def _is_repeat(draft: Draft, first: FirstFailure, steps: int) -> bool:
@@ -59,8 +78,9 @@ def _delay_s(without_steps: int) -> float:
     return 0.0 if without_steps < 2 else min(FIRST_DELAY_S * 2.0 ** min(without_steps - 2, 16), LONGEST_DELAY_S)
 
 
-def _why_not(failures: Failures, limit: int | None, per_window: int) -> str:
+def _why_not(draft: Draft, failures: Failures) -> str:
     """Return the reason why the job may not restart, or "" if it may."""
+    limit, per_window = draft.settings.restart_limit, draft.cluster.job.max_restarts
     if failures.repeats >= REPEATS:
         return f"the script has failed in this way {failures.repeats} times in a row without getting further"
     if limit is not None and failures.total > limit:

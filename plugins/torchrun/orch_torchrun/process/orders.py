@@ -7,7 +7,7 @@ VARIABLE = "ORCH_TORCHRUN_ORDER"
 
 @dataclass(frozen=True, slots=True)
 class StoreOrder:
-    """The instructions for a store: where to listen, and the file to which it writes its port when it does."""
+    """The instructions for a store: where to listen, and the file to which it writes its ports when it does."""
 
     host: str
     port: int  # 0: any free port

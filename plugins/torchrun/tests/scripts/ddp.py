@@ -1,6 +1,7 @@
 """A DistributedDataParallel script with a snapshot, written for torchrun, that can be told to fail.
 
 A fault is KIND:RANK:STEP:ATTEMPT, and happens before that step. ATTEMPT is a restart count, or * for all.
+The variables BROKEN_GPU and LOCAL_DISK, a folder to which each step writes, make a single host fail.
 """
 
 import argparse
@@ -42,6 +43,11 @@ def faults(step):
 
 
 def suffer(kinds):
+    if "BROKEN_GPU" in os.environ:
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+    if "LOCAL_DISK" in os.environ:
+        with Path(os.environ["LOCAL_DISK"], "cache").open("ab") as cache:
+            cache.write(bytes(4096))
     if "kill" in kinds:
         os.kill(os.getpid(), signal.SIGKILL)
     if "stop" in kinds:
