@@ -20,6 +20,8 @@ from orch_runtime.dataplane.device import collective as process_group
 from orch_runtime.dataplane.device.collective import FORMING, WAITING
 from orch_runtime.dataplane.device.transport import describe_transport
 from orch_runtime.dataplane.tensors.side_stream import SideStream
+from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_testing import fake_device
 from tests.accelerator.fake_nccl import FakeNccl
 from tests.dataplane.hosted import Hosted
@@ -219,6 +221,18 @@ def test_only_insecure_lets_nccl_use_the_network(nccl, insecure):
     seen = nccl.groups[0].environment
     assert [seen[name] for name in given] == ([*given.values()] if insecure else ["=lo", "Socket", "1", "none"])
     assert seen["NCCL_NVLS_ENABLE"] == "1"
+
+
+@pytest.mark.parametrize("insecure", [False, True])
+def test_a_sharded_worker_takes_a_sites_network_as_a_whole_or_not_at_all(nccl, monkeypatch, insecure):
+    seen = {}
+    site = {"NCCL_NET": "AWS Libfabric", "NCCL_SOCKET_IFNAME": "hsn"}
+    os.environ.update(site, NCCL_COMM_BLOCKING="1")
+    monkeypatch.setattr(dist, "TCPStore", lambda *_, master_listen_fd, **__: os.close(master_listen_fd) or "a store")
+    monkeypatch.setattr(dist, "init_process_group", lambda *_, **__: seen.update(os.environ))
+    LocalMesh(LocalRanks(), across_hosts=insecure)._init_process_group(torch.device("cuda"))
+    expected = {**(site if insecure else backends.HOST_ONLY), "NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
+    assert {name: value for name, value in seen.items() if name.startswith("NCCL_")} == expected
 
 
 def test_rocm_gets_a_blocking_communicator(nccl, monkeypatch):

@@ -432,7 +432,7 @@ def test_the_default_number_of_workers_counts_their_processes(monkeypatch, gpus,
     assert parse_run(["--procs-per-worker", "2", "train.py"]).asked.workers == workers
 
 
-@pytest.mark.parametrize("given", ["--sync topk", "--transport collective", "--overlap on", "--procs-per-worker 65"])
+@pytest.mark.parametrize("given", ["--sync topk", "--procs-per-worker 65"])
 def test_what_does_not_work_with_several_processes_points_to_torchrun(given):
     message = refused("--procs-per-worker", "2", *given.split(), "train.py")
     assert message.startswith(given)

@@ -28,6 +28,7 @@ class Hosted:
         self, hosts, deal, device="cpu", *, narrow=False, dtype=torch.float32, weighs=False, agents="", **options
     ):
         self.dtype, self.weighs = dtype, weighs
+        self.order = range(len(SIZES))[::-1]  # of the gradients in a backward pass
         self.deal, self.device, self.step = deal, device, 0
         self.shards, self.narrow = sum(map(len, deal)), narrow
         strategy = AllReduce()
@@ -75,13 +76,14 @@ class Hosted:
             for shard in mine:
                 tell = None
                 if shard == mine[-1] and engine.overlap.is_wanted:
-                    tell = engine.begin_last_pass(
-                        shard, self.deal, me, Cursor(self.shards), model, partial(self.weight, shard)
-                    )
-                for position, gradient in reversed(list(enumerate(self.gradients(shard)))):
-                    model[position].grad = gradient
+                    gradient, weight = (lambda at, model=model: model[at].grad), partial(self.weight, shard)
+                    tell = engine.begin_last_pass(shard, self.deal, me, Cursor(self.shards), gradient, weight)
+                gradients = self.gradients(shard)
+                for position in self.order:
+                    model[position].grad = gradients[position]
                     if tell:
                         tell(position)
+                del gradients
                 late(me, model)
                 engine.contribute(
                     shard,

@@ -97,6 +97,15 @@ def test_a_barrier_part_shows_what_only_another_rank_knows():
     assert [a == b for a, b in zip(part.digests, merged([first, drifted]).digests, strict=True)] == [True, False]
 
 
+def test_each_rank_hears_how_far_the_same_rank_of_the_others_has_formed_its_collective():
+    def script(ranks):
+        own = BarrierPart(0, (0,), forms=["ready", "", "forming"][ranks.rank], misled=ranks.rank == 2)
+        parts = LocalAgreement(ranks, lambda error: None).finish_step(0, lambda: own, lambda part: (part, PART))
+        return [(part.forms, part.misled) for part in parts]
+
+    assert on_ranks(script) == [[(forms, True), ("", False)] for forms in ("ready", "", "forming")]
+
+
 def test_the_data_checksum_covers_all_slices():
     def data_checksum(*checksums):
         return merged([BarrierPart(0, (0,), data_checksum=one) for one in checksums]).data_checksum

@@ -31,13 +31,13 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(1800)]
 class Job(LiveJob):
     """A job of `sharded_with_controls.py`, whose processes a test addresses by worker and local rank."""
 
-    def __init__(self, folder, *args, workers=3, processes=2, options=()):
+    def __init__(self, folder, *args, workers=3, processes=2, options=(), script=UNDER_TEST):
         self.controls, self.args, self.count, self.size = folder / "controls", args, workers, processes
         self.controls.mkdir(parents=True)
         options = ["--procs-per-worker", str(processes), "--max-restarts", "99", "--check-every", "5", *options]
         env = {"CONTROLS": str(self.controls), "ORCH_LOG": "INFO"}
         more = {"workers": workers, "shards": SHARDS, "options": options, "env": env}
-        super().__init__(folder, UNDER_TEST, *args, "--steps", "100000", **more)
+        super().__init__(folder, script, *args, "--steps", "100000", **more)
 
     def whole(self):
         """Wait until all workers are members of a formed view and have made a step in it. Return their ids."""

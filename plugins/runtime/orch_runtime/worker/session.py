@@ -246,8 +246,7 @@ class Session:
         parameters = zip(self.prepared.names, map(local_shards.local, self.prepared.parameters), strict=True)
         layout = Layout.of(parameters, spec.bucket_bytes, aligned=strategy.is_mean)
         buffers = BufferLayout.of((buffer.name, buffer.tensor) for buffer in self.prepared.buffers)
-        transport = "links" if spec.procs_per_worker > 1 else spec.transport
-        overlap = "off" if self.prepared.is_sharded or spec.procs_per_worker > 1 else spec.overlap
+        agent, shares_device = str(self.setting.folder), spec.procs_per_worker > 1
         return GradientReducer(
             strategy,
             spec.sync,
@@ -256,7 +255,7 @@ class Session:
             seed=spec.seed,
             shards=spec.shards,
             carries=bool(self.carried.names),
-            options=TransportOptions(transport, overlap, self.setting.insecure, str(self.setting.folder)),
+            options=TransportOptions(spec.transport, spec.overlap, self.setting.insecure, agent, shares_device),
         )
 
     # ---------------------------------------------------------------- the end of the process

@@ -76,16 +76,11 @@ def processes(option: str, value: int) -> int:
 
 def fits_sharding(spec: JobSpec) -> None:
     """Raise a usage error if a job with several processes per worker has an option that needs a single one."""
-    for option, is_given in (
-        (f"--sync {spec.sync}", spec.sync != "allreduce"),
-        ("--transport collective", spec.transport == "collective"),
-        ("--overlap on", spec.overlap == "on"),
-    ):
-        if is_given and spec.procs_per_worker > 1:
-            refuse(
-                f"{option} does not work with --procs-per-worker {spec.procs_per_worker} yet: leave it out, or run a "
-                "script that is written for torchrun with `orch torchrun`"
-            )
+    if spec.sync != "allreduce" and spec.procs_per_worker > 1:
+        refuse(
+            f"--sync {spec.sync} does not work with --procs-per-worker {spec.procs_per_worker} yet: leave it out, or "
+            "run a script that is written for torchrun with `orch torchrun`"
+        )
 
 
 def fits_recutting(spec: JobSpec) -> None:

@@ -2,6 +2,7 @@
 
 import math
 import os
+from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
 
@@ -33,6 +34,9 @@ HOST_ONLY = {
     "NCCL_NET_DISABLE_INTRA": "1",
     "NCCL_MNNVL_ENABLE": "0",
 }
+
+#: Makes NCCL 2.26 and later start the kernels of a GPU's communicators in the order of their calls.
+LAUNCH_ORDER = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
 
 #: These would override the communicator's non-blocking mode, and make all groups meet at one fixed address.
 UNSET = ("NCCL_COMM_BLOCKING", "NCCL_COMM_ID")
@@ -68,8 +72,21 @@ def configure(device: torch.device, host: str) -> None:
     """Set the backend's environment variables before :func:`create`. Without `host`, no traffic may leave this host."""
     if name_for(device) != "nccl":
         return
-    required = {**NO_WATCHDOG, TIMEOUT_VARIABLE: str(math.ceil(timeout_s())), **({} if host else HOST_ONLY)}
-    for name, value in {**DEFAULTS, **required}.items():
+    _set({**NO_WATCHDOG, TIMEOUT_VARIABLE: str(math.ceil(timeout_s())), **({} if host else HOST_ONLY)}, DEFAULTS)
+
+
+def choose_network(device: torch.device, *, across_hosts: bool) -> None:
+    """Set NCCL's variables before the first collective of a script that has a process group of its own.
+
+    NCCL reads them once for all of a process's groups. So they must already allow what the group between the workers
+    needs later, and `HOST_ONLY` applies as a whole or not at all: a part of it contradicts a site's ``NCCL_NET``.
+    """
+    if name_for(device) == "nccl":
+        _set({} if across_hosts else HOST_ONLY, LAUNCH_ORDER)
+
+
+def _set(required: Mapping[str, str], defaults: Mapping[str, str]) -> None:
+    for name, value in {**defaults, **required}.items():
         if name not in os.environ or (name in required and os.environ[name] != value):  # setenv races with getenv
             os.environ[name] = value
     for name in UNSET:

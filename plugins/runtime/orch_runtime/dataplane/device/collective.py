@@ -70,6 +70,11 @@ class Collective:
         self._deadline = time.monotonic() + self._timeout_s
         self._store.deliver(keys)
 
+    def settle(self) -> None:
+        """Wait until the group has formed, has failed, is released, or needs keys from the next barrier."""
+        while self.status()[0] == FORMING and not self._released.wait(POLL_S):
+            pass
+
     def release(self) -> None:
         """Abort the group in the background. Any thread may call this, and it does not block."""
         self._released_at = self._released_at or time.monotonic()

@@ -12,6 +12,7 @@ With a single island nothing is copied. Without a collective each member is its 
 value.
 """
 
+from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,15 +23,17 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from orch_core.contracts.errors import ViewBroken
+from orch_core.contracts.errors import MalformedMessage, ViewBroken
 from orch_runtime.dataplane.device.collective import Collective
-from orch_runtime.dataplane.device.wait_thread import Job, WaitThread
+from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
+from orch_runtime.dataplane.device.wait_thread import Job, WaitThread, nothing
 from orch_runtime.dataplane.reduce import rounds
 from orch_runtime.dataplane.reduce.rounds import Call, Operation, Round, RoundContext, check_mark
 from orch_runtime.dataplane.reduce.widening import is_single
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once
 from orch_runtime.dataplane.tensors.scattered import whole
 from orch_runtime.dataplane.tensors.side_stream import moment, pinned
+from orch_runtime.dataplane.wire.peer_group import JSON_LIMIT
 from orch_runtime.dataplane.wire.tcp_framing import Fill, Header, Kind
 from orch_runtime.dataplane.wire.tree_exchange import AllGather
 from orch_runtime.protocol.sharding import reduction_routes
@@ -45,7 +48,8 @@ class Island:
     """The scheduler that makes all `members` of this worker's island call their collective in the same order and step.
 
     A collective cannot detect mismatched calls, so none is made until all members have answered a roll call on the
-    links.
+    links. In it the island's first member names the order of the buckets, so that none waits for one that the backward
+    pass fills later. FSDP, for one, reduces a model's last layer at the very end if it belongs to the root module.
     """
 
     def __init__(
@@ -56,22 +60,30 @@ class Island:
         wait_thread: WaitThread,
     ) -> None:
         self.islands, self.members, self.collective, self._wait_thread = islands, members, collective, wait_thread
-        self._absent = 0
+        self._absent = self._lag = 0
+        self._buckets: Sequence[int] = ()
         self._order: deque[tuple[int, int]] = deque()
         self._ready: dict[tuple[int, int], Job] = {}
 
-    def begin(self, context: RoundContext, buckets: Sequence[int]) -> None:
-        group, lag = context.group, AHEAD if len(self.islands) > 1 else 0
+    def begin(self, context: RoundContext, buckets: Sequence[int], filled: Sequence[int] = ()) -> None:
+        """Start the roll call of a step. `filled` is the order of `buckets` that suits this member's backward pass."""
+        group, is_alone = context.group, len(self.islands) == 1
         assert group is not None
-        turns = sorted((at + way * lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
-        self._order, self._absent = deque((way, bucket) for _, way, bucket in turns), len(self.members) - 1
+        self._buckets, self._lag, self._absent = buckets, 0 if is_alone else AHEAD, len(self.members) - 1
+        if isinstance(self._wait_thread, OrderedCalls):
+            self._wait_thread.hold()
+            self._lag = 0 if is_alone else len(buckets)  # or a release would end at a bucket that is on the links
+        elif not is_alone:
+            filled = ()  # islands that wait for each other's buckets must all have one order
+        proposal = array("I", filled if context.me == self.members[0] else ()).tobytes()
+        self._arrange(proposal)
         header = Header(Kind.ROLL_CALL, context.step, mark=context.mark)
-        if len(self.islands) == 1:  # it may span any number of hosts
-            AllGather(group, header, lambda _: self._count(self._absent), partial(check_mark, context.mark)).start(b"")
+        if is_alone:  # it may span any number of hosts
+            AllGather(group, header, self._all_answered, partial(check_mark, context.mark)).start(proposal)
             return
         for member in self.members:
             if member != context.me:
-                group.send(member, header)
+                group.send(member, header._replace(length=len(proposal)), [memoryview(proposal)] if proposal else ())
                 group.expect(member, header.key, partial(self._answered, member, context.mark))
 
     def give(self, way: int, bucket: int, job: Job) -> None:
@@ -81,9 +93,25 @@ class Island:
     def close(self) -> None:
         self._ready.clear()
 
+    def _arrange(self, proposal: bytes | bytearray) -> None:
+        """Order the step's jobs by the buckets in `proposal`. The other buckets follow them."""
+        places = {bucket: at for at, bucket in enumerate(array("I", proposal))}
+        buckets = sorted(self._buckets, key=lambda bucket: places.get(bucket, len(places)))
+        turns = sorted((at + way * self._lag, way, bucket) for at, bucket in enumerate(buckets) for way in (OUT, BACK))
+        self._order = deque((way, bucket) for _, way, bucket in turns)
+
+    def _all_answered(self, proposals: list[bytearray]) -> None:
+        self._arrange(max(proposals, key=len))
+        self._count(self._absent)
+
     def _answered(self, member: int, mark: int, header: Header) -> Fill:
         check_mark(mark, member, header)
-        yield ()
+        if header.length > JSON_LIMIT:
+            raise MalformedMessage(f"{header.key} has {header.length} bytes, more than {JSON_LIMIT}")
+        proposal = bytearray(header.length)
+        yield [memoryview(proposal)] if proposal else ()
+        if proposal:
+            self._arrange(proposal)
         self._count(1)
 
     def _count(self, present: int) -> None:
@@ -125,13 +153,16 @@ class DeviceRound:
         self._slice = self._padded[: self._sizes[rank]]
         self._summed_at = moment(device)
         self._on_host = partial(pinned, device=device) if pins else empty_once
+        self._sliced: dict[Subtree, Tensor] = {}  # on the device, until they are copied to the host
         self._leaving: dict[Subtree, Tensor] = {}  # peers may read these and `_arriving` until the barrier completes
         self._arriving: Tensor | None = None
 
     def start(self) -> None:
-        self._give(OUT, Job(self._way_out, (lambda: None) if self._stays else self._over_links, self._summed_at))
         if self._stays:
+            self._give(OUT, Job(nothing, nothing, self._summed_at, call=self._way_out))
             self._come_back()
+        else:
+            self._give(OUT, Job(self._copy_out, self._over_links, self._summed_at, call=self._way_out))
 
     def _give(self, way: int, job: Job) -> None:
         if isinstance(self._by, Island):
@@ -149,7 +180,8 @@ class DeviceRound:
         Round(call, context, self._come_back, self._arriving, chunks).start()
 
     def _come_back(self, *_: Tensor) -> None:
-        self._give(BACK, Job(self._way_back, lambda: self._ended(self._sum[: self._call.operation.size])))
+        size = self._call.operation.size
+        self._give(BACK, Job(nothing, lambda: self._ended(self._sum[:size]), call=self._way_back))
 
     # ---------------------------------------------------------------- in the wait thread
 
@@ -157,11 +189,15 @@ class DeviceRound:
         values = {subtree: whole(value).to(self._sum.device) for subtree, value in self._call.partials.items()}
         if self._collective is not None:
             values = self._added(self._scattered(self._collective, values))
-        size = len(self._slice)
         if self._stays:
             [total] = values.values()
             self._call.conclude(total, self._context.shards, self._slice)
-        elif size:
+        else:
+            self._sliced = values
+
+    def _copy_out(self) -> None:
+        values, self._sliced = self._sliced, {}
+        if size := len(self._slice):
             self._arriving = self._on_host(size, self._sum.dtype)
             for dtype in {value.dtype for value in values.values()}:
                 subtrees, parts = zip(*(item for item in values.items() if item[1].dtype == dtype), strict=True)

@@ -17,6 +17,7 @@ from orch_runtime.dataplane.device import backends
 from orch_runtime.dataplane.device.collective import Collective
 from orch_runtime.dataplane.device.device_round import DeviceRound, Island
 from orch_runtime.dataplane.device.formation import Formation, History, Placement
+from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
 from orch_runtime.dataplane.device.wait_thread import WaitThread
 from orch_runtime.dataplane.reduce.rounds import Call, Operation, Round, RoundContext
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
@@ -36,6 +37,7 @@ class TransportOptions:
     overlap: str = "auto"
     insecure: bool = False
     agent: str = ""  # distinguishes this worker's agent from the other agents of its host
+    shares_device: bool = False  # the script has collectives of its own: see `ordered_calls.py`
 
 
 def describe_transport(device: torch.device, transport: str = "auto") -> tuple[str, str]:
@@ -74,8 +76,11 @@ class Transport:
         names = [host_of(address) for address in addresses] or [""] * len(members)
         self.hosts = together(names)
         self.barriers = 0
+        self.filled: Sequence[int] = ()  # the buckets, in the order in which the latest backward pass has filled them
         self._wait_thread: WaitThread | None = None
         self._collective: Collective | None = None
+        self._is_ordered = options.shares_device and device.type != "cpu"  # gloo's groups do not block each other
+        self.ordered: OrderedCalls | None = None  # set while a collective is in use whose calls need an order
         self._island: Island | None = None  # set once collectives are in use
         self._history: History = History() if before is None else before._history
         if before is not None and before._addresses == self._addresses and before.barriers < PROVEN:
@@ -92,6 +97,11 @@ class Transport:
     def uses_collective(self) -> bool:
         return self._island is not None
 
+    @property
+    def is_forming(self) -> bool:
+        """Whether the members have yet to decide on their collectives."""
+        return self._formation is not None
+
     def close(self) -> None:
         """Release the collective, and the memory of the waiting rounds, after the group has been closed."""
         self.let_go()
@@ -103,7 +113,12 @@ class Transport:
     def begin(self, context: RoundContext, buckets: Sequence[int]) -> None:
         """Start a step in which each of `buckets` will have exactly one :meth:`round`."""
         if self._island is not None and buckets:
-            self._island.begin(context, buckets)
+            self._island.begin(context, buckets, self.filled)
+
+    def end_passes(self) -> None:
+        """Let the rounds call the collective at any time, because the script makes no call until they have ended."""
+        if self.ordered is not None:
+            self.ordered.stop_holding()
 
     def round(
         self, call: Call[Operation], context: RoundContext, ended: Callable[[Tensor], None]
@@ -119,7 +134,7 @@ class Transport:
                 call, context, ended, torch.empty(operation.size, dtype=operation.added_in, device=self._device)
             )
         by = self._island or self._wait_thread_for(self.group)
-        return DeviceRound(call, context, ended, self._device, by, pins=self._formation is None)
+        return DeviceRound(call, context, ended, self._device, by, pins=not self.is_forming)
 
     def padded(self, size: int) -> int:
         """Return the number of elements that a round needs for a result of `size` elements."""
@@ -149,10 +164,16 @@ class Transport:
         if formation.collective is not self._collective:
             self._collective = formation.collective
             self.group.at_abort(self.let_go)
+        if self._is_ordered and self._collective is not None:
+            self._collective.settle()  # its trial exchange must not run beside the script's collectives
         if formation.is_over:
             self._formation = None
             if formation.has_collectives:
                 wait_thread = self._wait_thread_for(self.group)
+                if self._is_ordered and self._collective is not None:
+                    wait_thread = self.ordered = OrderedCalls(self._device, self.group.callbacks, wait_thread)
+                    wait_thread.start()
+                    self.group.at_abort(wait_thread.close)
                 self._island = Island(formation.islands, formation.island, formation.collective, wait_thread)
                 logger.info("event=collective-in-use members=%d barriers=%d", len(formation.island), self.barriers)
 
@@ -160,3 +181,5 @@ class Transport:
         """Abort the collective in the background. Any thread may call this, and it does not block."""
         if (collective := self._collective) is not None:
             collective.release()
+        if (ordered := self.ordered) is not None:
+            ordered.close()

@@ -17,13 +17,18 @@ from orch_runtime.dataplane.tensors.side_stream import SideStream
 from orch_runtime.dataplane.wire.callback_queue import CallbackQueue
 
 
+def nothing() -> None:
+    """Stand in for a part of a job that has nothing to do."""
+
+
 class Job(NamedTuple):
     """A piece of device work for the wait thread, with the callback to run when it is done."""
 
     act: Callable[[], object]  # runs in the wait thread's side stream
     then: Callable[[], object]  # runs in the I/O thread when the device has finished
     after: Any = None  # an event of another stream to wait for first
-    collective: bool = False  # `act` calls a collective, so it also waits for the other members
+    collective: bool = False  # it calls a collective, so it also waits for the other members
+    call: Callable[[], object] = nothing  # runs before `act`, and has all calls of the collective
 
 
 class Running(NamedTuple):
@@ -55,7 +60,12 @@ class WaitThread:
         threading.Thread(target=self._run, name="orch-courier", daemon=True).start()
 
     def give(self, job: Job) -> None:
+        """Submit `job` from the I/O thread, whose loop then keeps running until the job is done."""
         self._callbacks.expect()
+        self.put(job)
+
+    def put(self, job: Job) -> None:
+        """Queue a job that the I/O loop expects already. Any thread may call this."""
         self._jobs.put(job)
         if self._closed:
             self.close()
@@ -86,12 +96,19 @@ class WaitThread:
         _running[self] = Running(next(_numbers), job.after, job.collective)
         try:
             stream.after(job.after)
-            job.act()
-            stream.finish()
+            self._work(job, stream)
         finally:
             del _running[self]
-        self._callbacks.post(job.then, answers=True)
+        self._done(job)
         return True
+
+    def _work(self, job: Job, stream: SideStream) -> None:
+        job.call()
+        job.act()
+        stream.finish()
+
+    def _done(self, job: Job) -> None:
+        self._callbacks.post(job.then, answers=True)
 
 
 def _raise(errors: list[Exception]) -> NoReturn:

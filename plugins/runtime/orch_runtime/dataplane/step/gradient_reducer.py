@@ -59,7 +59,7 @@ from torch import Tensor
 
 from orch_core import failpoints
 from orch_core.contracts.cursor import Cursor
-from orch_core.contracts.errors import StrategyError
+from orch_core.contracts.errors import StrategyError, ViewBroken
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, GlobalStep, Shard, Step
 from orch_core.contracts.sync import GradientSync
 from orch_runtime.dataplane.device.transport import Transport, TransportOptions
@@ -194,20 +194,21 @@ class GradientReducer:
         deal: ShardAssignment,
         me: int,
         cursor: Cursor,
-        parameters: Sequence[Tensor],
+        gradient: Callable[[int], Tensor | None],
         weight: Callable[[], Weight],
+        end_view: Callable[[ViewBroken], None] = lambda error: None,
     ) -> Callable[[int], None] | None:
         """Let rounds start during this member's last pass of the step, and return the callback that triggers them.
 
         Call the callback with the index of each parameter that gets a gradient. The result is None if no overlap is
-        possible, as in a view's first step. `weight` returns the shard's weight, as far as the script has set it.
+        possible, as in a view's first step. See :class:`LastPass` for the last three arguments.
         """
         if not (self._open.means and self.shards > 1 and self.transport.barriers and self.transport.group):
             return None
         if self._open.contributions and self._options.overlap == "auto" and self._saves_memory():
             return None  # the earlier shards' partial sums, `.grad` and the results would exist together
         context = self._context(deal, me, cursor)
-        self.overlap.begin(LastPass(self._open, shard, context, self.transport, parameters, weight))
+        self.overlap.begin(LastPass(self._open, shard, context, self.transport, gradient, weight, end_view))
         return self.overlap.arrived
 
     def _saves_memory(self) -> bool:

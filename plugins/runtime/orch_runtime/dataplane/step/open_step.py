@@ -116,6 +116,7 @@ class OpenStep:
             self.begin(begun := context, transport)
         if self.failures:
             raise self.failures.pop()
+        transport.end_passes()
         for mean in self.means:
             if not mean.has_begun(begun):
                 mean.prepare(begun, transport, self.weights, mean.partials.sums)()

@@ -8,15 +8,17 @@ once. A wrong guess turns overlap off; if it was sent, the view ends before the 
 The round writes its result over the copy, so on a member with one shard overlap takes no memory of its own.
 
 Each member decides for itself, because a frame that arrives early waits on its connection. While the script computes, a
-background thread drives the connections.
+background thread drives the connections. In a worker with several processes each of them decides for itself, too, and
+the gradients are those that FSDP has just reduced between them.
 """
 
 import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -31,6 +33,7 @@ from orch_runtime.dataplane.step.open_step import OpenStep
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
 from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
 from orch_runtime.dataplane.tensors.scattered import Value, empty_on, whole
+from orch_runtime.dataplane.tensors.side_stream import current_stream
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 
 SLOW_S = 0.002  # links are slow if a step's rounds wait longer than this,
@@ -49,8 +52,10 @@ class LastPass:
     shard: Shard
     context: RoundContext
     transport: Transport
-    parameters: Sequence[Tensor]
+    gradient: Callable[[int], Tensor | None]  # of the parameter at a position, as it is now
     weight: Callable[[], Weight]  # as far as the script has set it
+    end_view: Callable[[ViewBroken], None]  # for all processes of the worker; any thread may call it
+    streams: set[Any] = field(default_factory=set)  # in which gradients have been written
     guessed_weight: Weight | None = None  # at the first guess
     counts: Counter[int] = field(default_factory=Counter)  # gradients so far, by bucket
     guesses: dict[int, Tensor] = field(default_factory=dict)  # checksums, by bucket
@@ -109,7 +114,10 @@ class Overlap:
         if index is None:
             return
         last.counts[index] += 1
+        last.streams.add(stream := current_stream(self._layout.device))
         if last.counts[index] == self._usual[index]:
+            for other in last.streams - {stream}:  # FSDP has a stream for its gradients
+                stream.wait_stream(other)
             before = [one for one in range(index) if not self._usual[one] and one not in last.guesses]  # unused ones
             for one in (*before, index):
                 self._guess(last, one)
@@ -121,9 +129,9 @@ class Overlap:
         if not isinstance(bucket, MeanRound) or group is None or group.aborted:
             return
         weight = last.guessed_weight = last.guessed_weight or last.weight()
-        grads: list[Tensor | None] = [None] * len(last.parameters)
+        grads: list[Tensor | None] = [None] * len(self._layout.parameters)
         for position in bucket.layout.positions if weight.factor else ():
-            grads[position] = last.parameters[position].grad
+            grads[position] = last.gradient(position)
         room = empty_on(self._layout.device, last.transport.padded(bucket.layout.size), bucket.dtype)
         guess = whole(bucket.value_of(last.shard, self._layout, grads, weight.factor, room[: bucket.layout.size]))
         last.guesses[index] = checksums(guess)
@@ -132,7 +140,7 @@ class Overlap:
         if last.driver is None:
             last.step.begin(last.context, last.transport, {last.shard: weight})
             group.callbacks.listens = True
-            last.driver = threading.Thread(target=_drive, args=(last, group), name="orch-overlaps", daemon=True)
+            last.driver = threading.Thread(target=self._drive, args=(last, group), name="orch-overlaps", daemon=True)
             last.driver.start()
         partials = bucket.partials.with_(last.shard, guess)
         group.callbacks.post(bucket.prepare(last.context, last.transport, last.step.weights, partials, room))
@@ -166,10 +174,25 @@ class Overlap:
         if last is None:
             return
         self._usual, self._was_right = last.counts, self._was_right or bool(last.guesses)
+        last.transport.filled = tuple(last.guesses)
         if last.driver is not None and (group := last.context.group) is not None:
             group.callbacks.post(lambda: setattr(group.callbacks, "listens", False))
             last.driver.join()
         last.guesses.clear()
+
+    def _drive(self, last: LastPass, group: PeerGroup) -> None:
+        """Drive the group's connections in the background thread until the pass ends, and record any error."""
+        try:
+            group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
+        except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread
+            last.step.failures.append(error)
+            last.transport.let_go()  # the script may wait for a device on which the collective hangs
+            if last.transport.ordered is None:
+                return
+            # The script may also wait for another process of its worker, whose collective hangs until the view ends.
+            # The next view forgets the error, so one that is not about the view must get a chance to recur.
+            self._is_off = self._is_off or not isinstance(error, ViewBroken)
+            last.end_view(error if isinstance(error, ViewBroken) else ViewBroken(str(error)))
 
 
 def checksums(flat: Tensor) -> Tensor:
@@ -181,12 +204,3 @@ def checksums(flat: Tensor) -> Tensor:
     rows = len(raw) // (8 * ROW_WORDS)
     words = raw[: rows * 8 * ROW_WORDS].view(torch.int64).view(rows, ROW_WORDS)
     return torch.cat([words.sum(0), words.sum(1), raw[words.nbytes :].long()])
-
-
-def _drive(last: LastPass, group: PeerGroup) -> None:
-    """Drive the group's connections in the background thread until the pass ends, and record any error."""
-    try:
-        group.run(to_come=lambda key: True, is_enough=lambda: not group.callbacks.listens)
-    except Exception as error:  # noqa: BLE001 - it is raised again in the script's thread
-        last.step.failures.append(error)
-        last.transport.let_go()  # the script may wait for a device on which the collective hangs

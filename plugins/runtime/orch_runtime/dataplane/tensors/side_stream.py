@@ -17,8 +17,14 @@ _THREAD = threading.local()  # one stream per thread, because PyTorch reuses a s
 
 def moment(device: torch.device) -> Any:
     """Record an event after the work queued so far on the device's current stream. Returns None without streams."""
+    stream = current_stream(device)
+    return None if stream is None else stream.record_event()
+
+
+def current_stream(device: torch.device) -> Any:
+    """Return the calling thread's current stream on `device`, or None if the device has no streams."""
     module = _with_streams(device)
-    return None if module is None else module.current_stream(device).record_event()
+    return None if module is None else module.current_stream(device)
 
 
 class SideStream:

@@ -24,6 +24,7 @@ class PassReport:
     weight: float | None = None
     counted: int = 0  # the number of samples in this process's slice
     backward_weight: float | None = None  # the slice's weight in the pass's backward calls, if the worker has several
+    slices_weight: float | None = None  # the sum of those weights, if they are from ``run.weigh``
 
 
 class CurrentPass:

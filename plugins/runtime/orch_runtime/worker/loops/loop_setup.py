@@ -74,9 +74,10 @@ class LoopSetup:
         self._warned_of_placeholder = False
         self.guard, self.position, self.variables = LoopGuard(), LoopPosition(steps), LoopVariables()
         self.check, self.wrong = self.guard.check, self.guard.wrong
-        mesh = LocalMesh(local_ranks.current())
+        mesh = LocalMesh(local_ranks.current(), across_hosts=setting.insecure)
         partial_values = PartialValues(steps, mesh)
         self._pass = CurrentPass(steps, prepared, reporter, partial_values.end_pass)
+        sliced = SlicedPasses(mesh, prepared, self._pass, self.guard, lambda: steps.ordered_calls)
         self.context = PassContext(
             setting.spec,
             steps,
@@ -89,7 +90,7 @@ class LoopSetup:
             partial_values,
             Stopwatch(),
             mesh,
-            SlicedPasses(mesh, prepared, self._pass, self.guard) if mesh.ranks.size > 1 else None,
+            sliced if mesh.ranks.size > 1 else None,
         )
         self.batch_loop = BatchLoop(self.context)
 

@@ -171,9 +171,10 @@ class Passes:
         """Return the current pass's weight in the mean over the shards, from ``run.weigh`` or its number of samples."""
         report = self._report
         assert report is not None
-        if report.weight is None:
+        weight = report.weight if report.slices_weight is None else report.slices_weight
+        if weight is None:
             return Weight(self._share(report.shard))
-        return Weight(report.weight * self._shards / self._bounds[-1], is_explicit=True)
+        return Weight(weight * self._shards / self._bounds[-1], is_explicit=True)
 
     def watched(self, data: Any) -> AbstractContextManager[object]:
         """Return the context manager in which the script runs the pass, so that diagnostics can observe it."""

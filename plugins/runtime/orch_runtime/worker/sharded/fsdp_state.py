@@ -23,17 +23,25 @@ def averaged_over(modules: Iterable[Any]) -> dict[int, set[int]]:
     return found
 
 
-def before_reduction(change: Callable[[list[Tensor]], None]) -> None:
-    """Let `change` modify the list of this process's whole gradients whenever FSDP is about to average some."""
+def around_reductions(change: Callable[[list[Tensor]], None], queued: Callable[[], None]) -> None:
+    """Hook into each of FSDP's reductions of gradients.
+
+    `change` may modify the list of this process's whole gradients before they are averaged. `queued` is called when
+    the reduction is queued on the device, and the parameters' hooks have run.
+    """
     for name, module in [*sys.modules.items()]:
         if name.startswith("torch.distributed.") and name.endswith("._fsdp_param_group"):
-            vars(module)["foreach_reduce"] = _after(change, module.foreach_reduce)
+            vars(module)["foreach_reduce"] = _between(change, module.foreach_reduce, queued)
 
 
-def _after(change: Callable[[list[Tensor]], None], reduce: Callable[..., Any]) -> Callable[..., Any]:
+def _between(
+    change: Callable[[list[Tensor]], None], reduce: Callable[..., Any], queued: Callable[[], None]
+) -> Callable[..., Any]:
     def changed(parameters: Any, gradients: list[Tensor], *args: Any, **options: Any) -> Any:
         change(gradients)
-        return reduce(parameters, gradients, *args, **options)
+        result = reduce(parameters, gradients, *args, **options)
+        queued()
+        return result
 
     return changed
 

@@ -5,6 +5,7 @@ worker must then act as if no rank had. In particular, rank 0 enters a step's ba
 a member that is one step behind receives only the barrier's result.
 """
 
+import json
 import operator
 import zlib
 from collections.abc import Callable, Sequence
@@ -88,7 +89,7 @@ class LocalAgreement:
         outcome = self._ranks.combined("the end of a step's rounds", own, decide)
         if isinstance(outcome, _Broken):
             raise outcome.error()
-        return outcome
+        return tuple(_for_rank(part, self._ranks.rank) for part in outcome)
 
     def _attempt(self, exchange: Callable[[], T]) -> T | _Broken:
         try:
@@ -117,7 +118,14 @@ def merged(parts: Sequence[BarrierPart]) -> BarrierPart:
             for shard, values in first.measured.items()
         },
         inexact=next((part.inexact for part in parts if part.inexact), ""),
+        misled=any(part.misled for part in parts),
+        forms=json.dumps([part.forms for part in parts]) if any(part.forms for part in parts) else "",
     )
+
+
+def _for_rank(part: BarrierPart, rank: int) -> BarrierPart:
+    """Return a merged part with the progress of that worker's `rank`, since each rank forms a collective of its own."""
+    return replace(part, forms=json.loads(part.forms)[rank]) if part.forms else part
 
 
 def combined_checksum(checksums: Sequence[int]) -> int:

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.dataplane.device.backends import HOST_ONLY
+from orch_runtime.dataplane.device import backends
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.worker.internals import distributed_patches
 from orch_runtime.worker.settings import LOOPBACK
@@ -23,11 +23,11 @@ class LocalMesh:
     """The arrangement of a worker's processes in the dimensions "dp" and "tp".
 
     Each process reads one *slice* of a shard's samples. Processes that split a layer between them (tensor parallelism)
-    read the same slice.
+    read the same slice. `across_hosts` means that the job allows unencrypted collectives between hosts.
     """
 
-    def __init__(self, ranks: LocalRanks) -> None:
-        self.ranks = ranks
+    def __init__(self, ranks: LocalRanks, *, across_hosts: bool = False) -> None:
+        self.ranks, self._across_hosts = ranks, across_hosts
         self._mesh: DeviceMesh | None = None
         self.tp = 1
         self.writes = WriteWatch()
@@ -78,8 +78,7 @@ class LocalMesh:
     def _init_process_group(self, device: torch.device) -> None:
         ranks, store = self.ranks, None
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
-        if device.type == "cuda" and ranks.size > 1:
-            os.environ.update({name: value for name, value in HOST_ONLY.items() if name not in os.environ})
+        backends.choose_network(device, across_hosts=self._across_hosts)
 
         def serve() -> int:
             nonlocal store

@@ -71,6 +71,14 @@ def sharded_like(value: Tensor, parameter: Any) -> Tensor:
     return with_local_shard(parameter, value.detach())
 
 
+def ready_gradient(parameter: Any) -> Tensor | None:
+    """Return the local shard of the gradient of `parameter`, or None if it has none or a collective is still needed."""
+    gradient = parameter.grad
+    if gradient is None or (is_sharded(gradient) and gradient.placements != parameter.placements):
+        return None
+    return local(gradient)
+
+
 def local_gradient(gradient: Any, parameter: Any) -> Tensor | None:
     """Return the part of `gradient` that belongs to the local shard of `parameter`. All local ranks must call this.
 

@@ -16,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
 from orch_runtime.worker.data.checksums import sample_checksum
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.internals.backward_patch import Losses, wrap_backward
@@ -72,17 +73,24 @@ class SliceReport(NamedTuple):
 class SlicedPasses:
     """One process's part in the passes of a worker that has several."""
 
-    def __init__(self, mesh: LocalMesh, prepared: Prepared, current_pass: CurrentPass, guard: LoopGuard) -> None:
+    def __init__(
+        self,
+        mesh: LocalMesh,
+        prepared: Prepared,
+        current_pass: CurrentPass,
+        guard: LoopGuard,
+        ordered_calls: Callable[[], OrderedCalls | None],
+    ) -> None:
         self._mesh, self._ranks, self._prepared = mesh, mesh.ranks, prepared
-        self._pass, self._guard = current_pass, guard
+        self._pass, self._guard, self._ordered_calls = current_pass, guard, ordered_calls
+        self._orders_calls = False  # in this backward pass, which is the same on all processes
         self._factor: float | None = None  # for this process's gradients, during a backward pass
         self._has_weighed = self._has_warned = False
 
     def start(self) -> None:
         """Install the hooks, once the prepared objects are fixed."""
         wrap_backward(self._backward)
-        if self._mesh.slices > 1:
-            fsdp_state.before_reduction(self._weigh)
+        fsdp_state.around_reductions(self._weigh, self._release_calls)
         self._mesh.writes.is_state = self._is_state
         names = {id(module): name for name, module in self._prepared.modules}
         for module in self._prepared.fsdp_modules:
@@ -128,15 +136,26 @@ class SlicedPasses:
             run(losses)
             return
         weight = report.backward_weight = self._weight(report)
-        weights = self._mesh.gather_slices("loss.backward()", weight)
+        own = weight, report.weight is not None, self._ordered_calls() is not None
+        weights, weighed, ordered = zip(*self._ranks.gather("loss.backward()", own), strict=True)
+        weights, self._orders_calls = weights[:: self._mesh.tp], any(ordered)
+        report.slices_weight = math.fsum(weights) if any(weighed) else None
         self._factor = weight * len(weights) / math.fsum(weights) if len({*weights}) > 1 else float(weight > 0)
         try:
             run(losses)
         finally:
-            self._factor = None
+            self._factor, self._orders_calls = None, False
+
+    def _release_calls(self) -> None:
+        """Queue those calls of the collective between the workers that all processes of this one are ready for."""
+        if self._orders_calls:
+            calls = self._ordered_calls()
+            count = self._ranks.combined("a reduction of FSDP", math.inf if calls is None else calls.held, min)
+            if calls is not None:
+                calls.release(int(count))
 
     def _weigh(self, gradients: list[Tensor]) -> None:
-        if self._pass.report is None:
+        if self._pass.report is None or self._mesh.slices == 1:
             return
         if self._factor is None:
             raise self._guard.wrong(UNWEIGHED)
@@ -175,7 +194,7 @@ class SlicedPasses:
             if one.weight:
                 totals.log(one.logged, one.weight)
         report.logged = totals.means if total else dict(slices[0].logged)
-        report.weight = total if any(one.is_weighed for one in slices) else None
+        report.weight = report.slices_weight = total if any(one.is_weighed for one in slices) else None
         return totals if total else LoggedMeans(dict.fromkeys(report.logged, (0.0, 0.0)))
 
     def _check_weights(self, slices: Sequence[SliceReport]) -> None:

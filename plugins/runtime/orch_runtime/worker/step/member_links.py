@@ -25,7 +25,7 @@ class MemberLinks:
         self._bridge, self._stepper = bridge, stepper
         self.group: PeerGroup | None = None  # None: there is no view, or no other member
         self._ranks = local_ranks.current()
-        self.agreement = LocalAgreement(self._ranks, self._report)
+        self.agreement = LocalAgreement(self._ranks, self.end_view)
         # the member whose cursor differed in the open step, and how often
         self._mismatch: tuple[WorkerId, int] | None = None
 
@@ -60,7 +60,7 @@ class MemberLinks:
         Returns the intervals in which this worker has waited for members, for `StepWork.waits`.
         """
         if not self._ranks.rank:  # another rank reports only errors of its own, and does so before the ranks meet
-            self._report(error)
+            self.end_view(error)
         group, self.group = self.group, None
         if group is None:
             return []
@@ -68,7 +68,8 @@ class MemberLinks:
         group.close()  # only now: until here the control thread may inspect the sockets for silent members
         return waits
 
-    def _report(self, error: ViewBroken) -> None:
+    def end_view(self, error: ViewBroken) -> None:
+        """Have the control thread end the view for the whole worker. During a pass any thread may call this."""
         if (plan := self._stepper.plan) is not None:
             peer, silent = (error.peer, error.silent) if isinstance(error, LinkLost) else (None, False)
             quiet = self.group.quiet() if self.group is not None else frozenset[int]()

@@ -33,6 +33,7 @@ from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.errors import ConfigurationError, ViewBroken
 from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
+from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch
 from orch_runtime.dataplane.reduce.widening import Weight
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
@@ -65,6 +66,7 @@ from orch_runtime.worker.diagnostics.reproducibility import is_watched
 from orch_runtime.worker.owners import Owners
 from orch_runtime.worker.resume.initial_hyperparameters import options_of
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch
+from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.capture import Start, capture, weights_sha256
 from orch_runtime.worker.state.carried_values import CarriedValues
 from orch_runtime.worker.state.history import History
@@ -563,9 +565,21 @@ class StepDriver:
             return None
         if (then := self._stepper.reduce_after(task.shard)) is None:
             return None
+        parameters = self._prepared.parameters
         return reducer.begin_last_pass(
-            task.shard, then.deal, then.index, self.cursor, self._prepared.parameters, weight
+            task.shard,
+            then.deal,
+            then.index,
+            self.cursor,
+            lambda position: local_shards.ready_gradient(parameters[position]),
+            weight,
+            self._links.end_view,
         )
+
+    @property
+    def ordered_calls(self) -> OrderedCalls | None:
+        """The calls of this view's collective, if they have to be ordered with the script's own."""
+        return self._state.reducer.transport.ordered
 
     def end_pass(
         self,

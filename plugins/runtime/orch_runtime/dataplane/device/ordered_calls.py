@@ -1,0 +1,107 @@
+"""The queue that gives a collective's calls a fixed place among those of another process group on the same device.
+
+A worker with several processes has two kinds of NCCL communicators on each GPU: PyTorch's, between its processes, and
+orch's, between the workers. Their kernels can deadlock unless all processes queue them in one order. PyTorch's calls
+come from the script, and orch's become possible whenever a frame arrives. So orch's calls are *held* while the script
+runs, and are made only while the script waits for them:
+
+* Inside a backward pass, the worker's processes meet after each of FSDP's reductions. All of them release the same
+  number of calls, which is as many as all of them hold, and wait until those are queued.
+* After the passes, the script makes no call until the rounds have ended, so nothing is held.
+
+Within a worker, the n-th call therefore lies between the same two calls of PyTorch on every process. Across workers it
+is the n-th everywhere, because :class:`Island` fixes that order. Together that is one order of all calls.
+
+The script waits only until a call is queued, not until it has run. That is why the calls have a thread of their own,
+which leaves all waiting for the device to the wait thread.
+"""
+
+import contextlib
+import threading
+from collections import deque
+from functools import partial
+
+import torch
+
+from orch_runtime.dataplane.device.wait_thread import Job, WaitThread
+from orch_runtime.dataplane.tensors.side_stream import SideStream, moment
+from orch_runtime.dataplane.wire.callback_queue import CallbackQueue
+
+
+class OrderedCalls(WaitThread):
+    """The thread that runs the `call` of each released job, and then passes the job on to `waiter`."""
+
+    def __init__(self, device: torch.device, callbacks: CallbackQueue, waiter: WaitThread) -> None:
+        super().__init__(device, callbacks)
+        self._waiter = waiter
+        self._changed = threading.Condition()
+        self._holds = False
+        self._held: deque[Job] = deque()
+        self._uncalled = 0  # jobs that are released and not queued on the device yet
+        self._in_flight: deque[Job] = deque()  # keeps the memory that queued kernels use, even if the view ends
+
+    @property
+    def held(self) -> int:
+        """The number of jobs that wait to be released."""
+        return len(self._held)
+
+    def hold(self) -> None:
+        """Hold all jobs from now on, because the script may call its own collectives."""
+        self._holds = True
+
+    def release(self, count: int) -> None:
+        """Release the first `count` held jobs, and wait until their calls are queued or the view has ended."""
+        with self._changed:
+            self._start(count)
+            self._changed.wait_for(lambda: self._closed or not self._uncalled)
+
+    def stop_holding(self) -> None:
+        """Release all jobs, also those that come later, without waiting for them."""
+        with self._changed:
+            self._holds = False
+            self._start(len(self._held))
+
+    def put(self, job: Job) -> None:
+        with self._changed:
+            if not self._closed:
+                self._held.append(job)
+                self._start(0 if self._holds else 1)
+
+    def close(self) -> None:
+        with self._changed:
+            super().close()
+            self._held.clear()
+            self._changed.notify_all()
+
+    def _start(self, count: int) -> None:
+        for _ in range(0 if self._closed else count):
+            self._uncalled += 1
+            self._jobs.put(self._held.popleft())
+
+    def _run(self) -> None:
+        super()._run()
+        self.close()
+        if self._in_flight:
+            with contextlib.suppress(RuntimeError):  # the script's thread finds out if the device has failed
+                SideStream(self._device).finish()
+            self._in_flight.clear()
+
+    def _work(self, job: Job, stream: SideStream) -> None:
+        self._in_flight.append(job)
+        job.call()
+
+    def _done(self, job: Job) -> None:
+        follow = partial(_follow, self._device, moment(self._device))
+        self._waiter.put(job._replace(call=follow, then=partial(self._finish, job)))
+        with self._changed:
+            self._uncalled -= 1
+            self._changed.notify_all()
+
+    def _finish(self, job: Job) -> None:
+        with contextlib.suppress(IndexError):  # the view has ended
+            self._in_flight.popleft()
+        job.then()
+
+
+def _follow(device: torch.device, queued: object) -> None:
+    SideStream(device).after(queued)
