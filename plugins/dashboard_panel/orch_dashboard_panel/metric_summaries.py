@@ -49,7 +49,7 @@ class Summaries:
     """The recorder of the summaries, which also keeps each host's current values for the table of hosts."""
 
     def __init__(self, store: Store) -> None:
-        self._store = store
+        self._store, self._evictions = store, store.evictions
         self._labels: dict[Series, Mapping[str, str]] = {}
         self._rates: dict[Series, tuple[float, float | None]] = {}  # the time of its newest point, and its rate then
         self.of_hosts: dict[str, dict[str, float]] = {}  # host -> metric -> the highest current value there
@@ -57,6 +57,8 @@ class Summaries:
 
     def record(self, now_s: float, members: int) -> None:
         """Add a point to each summary whose metric has a current value, and to a sum if most `members` have one."""
+        if self._evictions != self._store.evictions:
+            self._evictions, self._labels, self._rates = self._store.evictions, {}, {}
         of_hosts: defaultdict[str, dict[str, float]] = defaultdict(dict)
         for name, rule in RULES.items():
             groups: defaultdict[str, list[float]] = defaultdict(list)

@@ -100,6 +100,7 @@ class Intake:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._resources: dict[bytes, _Resource] = {}
+        self._evictions = store.evictions
         self._recent = _RecentKeys()  # events, and spans that are no phases
 
     def metrics(self, request: ExportMetricsServiceRequest) -> Rejected:
@@ -107,6 +108,7 @@ class Intake:
         latest_s = store.clock() + FUTURE_S
         with store.lock:
             refused = _refused(store)
+            self._forget_evicted()
             for of_resource in request.resource_metrics:
                 resource = self._resource(of_resource.resource.attributes)
                 for scope in of_resource.scope_metrics:
@@ -156,6 +158,13 @@ class Intake:
         else:
             kind = Kind.COUNTER if shape == "sum" and data.is_monotonic else Kind.GAUGE
             self._numbers(resource, metric, kind, points, delta=delta)
+
+    def _forget_evicted(self) -> None:
+        if self._evictions != self._store.evictions:
+            self._evictions, kept = self._store.evictions, {*self._store.series.values()}
+            for resource in list(self._resources.values()):
+                resource.series = {key: series for key, series in resource.series.items() if series in kept}
+            self._resources = {key: resource for key, resource in list(self._resources.items()) if resource.series}
 
     def _numbers(self, resource: _Resource, metric: pb.Metric, kind: Kind, points: list[Any], *, delta: bool) -> None:
         """Store the points of a gauge or a sum. Most points are such, so a known series is found without a `_Point`."""

@@ -24,6 +24,7 @@ from orch_dashboard_panel.series_buffers import RAW, TIERS, WINDOWS, Floats, Tie
 from orch_dashboard_panel.store import (
     EVENTS_LIMIT,
     PHASES_LIMIT,
+    SERIES_LIMIT,
     SPANS_LIMIT,
     Event,
     Logged,
@@ -186,6 +187,8 @@ class History:
             [known] = self._db.execute(
                 "select id from series where name = ? and part = ? and labels = ?", (row[0], row[1], row[5])
             ).fetchone()
+            if len(self._ids) >= 2 * SERIES_LIMIT:  # most are of series that the store has evicted
+                self._ids.clear()
             self._ids[series.key] = int(known)
         return int(known)
 

@@ -1,8 +1,9 @@
 """The dashboard's in-memory store of telemetry: metric series, step phases, spans and events.
 
 Memory is bounded, whatever senders do. New series beyond `series_limit` are rejected and counted, and all other data is
-in ring buffers. Methods may be called from any thread, and none does disk I/O. Callers of `series_of` and `add` must
-hold `Store.lock`.
+in ring buffers. Every new worker brings new series, so those that have been silent longest are evicted before the limit
+is reached. Methods may be called from any thread, and none does disk I/O. Callers of `series_of` and `add` must hold
+`Store.lock`.
 """
 
 import threading
@@ -18,6 +19,7 @@ from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.series_buffers import LAST, RAW, TIERS, TIME, WINDOWS, Columns, Floats, Ring, Tier
 
 SERIES_LIMIT = 50_000
+CROWDED, SILENT_S = 0.8, 600.0  # beyond this share of the limit, series that are silent for so long make way
 WIDE = 64  # in a large job, a metric with more current series than this keeps only its last hour
 PHASES_LIMIT = 300_000  # 40 B each; ten minutes of 8 workers at 10 steps/s
 UNSAVED_PHASES_LIMIT = 100_000
@@ -148,6 +150,7 @@ class Store:
         self.lock = threading.RLock()
         self.counts: Counter[str] = Counter()  # points, spans, events, and what was dropped for which reason
         self.series: dict[SeriesKey, Series] = {}
+        self.evictions = 0  # when this changes, caches must drop the series that are no longer in `series`
         self.spans: deque[Span] = deque(maxlen=SPANS_LIMIT)
         self.events: deque[Event] = deque(maxlen=EVENTS_LIMIT)
         self.listeners: list[Callable[[Event], None]] = []
@@ -278,7 +281,18 @@ class Store:
             with self.lock:
                 pieces += _seal(series, (RAW,) if is_wide else TIERS, until_s, force=force)
                 series.ring.forget(until_s)
+        self._evict(until_s)
         return pieces
+
+    def _evict(self, now_s: float) -> None:
+        with self.lock:
+            if (surplus := len(self.series) - int(CROWDED * self._series_limit)) <= 0:
+                return
+            silent = [series for series in self.series.values() if series.ring.newest_s < now_s - SILENT_S]
+            if evicted := {*sorted(silent, key=lambda series: series.ring.newest_s)[:surplus]}:
+                self.series = {key: one for key, one in self.series.items() if one not in evicted}
+                self._by_name = {name: [s for s in named if s not in evicted] for name, named in self._by_name.items()}
+                self.evictions += 1
 
     def take_unsaved(self) -> tuple[list[Phase], list[Span], list[Event]]:
         """Return the phases, spans and events added since the last call.

@@ -1,8 +1,10 @@
 """Tests of the in-memory store: ring buffers, downsampling and limits."""
 
 import numpy as np
+from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
 from orch_dashboard_panel.metric_names import Kind, Metric, labels_of
+from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.series_buffers import (
     COUNT,
     LAST,
@@ -127,3 +129,26 @@ def test_names_beyond_the_limit_become_other():
     names = Names()
     numbers = [names.number(str(index)) for index in range(NAMES_LIMIT + 2)]
     assert [names.text(number) for number in numbers[-3:]] == [str(NAMES_LIMIT - 1), "other", "other"]
+
+
+def test_the_series_of_dead_workers_make_way_for_those_of_new_ones_and_a_sender_may_return() -> None:
+    store = Store(series_limit=10, clock=lambda: T0 + 1e6)
+    intake = Intake(store)
+
+    def send(worker: int, at_s: float) -> None:
+        request = ExportMetricsServiceRequest()
+        sent = request.resource_metrics.add()
+        sent.resource.attributes.add(key="orch.worker").value.string_value = f"w1.{worker}"
+        metric = sent.scope_metrics.add().metrics.add(name=LOSS.name)
+        metric.gauge.data_points.add(time_unix_nano=int(at_s * 1e9), as_double=1.0)
+        intake.metrics(request)
+
+    def workers() -> list[str]:
+        return [dict(series.labels)["orch_worker"] for series in store.named(LOSS.name)]
+
+    for worker in range(1, 31):
+        send(worker, T0 + 1000 * worker)
+        store.seal(T0 + 1000 * worker)
+    assert workers() == [f"w1.{worker}" for worker in range(23, 31)]
+    send(22, T0 + 31_000)
+    assert (workers()[-1], store.counts["dropped.series_limit"]) == ("w1.22", 0)
