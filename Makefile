@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos campaign daemons engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos campaign soak daemons engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -134,6 +134,9 @@ chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power c
 
 campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of random faults (ARGS="3 7" for some seeds)
 	$(PY) -m tests.campaign $(ARGS)
+
+soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that no process or folder has grown
+	$(PY) benchmarks/soak.py --kills $(or $(KILLS),500) $(ARGS)
 
 daemons:
 	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }

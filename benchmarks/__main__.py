@@ -95,6 +95,7 @@ BENCHMARKS = (
     Benchmark("hosts", "dataplane.py", "--hosts 2 --members 2 4 16 --sizes 1MiB 4MiB 25MiB", None),
     Benchmark("member_costs", "scale_member_costs.py", "", None),
     Benchmark("engines", "engines.py", "--only ssh slurm", None),
+    Benchmark("soak", "soak.py", "--kills 100", None),
     Benchmark("fluid", "slow_worker_balancing.py", "--rounds 2", "--rounds 1"),
     Benchmark("missing-worker", "missing_worker.py", "", None),
     Benchmark("allocator", "allocator.py", "--rounds 1", "--rounds 1 --steps 10"),
