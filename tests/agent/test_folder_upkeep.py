@@ -5,11 +5,14 @@ import logging
 import os
 from contextlib import closing
 
+from orch_core.contracts.status import Note
 from orch_runtime.agent import folder_upkeep
 from orch_runtime.agent.folder_upkeep import LOOK_S, FolderUpkeep, tidy
+from orch_runtime.agent.previous_runs import archive_last_run
 from orch_runtime.cli.output.log_tail import LogTail
 from orch_runtime.local import bounded_log
 from orch_runtime.local.bounded_log import BoundedLog
+from orch_runtime.local.crash_note import NoteWriter
 from tests.support.small_disk import fill, make_room, small_disk
 
 
@@ -88,3 +91,24 @@ def test_a_quota_counts_as_a_full_disk_for_as_long_as_writes_fail(tmp_path, monk
         assert upkeep.disk_is_full
     upkeep.look(LOOK_S)
     assert not upkeep.disk_is_full
+
+
+def test_only_an_old_temporary_file_is_deleted(tmp_path):
+    for name in (".cluster-state.json.1.tmp", ".cluster-state.json.2.tmp", "cluster-state.json"):
+        write(tmp_path / name)
+        os.utime(tmp_path / name, None if "2" in name else (0, 0))
+    tidy(tmp_path)
+    assert sorted(os.listdir(tmp_path)) == [".cluster-state.json.2.tmp", "cluster-state.json"]
+
+
+def test_earlier_runs_keep_their_output_and_history_but_not_orchs_larger_files(tmp_path):
+    for _ in range(3):
+        for name in ("events.jsonl", "logs/w0.1.out", "stacks/w0.1", "coordinator-c0/log", "coordinator-c0/raft.log"):
+            write(tmp_path / name)
+        for step in (7, 9, 8):
+            with closing(NoteWriter(tmp_path / "notes" / f"w{step}.1")) as notes:
+                notes.write(Note(step, 0))
+        archive_last_run(tmp_path, "lock", ())
+    kept = {str(path.relative_to(tmp_path / "previous-1")) for path in tmp_path.glob("previous-1/**/*.*")}
+    assert kept == {"events.jsonl", "logs/w0.1.out", "notes/w9.1"}
+    assert os.listdir(tmp_path / "previous" / "coordinator-c0") == ["log"]

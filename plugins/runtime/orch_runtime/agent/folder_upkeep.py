@@ -5,6 +5,7 @@ The event log, the workers' output, checkpoints, curves and pinned code are neve
 
 import contextlib
 import os
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -17,6 +18,7 @@ from orch_runtime.local import bounded_log
 LOOK_S = 5.0
 HUNG_S = 600.0  # work that has not begun by then is queued again
 FULL_BYTES, ROOM_BYTES = 256 * 1024, 4 * 1024 * 1024  # a disk is full below the first, and until it has the second
+ABANDONED_S = 3600.0  # allows for a file server's clock
 INCARNATIONS_KEPT = 3  # of each slot, in each of PROCESS_FOLDERS
 PROCESS_FOLDERS = ("notes", "stacks", "failures")
 HELPER_LOGS = ("coordinator-*/log", "logs/nursery.out", "logs/store.out", "dashboard.log", "messages")
@@ -53,7 +55,11 @@ class FolderUpkeep:
 
 
 def tidy(folder: Path) -> None:
-    """Delete the files of old incarnations, and rotate the logs of orch's helper processes. Errors are ignored."""
+    """Delete the files of old incarnations, and what killed writers have left, and rotate logs. Errors are ignored."""
+    with contextlib.suppress(OSError):
+        for path in folder.glob(".*.tmp"):  # see `write_atomically`
+            if time.time() - path.stat().st_mtime > ABANDONED_S:
+                path.unlink()
     for name in PROCESS_FOLDERS:
         with contextlib.suppress(OSError):
             for path in _outdated(folder / name):

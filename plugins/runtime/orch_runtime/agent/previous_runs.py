@@ -6,8 +6,8 @@
     previous-1/ -2/ ...   the runs before that, oldest first; deleted after a run has finished
     previous.new/         staging directory that becomes previous/
 
-The logs of a job that is interrupted repeatedly are thus kept until it finishes. Checkpoints, curves and code are not
-moved, because their names distinguish those of different runs.
+The logs of a job that is interrupted repeatedly are thus kept until it finishes, but not orch's own larger files.
+Checkpoints, curves and code are not moved, because their names distinguish those of different runs.
 """
 
 import json
@@ -16,9 +16,11 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
+from orch_core.contracts.job import SAVED_STATE
 from orch_core.curves.file_format import FOLDER as CURVES
 from orch_runtime.checkpoints.manifests import MANIFEST
 from orch_runtime.local.code_versions import FOLDER as CODE
+from orch_runtime.local.crash_note import last_step
 
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
 OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
@@ -51,7 +53,9 @@ def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Pa
         for entry in (previous, *(path / f"{PREVIOUS}-{number}" for number in numbers)):
             shutil.rmtree(entry, ignore_errors=True)
     elif previous.exists():
+        _thin_out(previous)
         os.replace(previous, path / f"{PREVIOUS}-{max(numbers, default=0) + 1}")
+    _delete(one for one in leaving.glob("coordinator-*/*") if one.stem != "log")  # no coordinator reads them again
     os.replace(leaving, previous)
     return previous
 
@@ -65,6 +69,20 @@ def bring_back(path: Path) -> None:
     """Move any checkpoints from ``previous/`` back into the job folder, where resuming finds them."""
     if keeps_checkpoints(path):
         _merge(path / PREVIOUS, path)
+
+
+def _thin_out(run: Path) -> None:
+    """Delete the files of an older run that neither belong to the user nor tell the job's history."""
+    _delete(entry for pattern in ("coordinator-*", "stacks", "*.log.1", SAVED_STATE) for entry in run.glob(pattern))
+    _delete(sorted(run.glob("notes/*"), key=lambda note: -1 if (step := last_step(note)) is None else step)[:-1])
+
+
+def _delete(entries: Iterable[Path]) -> None:
+    for entry in list(entries):
+        if entry.is_dir():
+            shutil.rmtree(entry, ignore_errors=True)
+        else:
+            entry.unlink(missing_ok=True)
 
 
 def _merge(source: Path, target: Path) -> None:

@@ -5,6 +5,8 @@ The layout is ``LOG_DIR/RUN_ID_*/attempt_N/LOCAL_RANK/{stdout.log,stderr.log,err
 
 import os
 import tempfile
+from collections import deque
+from contextlib import suppress
 from pathlib import Path
 
 from orch_torchrun import error_file
@@ -14,6 +16,7 @@ from orch_torchrun.settings import STDERR, STDOUT, Settings
 ERROR_FILE = "error.json"
 STREAMS = {STDOUT: "stdout.log", STDERR: "stderr.log"}
 TRACEBACK_LIMIT, ERROR_LIMIT = 8192, 2048  # characters
+ATTEMPTS_KEPT = 8  # in the job's folder; of older ones only redirected output stays
 
 
 class LogFolder:
@@ -21,7 +24,9 @@ class LogFolder:
 
     def __init__(self, settings: Settings, job_folder: Path) -> None:
         self._settings = settings
-        self._root = Path(settings.log_dir if settings.log_dir not in ("", os.devnull) else job_folder / "torchrun")
+        self._is_ours = settings.log_dir in ("", os.devnull)
+        self._root = job_folder / "torchrun" if self._is_ours else Path(settings.log_dir)
+        self._attempts: deque[Path] = deque()
         self._run: Path | None = None
 
     def create(self, generation: int, local_rank: int) -> Path:
@@ -32,6 +37,10 @@ class LogFolder:
             self._run = Path(tempfile.mkdtemp(prefix=prefix, dir=self._root.absolute()))
         path = self._run / f"attempt_{generation - 1}" / str(local_rank)
         path.mkdir(parents=True, exist_ok=True)
+        if self._is_ours and path.parent not in self._attempts:
+            self._attempts.append(path.parent)
+            if len(self._attempts) > ATTEMPTS_KEPT:
+                _forget(self._attempts.popleft())
         return path
 
     def is_shown(self, local_rank: int) -> bool:
@@ -51,3 +60,13 @@ def read_exit(folder: Path | None, code: int, reaped_at: float, asked_at: float 
         return Exit(code, reaped_at, was_asked=asked_at is not None)
     error, traceback, at = found
     return Exit(code, at, asked_at is not None and asked_at < at, error[:ERROR_LIMIT], traceback[-TRACEBACK_LIMIT:])
+
+
+def _forget(attempt: Path) -> None:
+    """Delete the error files of an attempt, and its folders unless they hold output."""
+    with suppress(OSError):
+        for process in list(attempt.iterdir()):
+            with suppress(OSError):
+                (process / ERROR_FILE).unlink(missing_ok=True)
+                process.rmdir()
+        attempt.rmdir()

@@ -19,6 +19,7 @@ from orch_runtime.cluster.output import curve_sender, status_lines
 from orch_runtime.cluster.output.status_lines import Record
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
+LAST_LINES_KEPT = 1024
 POSITIONS = "positions.json"
 OF_WORKER = re.compile(r"([ws]\d+)(?:\.(\d+))?(?::(\d+))? \| (.*)")
 OF_ORCH = "orch: "
@@ -46,7 +47,9 @@ class RemoteLogs:
         except (OSError, MalformedMessage):
             saved = _Positions()
         self._read = dict(saved.read)
-        self._rebuilt: set[str] | None = None if saved.read else set()  # without positions, logs start afresh
+        # Without positions all output is read again, so the logs that exist start afresh.
+        pattern = None if saved.read or log_of is None else log_of("*")
+        self._outdated = set() if pattern is None else {*pattern.parent.glob(pattern.name)}
         self.record = saved.record
 
     def read(self) -> bool:
@@ -84,11 +87,13 @@ class RemoteLogs:
                 name = process_name(worker_id(SlotId(found[1]), int(found[2] or 1)), int(found[3] or 0))
                 by_worker.setdefault(name, []).append(found[4])
             elif line.strip():
+                self._last_lines.pop(agent, None)  # the agents that have printed last come last
                 self._last_lines[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
+        if len(self._last_lines) > LAST_LINES_KEPT:
+            del self._last_lines[next(iter(self._last_lines))]
         for worker, lines in by_worker.items() if self._log_of is not None else ():
             assert self._log_of is not None
-            is_first = self._rebuilt is not None and worker not in self._rebuilt
-            with self._log_of(worker).open("w" if is_first else "a", encoding="utf-8") as log:
+            path = self._log_of(worker)
+            with path.open("w" if path in self._outdated else "a", encoding="utf-8") as log:
                 log.write("".join(f"{line}\n" for line in lines))
-            if self._rebuilt is not None:
-                self._rebuilt.add(worker)
+            self._outdated.discard(path)

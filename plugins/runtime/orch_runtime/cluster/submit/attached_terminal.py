@@ -29,6 +29,7 @@ from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.protocol.job_summary import exit_code
 
 LOOK_S = 0.1
+IDLE_RATIO, LONGEST_PAUSE_S = 20, 2.0  # the pause after reading the logs, whose number grows with each failure
 SPREAD_S = 10.0  # `--detach` waits this long for new coordinators to get their votes
 FAILED, HUNG_UP, INTERRUPTED = 1, 129, 130
 DASHBOARD = "dashboard: "  # the message that a client shows even if it is old
@@ -111,8 +112,11 @@ class _Client:
         leader = LeaderConnection(Reporter(), {one.address: one.id for one in job.coordinators}, None)
         async with LeaderStream(self._addresses(), job.token, "client", job.tls_token, self._addresses) as leader.line:
             listener = asyncio.create_task(leader.listen(lambda *_: None), name="listen-to-leader")
+            read_at = 0.0
             while self._detached is None and folder.is_living(self._path):
-                self._read()
+                if (began := time.monotonic()) >= read_at:
+                    self._read()
+                    read_at = began + min(IDLE_RATIO * (time.monotonic() - began), LONGEST_PAUSE_S)
                 state = leader.cluster_state
                 known = state, leader.progress, leader.term, leader.leader
                 self._display.show(JobSnapshot(job.spec, job.started_at, *known, (), self._is_stopping))
