@@ -308,6 +308,7 @@ _SEVERITIES = {
     "recalled": _logs.SeverityNumber.WARN,
     "incomplete": _logs.SeverityNumber.WARN,
     "revived": _logs.SeverityNumber.WARN,
+    "quorum-lost": _logs.SeverityNumber.ERROR,
     "refused": _logs.SeverityNumber.WARN,
     "restart": _logs.SeverityNumber.WARN,
     "stuck": _logs.SeverityNumber.WARN,

@@ -71,6 +71,7 @@ class ClusterSpec:
     follows: float = 0.0  # the start time of a job at the same endpoint whose end the first host has seen
     endpoint: str = ""  # without a backend: the address at which the commands meet
     scheduler_job: str = ""  # without a backend: the first host's scheduler job, such as "SLURM_JOB_ID=7"
+    keeps_hosts: bool = False  # see `Launcher.keeps_hosts`
 
     def __str__(self) -> str:
         return f"{self.backend}:{self.target}" if self.target else self.backend

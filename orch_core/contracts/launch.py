@@ -148,6 +148,18 @@ class Launcher(ABC):
         method is called often, so it should only store the names. It does not stop running agents.
         """
 
+    def keeps_hosts(self) -> bool:
+        """Return whether an agent's name stands for one host and its files, so that :meth:`restart` works."""
+        return False
+
+    def restart(self, names: Sequence[str], workers: int) -> Collection[str]:
+        """Start earlier agents again, each on its host, and return the names of those that were started.
+
+        Any agents of a job without a leader may call this at the same time, without :meth:`take_over`. It must never
+        give a host a second agent, nor start one after :meth:`close`. It skips hosts that do not answer.
+        """
+        return ()
+
     def follow(self, name: str) -> None:
         """Resume collecting the output of the agent `name`, which is running although :meth:`agents` omits it."""
 

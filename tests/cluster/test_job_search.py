@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Replica, Slot, View, ViewMember
 from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState
 from orch_runtime.agent import folder as folders
@@ -12,8 +12,9 @@ from orch_runtime.agent import saved_states
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.output import status_lines
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.submit import job_search
 from orch_runtime.cluster.submit.job_search import JobSearch
-from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.agent import coordinator_restarts, quorum_recovery
 from orch_runtime.protocol.job_summary import summarize
 from tests.cluster.test_fleet import Hosts
 
@@ -41,7 +42,7 @@ class Job:
 
     def search(self, led_at=LONG_AGO):
         outputs = RemoteLogs(self.folder.outputs, None, self.job.started_at)
-        return JobSearch(self.folder, "s", PORTS, self.hosts, outputs).look(self.job, self.state, led_at)
+        return JobSearch(self.folder, "s", PORTS, self.hosts, outputs, print).look(self.job, self.state, led_at)
 
     def queued(self):
         return SharedFolder(self.folder.path, self.job).revive("x", "x", ("x:1", "x:2"), lambda: self.hosts)
@@ -63,6 +64,32 @@ def test_the_submitting_host_revives_a_job_only_when_no_agent_runs(job):
     assert job.search() is None
     job.hosts.running["a7"] = AgentState.PENDING
     assert [(one.agent, one.address) for one in job.search().coordinators] == [("submitter", "s:1")]
+
+
+def test_no_group_is_founded_while_the_old_coordinators_can_be_restarted(job):
+    spec = replace(job.job.spec, cluster=replace(job.job.spec.cluster, keeps_hosts=True))
+    job.state = replace(job.state, job=spec, revision=6)
+    job.share(job.state)
+    assert (job.search(), job.queued()) == (None, None)
+
+
+@pytest.mark.parametrize("trains", [False, True])
+def test_the_remaining_agents_are_stopped_if_most_coordinators_and_a_member_are_gone_for_good(job, monkeypatch, trains):
+    monkeypatch.setattr(quorum_recovery, "STRANDED_S", 0.0)
+    monkeypatch.setattr(job_search, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(job_search, "AGAIN_S", 0.0)
+    replicas = tuple(Replica(f"c{n}", f"a{n}", f"a{n}", f"a{n}:1", f"a{n}:2") for n in range(3))
+    slot = Slot("w0", "w0.1", IncarnationState.MEMBER, "a2" if trains else "a1")
+    view = View(1, (ViewMember("w0.1", "a:3"),), Cause.START, "", 0, 0.0)
+    state = replace(job.state, revision=6, coordinators=replicas, coordinators_total=3, places=(slot,), views=(view,))
+    job.hosts.running["a2"] = AgentState.RUNNING
+    events, outputs = [], RemoteLogs(job.folder.outputs, None, job.job.started_at)
+    search = JobSearch(job.folder, "s", PORTS, job.hosts, outputs, events.append)
+    found = [search.look(job.job, state, LONG_AGO) for _ in range(2)]
+    assert [event.kind for event in events] == ([] if trains else ["quorum-abandoned"])
+    assert bool(job.hosts.running) == trains
+    assert found[0] is None
+    assert any([*found, search.look(job.job, state, LONG_AGO)]) != trains
 
 
 def test_coordinators_that_have_moved_to_an_unreachable_host_are_recorded_and_not_revived(job):

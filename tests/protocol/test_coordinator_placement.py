@@ -1,16 +1,18 @@
 """Tests of coordinator placement, the choice of the fleet manager and revival, in a simulation without I/O."""
 
 from dataclasses import replace
-from itertools import count, permutations
+from itertools import count, permutations, product
 
 import pytest
 
 from orch_core.contracts.cluster_state import IncarnationState, Slot
 from orch_core.contracts.job import JobStatus
 from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.agent.fleet_size import LONGEST_PAUSE_S
+from orch_runtime.protocol.agent.quorum_recovery import STRANDED_S
 from orch_runtime.protocol.leader.coordinator_placement import CATCH_UP_S, EVEN_S
 from tests.simulator.mutants import Edit, Mutant
-from tests.simulator.placement import GRACE_S, HEAL_S, TICK_S, World, anything, require, single_losses
+from tests.simulator.placement import GRACE_S, HEAL_S, TICK_S, World, anything, reboots, require, single_losses
 from tests.simulator.world import Violation
 
 SEEDS, THOROUGH_SEEDS = 30, 1500
@@ -244,12 +246,145 @@ def the_learners_die_while_a_new_host_is_cut_off():
     never(world, 60.0, lambda: len(world.groups) > 1, "a job with a leader was revived")
 
 
+# ---------------------------------------------------------------- most coordinators lost at once
+
+
+def over_ssh(*, is_shared=False, hosts=4, without_submitter=False):
+    world = World(hosts=hosts, keeps_hosts=True, is_shared=is_shared).settle()
+    if without_submitter:
+        world.power_off(world.submitter)
+        world.settle()
+    return world
+
+
+def reboot(world, hosts, off_s):
+    for host in hosts:
+        world.power_off(host)
+    world.run(off_s)
+    for host in hosts:
+        world.boot(host)
+
+
+@scenario
+def two_hosts_reboot():
+    for is_shared, off_s in product((False, True), (0.5, 5.0, 900.0)):
+        world = over_ssh(is_shared=is_shared)
+        lost = world.voting[1:]
+        reboot(world, lost, off_s)
+        require(len(world.settle().groups) == 1, "the same coordinators have not continued")
+        require(all(host.starts == 2 for host in lost), "an agent was restarted more than once")
+
+
+@scenario
+def the_fleet_manager_reboots_with_all_coordinators():
+    world = over_ssh(without_submitter=True)
+    assert world.group.state.manager in [host.name for host in world.voting]
+    reboot(world, world.voting, 5.0)
+    require(len(world.settle(2 * HEAL_S).groups) == 1, "the same coordinators have not continued")
+
+
+@scenario
+def the_last_survivor_dies_after_it_has_restarted_one_agent():
+    world = over_ssh(hosts=3, without_submitter=True)
+    survivor, first, second = world.voting
+    world.power_off(second)
+    reboot(world, [first], 5.0)
+    assert world.run(HEAL_S, lambda: first.alive)
+    world.power_off(survivor)
+    world.boot(second)
+    world.settle()
+
+
+@scenario
+def a_host_returns_with_a_full_disk():
+    world = over_ssh()
+    _, full, gone = world.voting
+    full.disk_is_full = True
+    world.power_off(gone)
+    reboot(world, [full], 5.0)
+    world.run(120.0)
+    require(full.starts <= 30, "an agent that cannot start is started again and again")
+    full.disk_is_full = False
+    world.settle(LONGEST_PAUSE_S + HEAL_S)
+
+
+@scenario
+def a_frozen_host_thaws_after_another_has_rebooted():
+    world = over_ssh()
+    _, frozen, lost = world.voting
+    frozen.is_frozen = True
+    reboot(world, [lost], 5.0)
+    world.run(60.0)
+    require(frozen not in world.voting and frozen.starts == 1, "a frozen host got a second agent, or keeps its vote")
+    frozen.is_frozen = False
+    world.settle()
+    require(not frozen.logs, "the log of a removed coordinator stays")
+
+
+@scenario
+def a_removed_coordinator_returns_with_its_log():
+    for is_shared in (False, True):
+        world = over_ssh(is_shared=is_shared)
+        late = world.voting[1]
+        world.power_off(late)
+        world.settle()
+        require(bool(late.logs) != is_shared, "a log that others can see stays")
+        world.start(late)
+        world.settle()
+        require(not late.logs, "the log of a removed coordinator stays")
+
+
+@scenario
+def a_host_with_an_old_state_sees_the_logs_of_new_coordinators():
+    world = over_ssh(is_shared=True)
+    world.cut_off(world.voting[1])
+    world.run(HEAL_S)
+    require(all(host.logs for host in world.voting), "a voter has no log")
+
+
+@scenario
+def old_coordinators_return_behind_a_partition():
+    for keeps_hosts in (True, False):  # Slurm may requeue a job that it has reported as ended
+        world = World(hosts=3, keeps_hosts=keeps_hosts, is_shared=False).settle()
+        world.power_off(world.submitter)
+        old = world.settle().voting
+        reboot(world, old, 5.0)
+        world.start(world.submitter)
+        world.run(1.0)
+        for host in old:
+            world.cut_off(host)
+            world.start(host)
+        world.run(HEAL_S)
+
+
+@scenario
+def the_backend_confirms_that_most_coordinators_are_gone_for_good():
+    world = World(hosts=4).settle()
+    for host in world.voting[1:]:
+        world.kill(host)
+    require(world.run(STRANDED_S + HEAL_S, lambda: len(world.groups) == 2), "the job waits for dead coordinators")
+    world.add()
+    world.add()
+    world.settle()
+
+
+@scenario
+def one_coordinator_is_gone_for_good_and_another_is_cut_off():
+    world = World(hosts=4).settle()
+    _, dead, away = world.voting
+    world.kill(dead)
+    world.cut_off(away)
+    never(world, 120.0, lambda: len(world.living) < 4, "a job that could continue was stopped")
+    away.is_cut_off = False
+    world.settle()
+
+
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_scenario_keeps_every_promise(name):
     SCENARIOS[name]()
 
 
-@pytest.mark.parametrize("schedule", [single_losses, anything])
+@pytest.mark.parametrize("schedule", [single_losses, anything, reboots])
 @pytest.mark.parametrize("seeds", [SEEDS, pytest.param(THOROUGH_SEEDS, marks=pytest.mark.thorough)])
 def test_random_faults_keep_every_promise(schedule, seeds):
     for seed in range(seeds):
@@ -260,6 +395,7 @@ def test_random_faults_keep_every_promise(schedule, seeds):
 
 
 PLACEMENT = "leader.coordinator_placement"
+RECOVERY = "agent.quorum_recovery"
 CHANGES = f"{PLACEMENT}.CoordinatorPlacement.changes"
 FAULTS = [  # the function, a piece of its source, the replacement, the scenario and the promise that it then breaks
     (CHANGES, "_removal(replica, lost[replica.id])", "without(cluster_state, replica)", "a_host_that_has", "a voter"),
@@ -303,6 +439,14 @@ FAULTS = [  # the function, a piece of its source, the replacement, the scenario
         "the_learners_die",
         "revived",
     ),
+    ("agent.coordinator_restarts.is_abandoned", "if could_return(cluster_state):", "if False:", "old_coord", "revived"),
+    (f"{RECOVERY}.own_coordinator", "is_launched and not keeps_hosts(saved)", "False", "old_coord", "revived"),
+    (f"{RECOVERY}.own_coordinator", "one.agent == agent", "False", "two_hosts_reboot", "not settled"),
+    (f"{RECOVERY}.is_removed", "one.id != coordinator", "True", "two_hosts_reboot", "member is deleted"),
+    (f"{RECOVERY}.is_removed", "return was_listed and", "return", "a_host_with_an_old", "member is deleted"),
+    (f"{RECOVERY}.is_stranded", "2 * dead < max(1, len(replicas))", "not dead", "one_coordinator_is", "was stopped"),
+    (f"{RECOVERY}.RestartSchedule.is_due", "leaderless_s < due_s", "not is_first", "the_fleet_manager", "not settled"),
+    (f"{RECOVERY}.RestartSchedule.started", "pause_s(self._starts[name])", "0", "a_host_returns", "again and again"),
 ]
 
 

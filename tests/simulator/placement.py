@@ -1,9 +1,9 @@
 """A seeded simulation of where the coordinators and the fleet manager of an `orch run --on` job run.
 
-The real `ConsensusMembership`, `Placement`, `fleet_manager.choose` and revival rule drive small models of a consensus
-backend, of agents and of a shared folder. There are no workers. The backend commits atomically, because Raft has a
-simulator of its own, but a leader can be deposed immediately before or after each of its writes. Broken promises raise
-`Violation`.
+The real `ConsensusMembership`, `CoordinatorPlacement`, `fleet_placement.choose`, `quorum_recovery` and revival rule
+drive small models of a consensus backend, of agents and of their folders. There are no workers. The backend commits
+atomically, because Raft has a simulator of its own, but a leader can be deposed immediately before or after each of its
+writes. Broken promises raise `Violation`.
 """
 
 import random
@@ -16,7 +16,7 @@ from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus
 from orch_runtime.coordinator.consensus_membership import ConsensusMembership
-from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.agent import coordinator_restarts, quorum_recovery
 from orch_runtime.protocol.leader import fleet_placement
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, Observed, hear
 from tests.simulator.world import Violation
@@ -35,7 +35,7 @@ def require(holds, promise):
 
 @dataclass(eq=False)
 class Host:
-    """An agent with its folder. A restarted agent keeps its id, and only the submitting one keeps its ports."""
+    """An agent with its folder, which a restarted agent keeps with its id."""
 
     name: str
     machine: str
@@ -43,6 +43,12 @@ class Host:
     cannot_launch: str = ""
     alive: bool = False
     is_cut_off: bool = False  # hosts that are cut off still reach each other and the shared folder
+    has_power: bool = True
+    is_frozen: bool = False
+    disk_is_full: bool = False  # its agent cannot start or save anything, and its coordinator cannot serve
+    is_behind: bool = False  # it could not save its state
+    logs: set[str] = field(default_factory=set)  # the coordinators that have a folder here
+    schedule: quorum_recovery.RestartSchedule | None = None  # of the present outage
     ports: tuple[str, str] | None = None
     leaves_at: float | None = None  # the end of its grace period
     state: ClusterState | None = None
@@ -70,7 +76,8 @@ class Group(ReplicaMembership):
         """Return the host on which a member is serving, or None."""
         replica = self.world.replicas[member]
         host = self.world.hosts[replica.agent]
-        return host if host.coordinator == replica and self.world.now >= host.serves_at else None
+        serves = self.world.now >= host.serves_at and not host.is_frozen and not host.disk_is_full
+        return host if host.coordinator == replica and serves else None
 
     def answers(self, member, asker):
         host, origin = self.host(member), self.host(asker)
@@ -158,14 +165,17 @@ class Group(ReplicaMembership):
 class World:
     """A job that has just been submitted, with the faults that a test can cause and the promises that it can check."""
 
-    def __init__(self, seed=0, *, hosts=3, wanted=3):
+    def __init__(self, seed=0, *, hosts=3, wanted=3, keeps_hosts=False, is_shared=True):
+        """With `keeps_hosts` the backend is like ssh, and otherwise like Slurm. `is_shared` is about the folders."""
         self.random, self.now, self.wanted = random.Random(seed), 0.0, wanted
+        self.keeps_hosts, self.is_shared = keeps_hosts, is_shared
+        self._stranded = None, 0.0  # the revision that the submitting host has found stranded, and since when
         self.hosts, self.replicas, self.claims, self.groups = {}, {}, {}, []
         self.writes = 0  # counts the points before and after the leaders' writes
         self.deposes = lambda: False  # whether the leader is deposed at this point
         self._ports, self._taken = 0, set()
         submitter = self.add(name=SUBMITTER)
-        spec = JobSpec("job", cluster=ClusterSpec("model", coordinators=wanted))
+        spec = JobSpec("job", cluster=ClusterSpec("model", coordinators=wanted, keeps_hosts=keeps_hosts))
         first = Replica("c0", SUBMITTER, SUBMITTER, *submitter.ports)
         self._found(submitter, ClusterState(spec, 0.0, coordinators=(first,), coordinators_total=1))
         for _ in range(hosts):
@@ -203,17 +213,31 @@ class World:
 
     def start(self, host):
         self.kill(host)
-        host.alive, host.starts, host.led_at, host.watched = True, host.starts + 1, self.now, (None, 0.0)
-        if host.ports is None or host.name != SUBMITTER:
-            self._ports += 2
-            host.ports, host.saved = (f"{host.machine}:{self._ports}", f"{host.machine}:{self._ports + 1}"), None
-        else:
+        host.starts += 1
+        if host.disk_is_full:
+            return
+        host.alive, host.has_power, host.led_at, host.watched = True, True, self.now, (None, 0.0)
+        if host.ports is not None and host.name == SUBMITTER:
             self._adopt(host, self._newest())
+        elif host.saved and (own := quorum_recovery.own_coordinator(self._known(host), host.name, is_launched=True)):
+            host.ports = own.address, own.peer_address
+            self._run_coordinator(host, own)
+        else:
+            self._ports += 2
+            host.ports = f"{host.machine}:{self._ports}", f"{host.machine}:{self._ports + 1}"
 
     def kill(self, host):
         if self.groups and host is self.leading:
             self.group.leader = None
         host.alive, host.state, host.coordinator, host.leaves_at = False, None, None, None
+        host.is_frozen, host.schedule = False, None
+
+    def power_off(self, host):
+        self.kill(host)
+        host.has_power = False
+
+    def boot(self, host):
+        host.has_power = True
 
     def terminate(self, host):
         host.leaves_at = host.leaves_at or self.now + GRACE_S
@@ -240,7 +264,8 @@ class World:
             for group in self.groups:
                 self._tick_group(group)
             for host in self.living:
-                self._tick_host(host)
+                if not host.is_frozen:
+                    self._tick_host(host)
         return until()
 
     def _tick_group(self, group):
@@ -258,15 +283,16 @@ class World:
     def _tick_host(self, host):
         group, leading = self.group, self.leading
         if leading is not None and leading.is_cut_off == host.is_cut_off:
-            host.led_at, leaving = self.now, host.leaves_at is not None
+            host.led_at, host.schedule, leaving = self.now, None, host.leaves_at is not None
             status = AgentStatus(
                 host.name, self.now, host.name, ports=host.ports, leaving=leaving, cannot_launch=host.cannot_launch
             )
             group.agents[host.name] = hear(group.agents.get(host.name), status, self.now - group.since)
-            if host.state is not group.state:
+            if host.state is not group.state or host.is_behind:
                 self._adopt(host, group.state)
-        elif host.state is None or (host is self.submitter and len(self.living) == 1):
-            self._try_revival(host)
+        else:
+            self._recover(host)
+        self._delete_logs(host)
         if host.leaves_at is not None:
             has_duty = host.coordinator is not None or (host.state is not None and host.state.manager == host.name)
             if not has_duty or self.now - host.led_at >= HANDOVER_S or self.now >= host.leaves_at:
@@ -274,22 +300,67 @@ class World:
 
     def _adopt(self, host, state):
         own = next((one for one in state.coordinators if (one.address, one.peer_address) == host.ports), None)
-        host.state = state
-        if own or host.coordinator or host is self.submitter:
+        host.state, host.is_behind = state, host.disk_is_full
+        if host.disk_is_full:
+            own = own if own == host.coordinator else None
+        elif own or host is self.submitter or host.saved is None or host.saved.coordinators != state.coordinators:
             host.saved = state
         if own != host.coordinator:
             ends_voter = host.coordinator is not None and host.coordinator.id in self.group.voters
             require(not ends_voter, "an agent ends a voter")
-            host.coordinator, host.serves_at = own, self.now + self.random.choice((0.5, 1.0, 2.0))
+            self._run_coordinator(host, own)
 
-    # ---------------------------------------------------------------- revival
+    def _run_coordinator(self, host, replica):
+        host.coordinator, host.serves_at = replica, self.now + self.random.choice((0.5, 1.0, 2.0))
+        host.logs |= set() if replica is None else {replica.id}
+
+    def _delete_logs(self, host):
+        if host.saved is None:
+            return
+        for other in self.hosts.values() if self.is_shared and host.coordinator else (host,):
+            removed = {one for one in other.logs if quorum_recovery.is_removed(host.saved, one)}
+            require(removed.isdisjoint(self.group.voters | self.group.learners), "the log of a member is deleted")
+            other.logs -= removed
+
+    # ---------------------------------------------------------------- without a leader
+
+    def _known(self, host):
+        """Return the newest state that a host has heard or can read. The submitting one reads the agents' output."""
+        saved = self._newest() if self.is_shared or host is self.submitter else host.saved
+        return max(filter(None, (host.state, saved)), key=lambda state: state.revision, default=None)
+
+    def _recover(self, host):
+        if (host.state or host.saved) and host.leaves_at is None:
+            self._restart_agents(host, self._known(host))
+        if host is self.submitter:
+            self._end_if_stranded(self._known(host))
+        if len(self.living) == 1 if host is self.submitter else host.state is None and self.is_shared:
+            self._try_revival(host)
+
+    def _restart_agents(self, host, state):
+        host.schedule = host.schedule or quorum_recovery.RestartSchedule(host.name, self.random.random())
+        leaderless_s = self.now - host.led_at
+        for name in host.schedule.names(state, leaderless_s) if host.schedule.is_due(state, leaderless_s) else ():
+            other = self.hosts[name]
+            if other.has_power and other.is_cut_off == host.is_cut_off and not other.alive and not host.cannot_launch:
+                self.start(other)
+                host.schedule.started([name], leaderless_s)
+
+    def _end_if_stranded(self, state):
+        if not quorum_recovery.is_stranded(state, self.is_dead) or self._stranded[0] != state.revision:
+            self._stranded = state.revision, self.now
+        elif self.now - max(self._stranded[1], self.submitter.led_at) >= quorum_recovery.STRANDED_S:
+            for host in self.living:
+                if host is not self.submitter:
+                    self.terminate(host)
 
     def _newest(self):
         states = [*self.claims.values(), *(host.saved for host in self.hosts.values() if host.saved)]
         return max(states, key=lambda state: state.revision)
 
     def is_dead(self, name):
-        return not self.hosts[name].alive
+        host = self.hosts[name]
+        return not host.alive and (host.has_power or not self.keeps_hosts)  # ssh must log in to know
 
     def waited_s(self, host, saved):
         """Return the `leaderless_s` of the revival rule."""
@@ -410,3 +481,39 @@ def anything(seed):
         for _ in range(chance.randint(1, 4)):
             world.add()
     world.settle(SETTLE_S)
+
+
+def reboots(seed):
+    """Cause overlapping faults on hosts that keep their disks. Once they are over, the job settles by itself."""
+    chance = random.Random(seed)
+    wanted, is_shared = chance.choice((3, 3, 5)), chance.random() < 0.5
+    world = World(seed, hosts=chance.randint(2, 6), wanted=wanted, keeps_hosts=True, is_shared=is_shared).settle()
+    rate, hosts = chance.choice((0.0, 0.03, 0.15)), [*world.hosts.values()]
+    world.deposes = lambda: chance.random() < rate
+
+    def toggle(trait):
+        return lambda host: setattr(host, trait, not getattr(host, trait))
+
+    faults = (
+        world.power_off,
+        lambda _: [world.power_off(host) for host in chance.sample(world.voting, min(2, len(world.voting)))],
+        lambda _: [world.boot(host) for host in hosts],
+        lambda host: host.alive or world.start(host),  # as the fleet or `orch attach` does
+        lambda host: host.alive and world.terminate(host),
+        lambda host: host.alive and toggle("is_frozen")(host),
+        toggle("is_cut_off"),
+        toggle("disk_is_full"),
+    )
+    for _ in range(25):
+        world.run(chance.choice((0.0, 0.5, 1.0, 2.0, 4.0, 12.0)))
+        chance.choice(faults)(chance.choice(hosts))
+    world.deposes = lambda: False
+    for host in hosts:
+        host.has_power, host.is_frozen, host.is_cut_off, host.disk_is_full = True, False, False, False
+    world.run(GRACE_S)
+    if not world.submitter.alive:
+        world.start(world.submitter)
+    world.run(TICK_S)
+    world.settle(SETTLE_S)
+    listed = {one.id for one in world.group.state.coordinators}
+    require(all(host.logs <= listed for host in world.living), "the log of a removed coordinator stays")

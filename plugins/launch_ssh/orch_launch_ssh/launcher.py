@@ -4,16 +4,20 @@ An agent is named after its host. The launcher keeps a connection to every host 
 that other launchers start. An agent counts as running while that connection shows that it holds its lock.
 """
 
+import contextlib
+import logging
 import shlex
 import shutil
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
 from orch_launch_ssh.output import OutputCopy
 from orch_launch_ssh.scripts import HostState, Scripts
+from orch_launch_ssh.shell import Shell
 from orch_launch_ssh.variables import Variables
 from orch_launch_ssh.watcher import Watcher
 
@@ -21,7 +25,10 @@ OPTIONS = {"BatchMode": "yes", "ConnectTimeout": "5", "ServerAliveInterval": "3"
 GLANCE_S = 1.0  # how long a silent host may delay a decision that can be made without it
 ANSWER_S = 4.0  # how long a silent host is waited for otherwise
 END_S = 2.0  # how long `close` waits for agents to exit
+RESTART_S = 15.0  # for the login and the script of a restart
 CHECK_S = 0.05
+
+logger = logging.getLogger(__name__)
 
 
 class Ssh(Launcher):
@@ -106,6 +113,16 @@ class Ssh(Launcher):
         with self._changed:
             return watcher.is_current and watcher.state is HostState.FREE
 
+    def keeps_hosts(self) -> bool:
+        return True
+
+    def restart(self, names: Sequence[str], workers: int) -> Collection[str]:
+        """Log in once to each named host. No watcher is started, because every agent of a large job may call this."""
+        hosts = [name for name in names if name in self._hosts]
+        with ThreadPoolExecutor(max(1, len(hosts)), "ssh-restart") as pool:
+            started = list(pool.map(lambda host: self._restart(host, workers), hosts))
+        return [host for host, is_started in zip(hosts, started, strict=True) if is_started]
+
     def follow(self, name: str) -> None:
         if watcher := self._watch().get(name):
             watcher.hurry()
@@ -132,8 +149,8 @@ class Ssh(Launcher):
 
     def close(self) -> None:
         """Stop the agents, and delete their output on the hosts from which all of it has been copied."""
-        for host in self._hosts:
-            self.stop(host)
+        for watcher in self._watch().values():
+            watcher.request(watcher.scripts.end())
         self._wait(self._reachable(), ANSWER_S)
         answering = [watcher for watcher in self._reachable() if watcher.is_current]
         with self._changed:
@@ -142,6 +159,22 @@ class Ssh(Launcher):
             if watcher.state is HostState.FREE and watcher.is_copied:
                 watcher.request(watcher.scripts.delete())
         self.detach()
+
+    def _restart(self, host: str, workers: int) -> bool:
+        script = Scripts(self._agent, host).start(workers, self._variables.for_agent(host), again=True)
+        try:
+            with contextlib.closing(Shell([*self._ssh, host], lambda: None)) as shell:
+                timer = threading.Timer(RESTART_S, shell.interrupt)
+                timer.start()
+                try:
+                    shell.run("")  # discards whatever the login scripts print
+                    return bool(shell.run(script))
+                finally:
+                    timer.cancel()
+                    timer.join()
+        except OSError as error:
+            logger.info("event=ssh-failed host=%s why=%r", host, str(error))
+            return False
 
     def _watch(self) -> Mapping[str, Watcher]:
         """Return the watchers by host, and start them on first use."""

@@ -7,6 +7,7 @@ the connection. Its files are on its host, in ``JOB@HOST.agent`` under ``$ORCH_H
     run           the ID of the run that the latest agent belongs to
     pid           the agent's process ID, until the agent is asked to stop
     RUN/TIME.out  the output of one agent of the run RUN
+    RUN/ended     exists if the run has ended, so that an agent that has missed the end restarts nothing here
 """
 
 import hashlib
@@ -34,14 +35,24 @@ fi
 # The agent inherits the lock as descriptor 9. The timeout lets an agent of the previous run finish its exit.
 START = """\
 [ $state = running ] || (
-  (umask 077 && mkdir -p "$folder/$run") || exit
+  (umask 077 && mkdir -p "$folder") || exit
   exec 9>>"$folder/lock"
   flock -w 2 9 || exit $(($? != 1))
+  {condition} || exit 0
+  (umask 077 && mkdir -p "$folder/$run") || exit
   echo $run >"$folder/run" || exit
   {exports}
   setsid {command} >>"$folder/$run/{name}.out" 2>&1 &
+  echo started
   echo $! >"$folder/pid"
 ) || exit
+"""
+# The condition for a restart. It is checked under the lock, so END either prevents the agent or sees it. A full disk
+# may have left the file `run` empty.
+IS_UNFINISHED = """\
+owner=$(cat "$folder/run") && [ "${owner:-$run}" = $run ] && [ -d "$folder/$run" ] && [ ! -e "$folder/$run/ended" ]"""
+END = """\
+touch "$folder/$run/ended" 2>/dev/null
 """
 # A second SIGTERM would make the agent kill its workers at once.
 STOP = """\
@@ -80,16 +91,26 @@ class Scripts:
             enter = f"[ -d {directory} ] || mkdir -p {directory} 2>/dev/null; [ -w {directory} ] && {enter} || cd"
         self._prelude = f"{enter} || exit\nfolder={shlex.quote(folder)} run={run}\n"
 
-    def start(self, workers: int, variables: Mapping[str, str]) -> str:
-        """Return a script that starts an agent with the environment `variables`, unless the host has one."""
+    def start(self, workers: int, variables: Mapping[str, str], *, again: bool = False) -> str:
+        """Return a script that starts an agent with the environment `variables`, unless the host has one.
+
+        It prints a line if it has started one. With `again`, the host's latest agent must have belonged to this run,
+        and the run must not have ended.
+        """
         exported = {**variables, **self._agent.environment, "ORCH_TOKEN": self._token}
         exports = "\n".join(f"export {name}={shlex.quote(value)}" for name, value in exported.items())
         command = shlex.join(self._agent.argv(self._host, workers))
-        return self._prelude + PROBE + START.format(exports=exports, command=command, name=time.time_ns())
+        condition = IS_UNFINISHED if again else "true"
+        start = START.format(condition=condition, exports=exports, command=command, name=time.time_ns())
+        return self._prelude + PROBE + start
 
     def stop(self) -> str:
         """Return a script that sends the agent SIGTERM, unless it has exited or has been sent one before."""
         return self._prelude + PROBE + STOP
+
+    def end(self) -> str:
+        """Return a script that stops the agent, and keeps it from being restarted."""
+        return self._prelude + END + PROBE + STOP
 
     def report(self) -> str:
         """Return a script whose output :func:`parse_report` reads."""

@@ -3,10 +3,12 @@
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 import pytest
 
+from orch_runtime.protocol.agent.fleet_size import ORPHAN_S
 from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
 from tests.support import lost_hosts
@@ -45,6 +47,61 @@ def agents_on(hosts: Hosts, names: str) -> str:
             return False
 
     return "".join(name for name in names if any(map(is_agent, hosts[name].pids())))
+
+
+@pytest.mark.thorough
+def test_a_job_continues_by_itself_after_two_hosts_with_coordinators_have_rebooted(tmp_path: Path) -> None:
+    def kinds() -> set[str]:
+        events = map(json.loads, (tmp_path / ".orch" / JOB / "events.jsonl").read_text().splitlines())
+        return {event["kind"] for event in events}
+
+    def logs() -> set[str]:
+        return {path.name.removeprefix("coordinator-") for path in tmp_path.glob(".orch/*/coordinator-*")}
+
+    with Hosts("abcd") as hosts, Launched(hosts["a"], tmp_path) as job:
+        lost_hosts.submit(job, *on(hosts, "bcd", tmp_path))
+        before = job.wait_for(lambda status: lost_hosts.is_whole(status, hosts, set()))
+        addresses = {row["address"].partition(":")[0] for row in before["coordinators"]}
+        rebooted = "".join(name for name in "bcd" if hosts[name].address in addresses)
+        assert len(rebooted) == 2
+        lost: set[str] = set()
+        hosts.isolate({*rebooted})  # at the same moment, so that neither is replaced first
+        for name in rebooted:
+            lost_hosts.power_off(hosts, lost, hosts[name])
+        job.wait_for(lambda status: not status["quorum"])
+        hosts.heal()
+        on(hosts, rebooted, tmp_path)
+
+        after = job.wait_for(
+            lambda status: status["term"] > before["term"] and lost_hosts.is_whole(status, hosts, set())
+        )
+        old, new = ({row["id"] for row in status["coordinators"]} for status in (before, after))
+        assert len(old & new) >= 2, "the coordinator that returns last may have been replaced"
+        job.until(lambda: logs() == new)
+        lost_hosts.finish(job)
+        assert "revived" not in kinds()
+        job.until(lambda: not agents_on(hosts, "bcd"))
+
+
+@pytest.mark.thorough
+def test_a_job_is_not_disturbed_by_a_stopped_agent_or_a_host_that_cannot_reach_the_coordinator(tmp_path: Path) -> None:
+    def trains_for(seconds: float) -> None:
+        until = time.monotonic() + seconds
+        job.wait_for(lambda status: status["views"] > 1 or time.monotonic() > until)
+
+    with Hosts("abc") as hosts, Launched(hosts["a"], tmp_path) as job:
+        lost_hosts.submit(job, *on(hosts, "bc", tmp_path), "--coordinators", "1", "--max-restarts", "0", workers=2)
+        job.wait_for(lambda status: len(members(status)) == 2)
+        agent = int((tmp_path / ".orch" / f"{JOB}@{hosts['c'].address}.agent" / "pid").read_text())
+        os.kill(agent, signal.SIGSTOP)
+        trains_for(ORPHAN_S + 5)
+        os.kill(agent, signal.SIGCONT)
+        hosts.cut("a", "c")
+        trains_for(6)
+        hosts.heal()
+        job.wait_for(lambda status: not status["partitions"])
+        summary = lost_hosts.finish(job, workers=2)
+        assert (len(summary["views"]), summary["restarts"]) == (1, 0)
 
 
 @pytest.mark.thorough
@@ -98,7 +155,8 @@ def test_a_partition_leaves_no_surplus_agents_and_attach_continues_after_a_power
         job.attach()
         again = job.wait_for(lambda status: (status["views"] or 0) > 1 and len(members(status)) == 2 and status["step"])
         assert again["step"] > back["step"], "from a checkpoint"
-        assert "continues it from the saved cluster state" in job.output()
+        events = (tmp_path / ".orch" / JOB / "events.jsonl").read_text().splitlines()
+        assert "revived" not in {json.loads(line)["kind"] for line in events}, "the old coordinators have their logs"
         assert job.signal(signal.SIGINT) == 130
         assert "ends after its current step" in job.orch("stop"), "Ctrl-C has only detached"
         assert job.wait_for(lambda status: status.get("summary"))["status"] == "stopped"

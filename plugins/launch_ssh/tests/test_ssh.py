@@ -6,6 +6,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
@@ -363,3 +364,36 @@ def test_hosts_are_needed_and_ssh_too(site: Site, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("PATH", "/nowhere")
     with pytest.raises(ConfigurationError, match="not installed here"):
         orch_make_launcher("h1", {}, site.command)
+
+
+def start_and_kill(site: Site, target: str):
+    """Return a launcher whose agent on h1 has run and is dead, and has left its lock and pid files."""
+    ssh = site.launcher(target)
+    ssh.collect()
+    ssh.start(1, 1)
+    site.until(lambda: "--join" in site.output("h1"))
+    site.kill("h1")
+    site.until(lambda: ssh.is_dead("h1"))
+    return ssh
+
+
+def test_launchers_that_restart_an_agent_at_the_same_time_start_one(site: Site) -> None:
+    start_and_kill(site, "h1,h2")
+    others = [site.other_launcher("h1,h2,gone") for _ in range(3)]
+    with ThreadPoolExecutor(len(others)) as pool:
+        started = list(pool.map(lambda one: one.restart(["h1", "h2", "gone", "unlisted"], 1), others))
+    assert sorted(started) == [[], [], ["h1"]], "h2 has never had an agent of this run"
+    site.until(lambda: site.remote_output("h1").count("--join") == 2)
+
+
+def test_no_agent_is_restarted_after_the_end_of_its_job(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    ssh = start_and_kill(site, "h1")
+    monkeypatch.setattr(launcher.Scripts, "delete", lambda _: "")  # as when its output could not be copied
+    ssh.close()
+    assert site.remote_output("h1")
+    assert not site.other_launcher("h1").restart(["h1"], 1)
+
+
+def test_a_restart_gives_up_on_a_frozen_host(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(launcher, "RESTART_S", 0.05)
+    assert not site.launcher("silent").restart(["silent"], 1)

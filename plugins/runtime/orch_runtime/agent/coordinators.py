@@ -94,6 +94,10 @@ class Coordinators:
         self._replicas = [known.get(which) or _Replica(which) for which in ids]
         self._changed()
 
+    def take_over(self, earlier: "Coordinators") -> None:
+        """Supervise the coordinators that `earlier` has started in this process, and no others."""
+        self._replicas, earlier._replicas, earlier._changed = earlier._replicas, [], self._changed
+
     def reconcile(self, now: float) -> float | None:
         """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
         if self._ending:

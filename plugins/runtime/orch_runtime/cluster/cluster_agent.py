@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Replica
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SUBMITTER, CoordinatorId
 from orch_core.contracts.job import JobFile
@@ -19,11 +19,14 @@ from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Progress
 from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Agent, Part
+from orch_runtime.agent.coordinators import Coordinators
 from orch_runtime.agent.folder import JobFolder, read_description
 from orch_runtime.agent.report.display_interface import JobDisplay
+from orch_runtime.cluster import removed_logs
 from orch_runtime.cluster.dashboard_duty import DashboardDuty
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_runtime.cluster.quorum_watch import QuorumWatch
 from orch_runtime.protocol.agent.fleet_size import needed_agents
 from orch_runtime.protocol.agent.worker_restarts import Process
 
@@ -40,6 +43,7 @@ class Duties:
     ports: tuple[str, str] | None  # reserved for a coordinator; None if the job's coordinators do not move
     make_launcher: Callable[[], Launcher]  # may block
     dashboard: DashboardDuty | None = None  # if the job has a dashboard that can move
+    resumed: Coordinators | None = None  # an earlier agent's coordinator, which this process has started again
 
 
 class ClusterAgent(Agent):
@@ -59,13 +63,39 @@ class ClusterAgent(Agent):
         self._unsaved: tuple[ClusterState, JobFile] | None = None
         self._lock = threading.Lock()  # of `_unsaved`
         self._is_behind = False  # the last save has failed
+        self._saved: ClusterState | None = None  # the newest that is on the disk
+        self._kept: tuple[Replica, ...] = ()  # the coordinators whose folders the last deletion has kept
         self._retry_at = math.inf
+        self._quorum_watch = QuorumWatch(
+            folder.path, job, self._reporter.agent, self._state_without_leader, duties.make_launcher, self._add_event
+        )
+        if duties.resumed is not None:
+            self._coordinators.take_over(duties.resumed)
 
     def _start(self) -> None:
         super()._start()
         self._loop = asyncio.get_running_loop()
         if self._part.cluster_state is not None:
             self._follow(self._part.cluster_state)
+
+    async def _supervise(self, listener: asyncio.Task[None]) -> None:
+        if self._duties.ports is not None:
+            self._quorum_watch.start()
+        await super()._supervise(listener)
+
+    def _clean_up(self) -> None:
+        self._quorum_watch.close()
+        self.in_background(self._delete_removed)  # a host that leaves exits as soon as its coordinator is removed
+        super()._clean_up()
+
+    def _state_without_leader(self) -> ClusterState | None:
+        """Return the newest cluster state if this agent has no leader and is not about to exit, and otherwise None."""
+        return None if self._leader_connection.is_led or self._closing.is_asked else self._cluster_state
+
+    def _add_event(self, event: Event) -> None:
+        """Print and record an event of this agent. Any thread may call this."""
+        self.announce(event.text)
+        self._event_reporter.add(event)
 
     def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         super()._on_update(cluster_state, progress)
@@ -117,7 +147,7 @@ class ClusterAgent(Agent):
     # ---------------------------------------------------------------- the coordinator
 
     def _own_coordinators(self, cluster_state: ClusterState | None = None) -> list[CoordinatorId]:
-        """Return the coordinator that is listed for this agent's ports, if any. An earlier agent had other ports."""
+        """Return the coordinator that is listed for this agent's ports. An earlier agent may have had others."""
         state, ports = cluster_state or self._cluster_state, self._duties.ports
         listed = () if state is None else state.coordinators
         return [one.id for one in listed if one.agent == self._part.agent and (one.address, one.peer_address) == ports]
@@ -133,14 +163,26 @@ class ClusterAgent(Agent):
         try:
             saved_states.save(self._folder.path, cluster_state)
             self._folder.write(job)
-            self._is_behind = False
+            self._is_behind, self._saved = False, cluster_state
         except (OSError, ConfigurationError) as error:
             if not self._is_behind:
                 logger.warning("event=state-unsaved why=%r", str(error))
             self._is_behind = True
             own = [one for one in own if one in self._coordinators.ids]
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._coordinators.keep, own)
+            self._loop.call_soon_threadsafe(self._keep, own)
+
+    def _keep(self, own: Sequence[CoordinatorId]) -> None:
+        """Run exactly these coordinators, and then delete the folders of removed ones."""
+        self._coordinators.keep(own)
+        if (saved := self._saved) is not None and saved.coordinators != self._kept:
+            self._kept = saved.coordinators
+            self.in_background(self._delete_removed)
+
+    def _delete_removed(self) -> None:
+        if (saved := self._saved) is not None:
+            of_others = self._part.agent == SUBMITTER or bool(self._own_coordinators(saved))
+            removed_logs.delete(self._folder.path, saved, of_others=of_others)
 
     # ---------------------------------------------------------------- the fleet
 

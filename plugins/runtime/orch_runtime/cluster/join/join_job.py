@@ -3,7 +3,7 @@
 import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
-from contextlib import closing
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -30,6 +30,7 @@ from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
+from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
@@ -77,53 +78,72 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
     """
     visible_processes()
     shared, variables = SharedFolder.find(wanted.secret), launcher_factory.inherited_variables()
-    wanted = wanted if shared is None else replace(wanted, addresses=shared.addresses(wanted.addresses))
+    earlier = EarlierAgent.find(wanted.name, partial(_is_submitted_with, wanted.secret))
+    if earlier is not None and earlier.saved.status.final:
+        click.echo(f"orch: job {earlier.job.job} has ended", err=True)
+        return 0
+    for source in filter(None, (earlier, shared)):
+        wanted = replace(wanted, addresses=source.addresses(wanted.addresses))
     click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
-    with asyncio.Runner() as runner:  # a single loop, because gRPC may call back into one that is closed
-        spec = runner.run(_job(wanted)) if shared is None else shared.job.spec
+    with ExitStack() as stack:
+        runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into one that is closed
+        spec = runner.run(_job(wanted)) if (known := earlier or shared) is None else known.job.spec
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")
         workers = spec.workers + spec.servers
         enough_gpus(spec.procs_per_worker)
         wanted = replace(wanted, offer=Offer(default_workers(spec.procs_per_worker))) if fills_host else wanted
         prepare_host(min(wanted.offer.room, workers), workers, int(spec.coordinators_move), spec.procs_per_worker)
-        with closing(folder.claim_part(folder.home(), spec.name, wanted.name)) as claimed:
-            agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
-            ports = claimed.reserve_ports(wanted.host) if spec.coordinators_move else None
-            make_launcher = partial(launcher_factory.of_job, claimed.path, environment=variables)
+        claimed = folder.claim_part(folder.home(), spec.name, wanted.name) if earlier is None else earlier.claim()
+        stack.callback(claimed.close)
+        agent = AgentId(f"{wanted.name}-{claimed.identity()}")  # two hosts may have the same name
+        is_launched = spec.cluster is not None and launcher_factory.SUBMITTED_FROM in os.environ
+        ports = None if earlier is None else earlier.take_ports(claimed, agent, is_launched=is_launched)
+        ports = ports or (claimed.reserve_ports(wanted.host) if spec.coordinators_move else None)
+        make_launcher = partial(launcher_factory.of_job, claimed.path, environment=variables)
+        stack.enter_context(log_to(claimed.path / "agent.log"))
+        duty = stack.enter_context(follow_dashboard(claimed.path, spec, wanted.secret, agent, wanted.host))
+        with ExitStack() as waiting:
             revive = None
+            if earlier is not None:
+                stack.enter_context(earlier.resuming(claimed))
+                waiting.enter_context(earlier.restarting_others(agent, partial(make_launcher, earlier.job)))
             if shared is not None and ports is not None:
-                claimed.write(replace(shared.job, on=""))  # the launcher reads the coordinators' addresses from it
+                if earlier is None:  # the launcher reads the coordinators' addresses from job.json
+                    claimed.write(replace(shared.job, on=""))
                 revive = partial(shared.revive, agent, wanted.name, ports, partial(make_launcher, shared.job))
+                waiting.callback(shared.close)
             try:
-                cluster_state = runner.run(_register(wanted, agent, shared, revive))
+                cluster_state = runner.run(_register(wanted, agent, shared, revive, earlier))
             except JobIsOver as over:
                 click.echo(f"orch: {over}", err=True)
                 return 0
-            finally:
-                if shared is not None:
-                    shared.close()
-            job = _description(wanted, cluster_state)
-            claimed.write(job)
-            summary = wanted.summary and wanted.summary.absolute()
-            if job.spec.code is not None:
-                runner.run(fetch_code(job, claimed.path, job.spec.code.digest))
-            if job.spec.cluster is not None and job.spec.cluster.code and wanted.script is None:
-                sources = [one.address for one in job.coordinators]
-                installed = runner.run(sent_folder.install(job.spec, claimed.path, sources, job.token, job.tls_token))
-                click.echo(f"orch: {installed.message}", err=True)
-                installed.enter()
-            exports = False if os.environ.get(launcher_factory.RECEIVER) else None  # the dashboard's host exports
-            part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, exports=exports)
-            is_launched = job.spec.cluster is not None and launcher_factory.SUBMITTED_FROM in os.environ
-            with (
-                log_to(claimed.path / "agent.log"),
-                follow_dashboard(claimed.path, job.spec, wanted.secret, agent, wanted.host) as duty,
-            ):
-                duties = Duties(ports, partial(make_launcher, job), duty)
-                make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched)
-                return run_agent(
-                    claimed, job, summary, part=part, make_agent=make_agent, run=runner.run, is_launched=is_launched
-                )
+        job = _description(wanted, cluster_state)
+        claimed.write(job)
+        summary = wanted.summary and wanted.summary.absolute()
+        runner.run(_fetch_files(job, claimed.path, has_script=wanted.script is not None))
+        exports = False if os.environ.get(launcher_factory.RECEIVER) else None  # the dashboard's host exports
+        part = Part(agent, wanted.name, wanted.offer, wanted.host, cluster_state, exports=exports)
+        duties = Duties(ports, partial(make_launcher, job), duty, None if earlier is None else earlier.coordinators)
+        make_agent = partial(JoinedAgent, duties=duties, is_launched=is_launched)
+        return run_agent(
+            claimed, job, summary, part=part, make_agent=make_agent, run=runner.run, is_launched=is_launched
+        )
+
+
+def _is_submitted_with(secret: str, job: JobFile) -> bool:
+    """Return whether `job` is the run of `orch run --on` that has this token. Each such run draws a new one."""
+    return job.token == secret and job.spec.cluster is not None and bool(job.spec.cluster.backend)
+
+
+async def _fetch_files(job: JobFile, path: Path, *, has_script: bool) -> None:
+    """Bring the job's code into the agent's folder, and install the script's folder if that is sent."""
+    if job.spec.code is not None:
+        await fetch_code(job, path, job.spec.code.digest)
+    if job.spec.cluster is not None and job.spec.cluster.code and not has_script:
+        sources = [one.address for one in job.coordinators]
+        installed = await sent_folder.install(job.spec, path, sources, job.token, job.tls_token)
+        click.echo(f"orch: {installed.message}", err=True)
+        installed.enter()
 
 
 def describe_host(spec: JobSpec, cluster_state: ClusterState, secret: str, *, insecure: bool) -> JobFile:
@@ -152,7 +172,7 @@ async def _job(wanted: Joining) -> JobSpec:
 
 
 async def _register(
-    wanted: Joining, agent: AgentId, shared: SharedFolder | None, revive: Revive | None
+    wanted: Joining, agent: AgentId, shared: SharedFolder | None, revive: Revive | None, earlier: EarlierAgent | None
 ) -> ClusterState:
     """Claim the slots that the command line names, and return the cluster state from before this agent offered any.
 
@@ -161,19 +181,26 @@ async def _register(
     """
     look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
-        states = cluster_states(stream)
-        first = await _first(states, wanted, revive)
+        states = cluster_states(stream, 0 if earlier is None else earlier.saved.revision)
+        first = await _first(states, wanted, revive, earlier)
         if wanted.offer.places:
             await _claim(stream, states, agent, wanted)
         return first
 
 
-async def _first(states: AsyncIterator[ClusterState], wanted: Joining, revive: Revive | None = None) -> ClusterState:
+async def _first(
+    states: AsyncIterator[ClusterState],
+    wanted: Joining,
+    revive: Revive | None = None,
+    earlier: EarlierAgent | None = None,
+) -> ClusterState:
     first = asyncio.ensure_future(anext(states))
-    patience_s = ANSWER_S if revive is None else SUCCESSOR_S
+    patience_s = SUCCESSOR_S if revive or (earlier and earlier.coordinators) else ANSWER_S
     try:
         async with asyncio.timeout(patience_s):
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
+                if earlier is not None:
+                    earlier.look()
                 if revive is None:
                     await check_tls_mode(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
                 elif (revived := await asyncio.to_thread(revive)) is not None:
@@ -221,7 +248,10 @@ async def _send_offers(stream: LeaderStream, agent: AgentId, wanted: Joining) ->
         await asyncio.sleep(HEARTBEAT_S)
 
 
-async def cluster_states(stream: LeaderStream) -> AsyncIterator[ClusterState]:
+async def cluster_states(stream: LeaderStream, revision: int = 0) -> AsyncIterator[ClusterState]:
+    """Yield the leader's cluster states from `revision` on. A leader that was frozen may briefly send an older one."""
     async for update in stream.updates():
         if update.cluster_state is not None:
-            yield codec.decode(ClusterState, update.cluster_state)
+            state = codec.decode(ClusterState, update.cluster_state)
+            if state.revision >= revision:
+                yield state

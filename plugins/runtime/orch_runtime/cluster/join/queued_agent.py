@@ -17,7 +17,7 @@ from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.cluster import launcher_factory
-from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.agent import coordinator_restarts, quorum_recovery
 
 logger = logging.getLogger(__name__)
 
@@ -59,12 +59,14 @@ class SharedFolder:
         saved = saved_states.newest(self.path, self.job)
         if not folder.is_unfinished(self.path) or (saved is not None and saved.status.final):
             raise JobIsOver(f"job {self.job.job} has ended before this host could join it")
+        if saved is None or quorum_recovery.could_return(saved):
+            return None
         try:
             if self._launcher is None:
                 self._launcher = make_launcher()
                 self._launcher.take_over()
             is_dead = launcher_factory.dead_agents(self._launcher)
-            if saved is None or not all(map(is_dead, saved.hosts_in_use)):
+            if not all(map(is_dead, saved.hosts_in_use)):
                 return None
             if saved_states.newest(self.path, self.job) != saved:
                 return None  # one of them has handed its coordinator over before it died

@@ -1,13 +1,15 @@
 """The submitting host's search for a job whose leader does not answer.
 
-The job may have ended, its coordinators may have moved, or all of its hosts may be gone. The launcher backend and the
-saved cluster states tell which.
+The job may have ended, its coordinators may have moved, or most or all of its hosts may be gone. The launcher backend
+and the saved cluster states tell which.
 """
 
+import math
 import time
+from collections.abc import Callable
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import AgentState, Launcher
@@ -16,7 +18,7 @@ from orch_runtime.agent import saved_states
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
-from orch_runtime.protocol.agent import coordinator_restarts
+from orch_runtime.protocol.agent import coordinator_restarts, quorum_recovery
 
 PATIENCE_S = 3.0  # without a leader, before the backend is asked
 AGAIN_S = 10.0  # between two requests to the backend
@@ -26,10 +28,18 @@ class JobSearch:
     """The search of one agent, whose name is `host` and whose coordinator would listen on `ports`. It blocks."""
 
     def __init__(
-        self, folder: JobFolder, host: str, ports: tuple[str, str] | None, launcher: Launcher, outputs: RemoteLogs
+        self,
+        folder: JobFolder,
+        host: str,
+        ports: tuple[str, str] | None,
+        launcher: Launcher,
+        outputs: RemoteLogs,
+        report: Callable[[Event], None],
     ) -> None:
         self._folder, self._host, self._ports, self._launcher, self._outputs = folder, host, ports, launcher, outputs
-        self._due_at = 0.0
+        self.newest: ClusterState | None = None  # as far as the last search without a leader has found out
+        self._report, self._due_at = report, 0.0
+        self._stranded_since: tuple[int, float] | None = None  # the revision, and when it was first seen so
 
     def look(self, job: JobFile, own: ClusterState | None, led_at: float) -> Summary | ClusterState | None:
         """Search if that is due, and return the job's summary, a cluster state that the agent must adopt, or None.
@@ -64,8 +74,11 @@ class JobSearch:
             moved = {name: getattr(record, name) for name in ("revision", "coordinators", "coordinators_total")}
             state = replace(state, **moved)
             self._folder.write(saved_states.moved(job, state.coordinators, state.revision))
-        is_dead = launcher_factory.dead_agents(self._launcher)
-        if AgentState.RUNNING in self._launcher.agents().values() or not all(map(is_dead, hosts)):
+        self.newest, is_dead = state, launcher_factory.dead_agents(self._launcher)
+        if AgentState.RUNNING in self._launcher.agents().values():
+            self._end_if_stranded(state, is_dead, led_at)
+            return None
+        if not all(map(is_dead, hosts)):
             return None
         runs = any((one.address, one.peer_address) == self._ports for one in state.coordinators)
         if not coordinator_restarts.is_abandoned(state, is_dead, time.monotonic() - led_at, submitter_runs=runs):
@@ -78,6 +91,21 @@ class JobSearch:
             return None
         revived = coordinator_restarts.revived(state, SUBMITTER, self._host, self._ports, time.time())
         return revived if saved_states.claim_revival(self._folder.path, revived) else None
+
+    def _end_if_stranded(self, state: ClusterState, is_dead: Callable[[str], bool], led_at: float) -> None:
+        """Stop the remaining agents of a job that can never have a leader again, so that it can be revived."""
+        now, since = time.monotonic(), self._stranded_since
+        if not quorum_recovery.is_stranded(state, is_dead):
+            self._stranded_since = None
+        elif since is None or since[0] != state.revision:
+            self._stranded_since = state.revision, now
+        elif now - max(since[1], led_at) >= quorum_recovery.STRANDED_S:
+            text = "most coordinators are gone with their hosts: the other agents are stopped, and the job continues"
+            self._report(Event(time.time(), "quorum-abandoned", f"{text} from its newest checkpoint"))
+            for name, agent in self._launcher.agents().items():
+                if agent is AgentState.RUNNING:
+                    self._launcher.stop(name)
+            self._stranded_since = state.revision, math.inf  # a second signal would kill workers that are saving
 
 
 def _group(cluster_state: ClusterState) -> int:

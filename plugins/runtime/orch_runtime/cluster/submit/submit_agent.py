@@ -9,7 +9,6 @@ import asyncio
 import signal
 import socket
 import time
-from functools import partial
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import SUBMITTER
@@ -37,6 +36,7 @@ class SubmitAgent(ClusterAgent):
     """
 
     _fleet: Fleet
+    _job_search: JobSearch
 
     def __init__(
         self, folder: JobFolder, job: JobFile, display: JobDisplay, duties: Duties, *, is_watched: bool
@@ -55,8 +55,8 @@ class SubmitAgent(ClusterAgent):
         folder, spec, is_new = self._folder, self._job.spec, not self._folder.is_reattached
         launcher = self._duties.make_launcher()
         outputs = RemoteLogs(folder.outputs, folder.log_of, self._job.started_at)
-        search = partial(self._search, JobSearch(folder, self._part.host, self._duties.ports, launcher, outputs))
-        self._fleet = self._make_fleet(launcher, outputs, spec.workers + spec.servers if is_new else 0, search)
+        self._job_search = JobSearch(folder, self._part.host, self._duties.ports, launcher, outputs, self._add_event)
+        self._fleet = self._make_fleet(launcher, outputs, spec.workers + spec.servers if is_new else 0, self._search)
         self._fleet.manages = is_new
         self._fleet.start()
 
@@ -68,14 +68,21 @@ class SubmitAgent(ClusterAgent):
             self._reporter.withdraw()
             self.changed()
 
-    def _search(self, search: JobSearch) -> None:
+    def _search(self) -> None:
         """Look for a job without a leader, and pass what is found to the event loop. Runs on the fleet's thread."""
-        match search.look(self._moved_job, self._cluster_state, self._closing.led_at):
+        match self._job_search.look(self._moved_job, self._cluster_state, self._closing.led_at):
             case Summary() as summary:
                 self._found_end = summary
                 self._loop.call_soon_threadsafe(self.changed)
             case ClusterState() as revived:
                 self._loop.call_soon_threadsafe(self._adopt, revived)
+
+    def _state_without_leader(self) -> ClusterState | None:
+        """Use what the search has found. The job may have ended or moved while this host was away."""
+        if self._leader_connection.is_led or self._closing.is_asked or self._retires_until or self._found_end:
+            return None
+        known = filter(None, (self._cluster_state, self._job_search.newest))
+        return max(known, key=lambda state: state.revision, default=None)
 
     def _adopt(self, cluster_state: ClusterState) -> None:
         """Use a cluster state that no leader has sent, because the job has been revived from it."""

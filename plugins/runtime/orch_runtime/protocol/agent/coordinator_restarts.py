@@ -9,6 +9,8 @@ Two groups must never train at once. So the launcher backend has to confirm that
 coordinator is dead; silence is not enough. Because a coordinator is saved before it can vote, a group that has moved on
 has always left a newer state behind. Processes that revive a job at the same time may begin from different states of
 the old group. All of them arrive at the same revision, which only one can claim.
+
+Where a dead agent can be restarted with its coordinator's log, no group is founded: see `quorum_recovery`.
 """
 
 from collections.abc import Callable
@@ -16,6 +18,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
+from orch_runtime.protocol.agent.quorum_recovery import could_return
 
 LEADERLESS_S = 10.0  # a live group has elected a leader, and has saved its membership, within this time
 REVISIONS = 1_000_000_000  # each group of coordinators has a range of so many revisions to itself
@@ -35,6 +38,8 @@ def is_abandoned(
         submitter_runs: Whether the agent of the submitting host, which no backend knows, holds its lock. On some
             file systems other hosts cannot see that.
     """
+    if could_return(cluster_state):
+        return False
     agents = {replica.agent for replica in cluster_state.coordinators}
     if SUBMITTER in agents and ((submitter_runs and len(agents) == 1) or leaderless_s < LEADERLESS_S):
         return False  # its coordinator may be the only voter

@@ -1,0 +1,107 @@
+"""The start of an agent in the folder of an earlier agent of the same run, as after a reboot.
+
+Most coordinators may have been lost with that agent. So its successor keeps the folder, and runs the coordinator in it
+before there is a leader (:mod:`orch_runtime.protocol.agent.quorum_recovery`).
+"""
+
+import contextlib
+import glob
+import os
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.cluster_state import ClusterState, Event, Replica
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.ids import AgentId
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import Launcher
+from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent.coordinators import Coordinators, coordinator_program
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.agent.previous_runs import SUMMARY
+from orch_runtime.agent.spawn.environment import environment
+from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.cluster.quorum_watch import QuorumWatch
+from orch_runtime.protocol.agent.quorum_recovery import own_coordinator
+
+
+class EarlierAgent:
+    """What an earlier agent has left on this host: its folder, the job's description and a saved cluster state."""
+
+    def __init__(self, path: Path, job: JobFile, saved: ClusterState) -> None:
+        self.path, self.saved = path, saved
+        self.job = saved_states.moved(replace(job, agent_pid=os.getpid()), saved.coordinators, saved.revision)
+        self.coordinators: Coordinators | None = None  # the one that runs again
+        self._replica: Replica | None = None
+
+    @staticmethod
+    def find(name: str, is_wanted: Callable[[JobFile], bool]) -> "EarlierAgent | None":
+        """Return what an agent called `name` has left of the job that `is_wanted` accepts, unless one still runs."""
+        for path in folder.home().glob(f"*@{glob.escape(name)}"):
+            with contextlib.suppress(ConfigurationError):
+                job = folder.read_description(path)
+                is_own = path.name == f"{job.job}@{name}" and not folder.is_living(path)
+                if is_own and job.spec.coordinators_move and is_wanted(job):
+                    saved = saved_states.newest(path, job)
+                    return None if saved is None else EarlierAgent(path, job, saved)
+        return None
+
+    def addresses(self, given: Sequence[str]) -> tuple[str, ...]:
+        """Return the coordinators' addresses that are `given` to the agent, and the saved ones. Either may be old."""
+        return tuple(dict.fromkeys([*given, *(one.address for one in self.job.coordinators)]))
+
+    def claim(self) -> JobFolder:
+        """Lock the folder and keep its files, except the earlier agent's summary. Raises ConfigurationError."""
+        try:
+            claimed = folder.reclaim(self.path)
+            (self.path / SUMMARY).unlink(missing_ok=True)
+        except OSError as error:
+            raise ConfigurationError(f"the job folder {self.path} cannot be used: {error.strerror or error}") from error
+        return claimed
+
+    def take_ports(self, claimed: JobFolder, agent: AgentId, *, is_launched: bool) -> tuple[str, str] | None:
+        """Reserve and return the ports of the earlier agent's coordinator, or return None if that cannot run again."""
+        if (replica := own_coordinator(self.saved, agent, is_launched=is_launched)) is None:
+            return None
+        ports = replica.address, replica.peer_address
+        try:
+            claimed.reserve(ports)
+        except ConfigurationError as error:  # another machine shares the folder, or another program has the port
+            click.echo(f"orch: coordinator {replica.id} cannot run here again: {error}", err=True)
+            return None
+        self._replica = replica
+        return ports
+
+    @contextlib.contextmanager
+    def resuming(self, claimed: JobFolder) -> Iterator[None]:
+        """Prepare the coordinator whose ports were taken, and end it after the `with` block. `look` starts it."""
+        claimed.write(self.job)
+        with contextlib.closing(Spawner(claimed.path)) as spawner:
+            if self._replica is not None:
+                variables = environment(os.environ, self.job, claimed)
+                ids = [self._replica.id]
+                self.coordinators = Coordinators(claimed, ids, spawner, coordinator_program, variables, lambda: None)
+            yield
+
+    def look(self) -> None:
+        """Keep the coordinator running. Call this regularly on the event loop while no leader answers."""
+        if self.coordinators is not None:
+            self.coordinators.reconcile(time.monotonic())
+
+    @contextlib.contextmanager
+    def restarting_others(self, agent: AgentId, make_launcher: Callable[[], Launcher]) -> Iterator[None]:
+        """Restart the other coordinators' agents during a `with` block, because no other agent may be left to."""
+
+        def report(event: Event) -> None:
+            with contextlib.suppress(OSError):
+                click.echo(f"orch: {event.text}", err=True)
+
+        with contextlib.closing(
+            QuorumWatch(self.path, self.job, agent, lambda: self.saved, make_launcher, report)
+        ) as one:
+            one.start()
+            yield

@@ -1,0 +1,33 @@
+"""The deletion of the folders of coordinators that the leader has removed."""
+
+import glob
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.job import JobFile
+from orch_runtime.agent.previous_runs import DESCRIPTION
+from orch_runtime.protocol.agent.quorum_recovery import is_removed
+
+PREFIX = "coordinator-"
+
+
+def delete(folder: Path, saved: ClusterState, *, of_others: bool) -> None:
+    """Delete the folders of removed coordinators from an agent's `folder`, in which `saved` has been saved. Blocks.
+
+    With `of_others`, this includes the visible folders of the run's other agents, since a dead one may never return.
+    """
+    found = {*folder.glob(f"{PREFIX}*")}
+    if of_others:
+        found.update(folder.parent.glob(f"{glob.escape(saved.job.name)}@*/{PREFIX}*"))
+    for path in found:
+        with suppress(OSError, MalformedMessage):
+            if is_removed(saved, path.name.removeprefix(PREFIX)) and _started_at(path.parent) == saved.started_at:
+                shutil.rmtree(path)
+
+
+def _started_at(folder: Path) -> float:
+    return codec.decode(JobFile, (folder / DESCRIPTION).read_bytes()).started_at

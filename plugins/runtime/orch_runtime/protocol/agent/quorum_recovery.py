@@ -1,0 +1,129 @@
+"""The rules by which a job on several hosts regains a leader after it has lost most of its coordinators at once.
+
+Only a leader replaces coordinators and names the fleet manager, so these rules need neither:
+
+* **The same coordinators return.** An agent that starts in the folder of an earlier agent of its run has that agent's
+  id. It runs the coordinator that the newest saved cluster state lists for it, at the same address, while it waits for
+  a leader. Consensus is safe with any replica that returns with its log, also with one that has been removed since.
+* **Any agent restarts the coordinators' agents,** if the launcher backend keeps its hosts, as ssh does. Several may do
+  so at once, because a host admits one agent of a job.
+* **A log has one process.** It is used only at its coordinator's address, and so on one machine, whose kernel holds its
+  lock. That does not depend on the locks of a network file system, nor on whether a silent host is dead or frozen.
+* **Other backends give a new agent a new host,** so a dead coordinator never returns. If most are dead and training has
+  stopped, the submitting host stops the remaining agents, whose workers save the state. `coordinator_restarts` then
+  founds a new group. It never does while the old group's coordinators could return.
+* **A log is deleted** when a committed cluster state no longer lists its coordinator, and that state has been saved.
+  Without the saved state, a founder that has lost its log would found a second group.
+
+All times are seconds for which the caller has had no leader.
+"""
+
+import shlex
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.ids import SUBMITTER, AgentId
+from orch_runtime.protocol.agent.fleet_size import pause_s
+
+RESTART_S = 3.0  # longer than an election; also the time between two attempts
+STRANDED_S = 20.0  # a live group removes dead coordinators well within this time
+ADVICE_S = 30.0
+
+
+def keeps_hosts(cluster_state: ClusterState) -> bool:
+    """Return whether the job's launcher backend can restart an agent on the host that has its files."""
+    return cluster_state.job.cluster is not None and cluster_state.job.cluster.keeps_hosts
+
+
+def could_return(cluster_state: ClusterState) -> bool:
+    """Return whether a coordinator of the job may run again although the backend confirms that its agent is dead."""
+    return keeps_hosts(cluster_state) and any(one.agent != SUBMITTER for one in cluster_state.coordinators)
+
+
+def own_coordinator(saved: ClusterState, agent: AgentId, *, is_launched: bool) -> Replica | None:
+    """Return the coordinator that a restarted agent runs before it has heard a leader, if any.
+
+    An agent that a backend has launched runs one only if `could_return` has counted on that.
+    """
+    if saved.status.final or (is_launched and not keeps_hosts(saved)):
+        return None
+    return next((one for one in saved.coordinators if one.agent == agent), None)
+
+
+def is_removed(cluster_state: ClusterState, coordinator: str) -> bool:
+    """Return whether a committed cluster state shows that a coordinator has left the group for good.
+
+    Ids are numbered and not reused. One with a higher number than the state knows belongs to a later state.
+    """
+    number = coordinator.removeprefix("c")
+    was_listed = number.isdecimal() and int(number) < cluster_state.coordinators_total
+    return was_listed and all(one.id != coordinator for one in cluster_state.coordinators)
+
+
+def is_stranded(cluster_state: ClusterState, is_dead: Callable[[str], bool]) -> bool:
+    """Return whether a job can neither train nor ever elect a leader.
+
+    The state does not show which coordinators vote. So act only if it has stayed the newest for STRANDED_S.
+    """
+    replicas, slots = cluster_state.coordinators, cluster_state.slot_of
+    dead = sum(one.agent != SUBMITTER and is_dead(one.host) for one in replicas)
+    if could_return(cluster_state) or 2 * dead < max(1, len(replicas)):
+        return False
+    members = [slots[worker] for worker in cluster_state.living_members if worker in slots]
+    return not members or any(is_dead(slot.host) for slot in members)
+
+
+class RestartSchedule:
+    """The times at which one agent tries to restart the coordinators' agents, during one outage.
+
+    The submitting host and those with a coordinator try often. The others are needed only if all of those are lost, and
+    take turns, so that a large job does not flood the hosts. `phase`, from 0 to 1, is this agent's place in that order.
+    """
+
+    def __init__(self, agent: AgentId, phase: float) -> None:
+        self._agent, self._phase = agent, phase
+        self._tried_s: float | None = None
+        self._starts: Counter[str] = Counter()
+        self._rests_until: dict[str, float] = {}
+
+    def is_due(self, cluster_state: ClusterState, leaderless_s: float) -> bool:
+        """Return whether it is this agent's turn, and if so, count that as an attempt."""
+        is_first = self._agent in (SUBMITTER, *(one.agent for one in cluster_state.coordinators))
+        turn_s = 0.0 if is_first else len(cluster_state.hosts_in_use)
+        due_s = RESTART_S + (self._phase * turn_s if self._tried_s is None else self._tried_s + turn_s)
+        if leaderless_s < due_s or not keeps_hosts(cluster_state):
+            return False
+        self._tried_s = leaderless_s
+        return True
+
+    def names(self, cluster_state: ClusterState, leaderless_s: float) -> list[str]:
+        """Return the names of the agents to restart in this attempt, unless they are running."""
+        if cluster_state.status.final or (cluster_state.is_ending and self._agent != SUBMITTER):
+            return []  # only the submitting host stays to see an ending job through
+        names = [one.host for one in cluster_state.coordinators if one.agent not in (self._agent, SUBMITTER)]
+        return [name for name in names if leaderless_s >= self._rests_until.get(name, 0.0)]
+
+    def started(self, names: Iterable[str], leaderless_s: float) -> None:
+        """Record that agents were started. One that keeps exiting, as on a full disk, is started less often."""
+        for name in names:
+            self._starts[name] += 1
+            self._rests_until[name] = leaderless_s + pause_s(self._starts[name])
+
+
+def advice(cluster_state: ClusterState) -> str:
+    """Return the message for a job that has had no leader for ADVICE_S, which says what happens and what to type."""
+    job, cluster = shlex.quote(cluster_state.job.name), cluster_state.job.cluster
+    hosts = ", ".join(one.host for one in cluster_state.coordinators)
+    needs = f"there has been no leader for {ADVICE_S:.0f} s, and the job needs most of its coordinators on {hosts}"
+    if cluster is None or not cluster.backend:
+        return f"{needs}. Repeat the command on each host that is back; if they are gone for good, start the job anew"
+    if keeps_hosts(cluster_state):
+        then = "It continues when they are back with their files"
+    else:
+        then = f"If {cluster} confirms that most are gone, it continues from a checkpoint"
+    again = "start the job again" + ("" if cluster_state.job.mode else " with --resume")
+    return (
+        f"{needs}. {then}. If the submitting host has restarted, type there: orch attach --job {job}. To continue "
+        f"without waiting, type orch stop --job {job}, and {again}"
+    )
