@@ -4,7 +4,7 @@ import pytest
 
 from orch_core.contracts.ids import Shard, Step
 from orch_core.contracts.status import Phase, ProcessState, WorkerStatus
-from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALL_S, Observed, is_stale
+from orch_runtime.protocol.leader.failure_detector import PAUSE_S, SILENCE_S, STALL_S, UNHEARD_S, Observed, is_stale
 from orch_runtime.protocol.leader.hang_detector import PATIENCE_S
 from orch_runtime.protocol.leader.leader_state import LeaderState
 from orch_runtime.protocol.leader.next_cluster_state import decide
@@ -80,3 +80,27 @@ def test_a_new_leaders_grace_does_not_make_a_worker_fresh_that_has_fallen_silent
     observed = Observed(running(A, B).statuses, leading_since=5.0)
     assert is_stale(A, observed, 4.5)
     assert not is_stale(C, observed, 4.5)
+
+
+def a_steps(job, seconds, step_s):
+    """Let only A report, with a new step every `step_s` seconds."""
+    for _ in range(round(2 * seconds)):
+        job.now += 0.5
+        job.goes_on(A, applied=3 + int(job.now / step_s), steps_per_s=1 / step_s)
+    return job
+
+
+@pytest.mark.parametrize("step_s", [0.1, 20.0])
+def test_a_silent_member_stays_while_the_others_apply_steps(step_s):
+    job = a_steps(running(A, B), 60, step_s)
+    assert job.members == (A, B)
+    assert "waiting" not in {event.kind for event in job.cluster_state.events}
+    assert a_steps(job, UNHEARD_S - 50, step_s).members == (A,), "it holds up checkpoints"
+
+
+def test_a_silent_member_goes_when_the_steps_end_or_the_view_breaks():
+    job = a_steps(running(A, B), STALL_S + 1, 0.1)
+    assert only_a_reports(job, PAUSE_S - 1).members == (A, B)
+    assert only_a_reports(job, 2).members == (A,)
+    job = a_steps(running(A, B), STALL_S + 1, 0.1)
+    assert job.goes_on(A, broken=job.view.number).members == (A,)

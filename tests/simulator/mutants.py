@@ -320,6 +320,8 @@ life-started-twice: a number that a lost agent may have used is skipped
 superseded-heard: a worker that reports under a skipped incarnation number does not belong to the job
     leader.worker_lifecycle._record_incarnations: or is_superseded( => or False and is_superseded(
     agent.worker_restarts._superseded: if cluster_state is None or not => if True or not
+unheard-trainer-evicted: a silent member stays while the others keep applying steps
+    leader.failure_detector.training_unheard: if now < until and => if False and
 silent-holder-replaced: a lost agent keeps a slot as long as a member may be alive in it
     leader.slot_assignment._is_free: waits = newest.state in (IncarnationState.STARTING, IncarnationState.READY)
         => waits = True

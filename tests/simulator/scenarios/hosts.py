@@ -82,3 +82,47 @@ def training_does_not_end_without_the_main_worker(play: Play) -> None:
     play.when(play.applies("w0.1", 3), lambda: _lose(play, "w0", 1000.0))
     play.when(lambda: play.phase("w1.1") is Phase.DONE and "w0.1" not in play.view(), play.reached)
     play.expect("it is a member at the end", lambda: any(worker.startswith("w0.") for worker in play.view()))
+
+
+def _undisturbed(play: Play) -> None:
+    play.expect("no worker is removed or replaced", lambda: len(play.checks.views) == 1)
+
+
+def _cut_from_leader(play: Play, place: str, back_s: float) -> None:
+    """Cut the host with this place off from the coordinator only, and mend that after `back_s`."""
+    agent = _filled_by(play, place)
+    links: list[Way] = [way for host in (agent, f"{place}@{agent}") for way in ((host, "c0"), ("c0", host))]
+    play.nemesis.cut(*links)
+    play.after(back_s, play.mend_ways(*links))
+
+
+@_hosts(steps=200)
+def an_agent_is_stopped_while_its_worker_trains(play: Play) -> None:
+    """Another agent has room for the worker, and gets nothing."""
+
+    def pause() -> None:
+        agent = next(a for a in play.simulation.agents if a.name == _filled_by(play, "w1"))
+        agent.freeze()
+        play.after(6.0, agent.thaw, lambda: play.has_ended() or play.reached())
+
+    play.when(play.applies("w1.1", 3), pause)
+    _undisturbed(play)
+
+
+@_hosts(steps=200)
+def a_host_trains_on_without_reaching_the_coordinators(play: Play) -> None:
+    """Neither its agent nor its worker is heard, but the other member applies steps, which need that worker's part."""
+    play.when(
+        play.applies("w1.1", 3),
+        lambda: _cut_from_leader(play, "w1", 6.0),
+        play.later(6.0, lambda: play.has_ended() or play.reached()),
+    )
+    _undisturbed(play)
+
+
+@_hosts(steps=200)
+def a_host_that_trains_unheard_is_lost(play: Play) -> None:
+    """The steps that had kept its worker in the view come to an end."""
+    play.when(play.applies("w1.1", 3), lambda: _cut_from_leader(play, "w1", 50.0), play.later(4.0, play.stop("w1.1")))
+    play.when(lambda: play.view() == ("w0.1",), play.reached)
+    play.expect("it is removed", lambda: "w1.1" not in play.view())

@@ -6,7 +6,8 @@ A member is removed from the view for one of three reasons:
 * *silent*: it has sent no status for SILENCE_S. While its agent reports the process as running, a C call may just be
   holding the GIL, or its host may be overloaded, so the limit is STALL_S. The agent's report counts as long as any
   process of that agent is heard, because the agent of an overloaded host is late too. A new leader first waits a full
-  period.
+  period. A silent member also stays while the others keep applying steps, because each step needs its part: only its
+  way to the coordinators has failed. That ends after UNHEARD_S, because it holds up checkpoints.
 * *unreachable*: a pair of members failed to exchange hellos, or their link has been quiet for seconds. A quiet link
   counts at once, without another hello, so a network partition costs one view change instead of two. For the same
   reason, a worker asks the kernel which links are quiet before it closes them. In larger views, `partitions` may
@@ -37,6 +38,9 @@ GREET_S = HEARTBEAT_S  # a worker that is back exchanges hellos within this time
 SILENCE_S = 2.0
 LARGE_JOB_SILENCE_S = 15.0  # for a large job's leader, which may be overloaded; keepalives find one that is gone in 4 s
 STALL_S = 30.0
+UNHEARD_S = 600.0
+STEP_FACTOR = 1.5  # the others wait this many typical steps for the next one before a silent member goes
+PAUSE_S = 10.0  # ... and this much longer once it has taken part in a step during its silence
 TICK_S = 0.001  # a deadline is checked this long after it expires
 
 _POSITION = attrgetter("applied", "entered", "computing", "in_collective", "doing")
@@ -59,6 +63,7 @@ class Heard(Generic[S]):
     moved_at: float = 0.0  # when a worker's script was last seen to make progress
     longest_s: float = 0.0  # the longest time without progress since the newest step was applied
     accuses_since: float | None = None  # when it first reported a member of its present view as unreachable
+    stepped_at: float = 0.0  # when a worker first reported its newest applied step
 
 
 def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
@@ -68,10 +73,8 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     leaving = isinstance(status, WorkerStatus) and status.leaving
     accuses = now if isinstance(status, WorkerStatus) and status.unreachable else None
     if previous is None:
-        since = now if leaving else None
-        return Heard(
-            status, now, now, None if broken is None else now, leaving_since=since, moved_at=now, accuses_since=accuses
-        )
+        since, broken_since = now if leaving else None, None if broken is None else now
+        return Heard(status, now, now, broken_since, since, moved_at=now, accuses_since=accuses, stepped_at=now)
     old: WorkerStatus | AgentStatus = previous.status
     if status.sequence <= old.sequence:
         return None
@@ -83,6 +86,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
     moved_at, longest_s = _progress(previous, status, now)
     if isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.view == status.view:
         accuses = previous.accuses_since if old.unreachable and status.unreachable else accuses
+    has_stepped = isinstance(old, WorkerStatus) and isinstance(status, WorkerStatus) and old.applied != status.applied
     return Heard(
         status,
         now,
@@ -94,6 +98,7 @@ def hear(previous: Heard[S] | None, status: S, now: float) -> Heard[S] | None:
         moved_at=moved_at,
         longest_s=longest_s,
         accuses_since=accuses,
+        stepped_at=now if has_stepped else previous.stepped_at,
     )
 
 
@@ -176,6 +181,31 @@ def silent_at(worker: WorkerId, observed: Observed) -> float:
         if report.state is ProcessState.RUNNING:
             return min(last + STALL_S, max(last, observed.host_heard_at(agent)) + SILENCE_S)
     return last + SILENCE_S
+
+
+def training_unheard(cluster_state: ClusterState, observed: Observed, now: float) -> Mapping[WorkerId, float]:
+    """Return the silent members that evidently still train, each with the time until which that evidence holds.
+
+    There are none if the view has broken, or if the members must learn something that only the leader can tell them.
+    """
+    view, living = cluster_state.view, cluster_state.living_members
+    silent = [worker for worker in living if now >= silent_at(worker, observed)]
+    if view is None or not silent or len(living) < len(view.members) or cluster_state.hold is not None:
+        return {}
+    others = [heard for worker in living if (heard := observed.workers.get(worker)) and now - heard.at <= SILENCE_S]
+    statuses = [heard.status for heard in others]
+    if not others or any(s.opened != view.number or s.broken == view.number or s.unreachable for s in statuses):
+        return {}
+    stepped_at = max(heard.stepped_at for heard in others)
+    step_s = max((1 / s.steps_per_s for s in statuses if s.steps_per_s), default=0.0)
+    found = {}
+    for worker in silent:
+        last = _last_status_at(worker, observed)
+        slack_s = PAUSE_S if stepped_at > last + SILENCE_S else STALE_S
+        until = min(stepped_at + STEP_FACTOR * step_s + slack_s, last + UNHEARD_S)
+        if now < until and not is_stopped(worker, observed) and not leaves(worker, cluster_state, observed):
+            found[worker] = until
+    return found
 
 
 def is_stale(worker: WorkerId, observed: Observed, now: float) -> bool:

@@ -26,6 +26,7 @@ from orch_runtime.protocol.leader.failure_detector import (
     doubtful_until,
     is_stopped,
     silent_at,
+    training_unheard,
     without,
 )
 from orch_runtime.protocol.sharding.member_tree import RADIX
@@ -45,6 +46,7 @@ def watch(
     """
     known = {p.ends for p in cluster_state.partitions}
     present = _seen(before, observed, now, known)
+    training = training_unheard(before, observed, now) if present.keys() - known else {}
     for ends, workers in present.items():
         if len(cluster_state.partitions) >= OPEN_LIMIT:
             break
@@ -54,7 +56,8 @@ def watch(
         cluster_state = replace(cluster_state, partitions=(*cluster_state.partitions, Partition(ends, wall))).told(
             wall, "partition", _text(ends, workers, before), silent, ends=ends
         )
-        if silent is not None and cluster_state.view is not None and silent in cluster_state.view.worker_set:
+        view = cluster_state.view
+        if silent is not None and silent not in training and view is not None and silent in view.worker_set:
             waits = f"the job waits for {silent}, because it may be the last worker that has the state"
             cluster_state = cluster_state.told(wall, "waiting", f"{waits}; {evict_hint(silent)}", silent)
     opened = cluster_state  # its indexes serve all partitions

@@ -73,6 +73,7 @@ from orch_runtime.protocol.leader.failure_detector import (
     reached,
     silent_at,
     training_point_of,
+    training_unheard,
     without,
 )
 from orch_runtime.protocol.leader.partitions import conclusive, larger_sides, silence_judged_at
@@ -291,6 +292,8 @@ def _removals(cluster_state: ClusterState, view: View, observed: Observed, now: 
         if not survivors:
             restart, survivors = True, set(living)
     silent_from = {w: silent_at(w, observed) for w in living}
+    if living and now >= min(silent_from.values()):
+        silent_from.update(training_unheard(cluster_state, observed, now))
     spared_until = silence_judged_at(view, silent_from, now)
     silent = [w for w, at in silent_from.items() if now >= at and spared_until is None]
     # A member that reported in this view without state has none. The others may hold the last copy, so they stay.
