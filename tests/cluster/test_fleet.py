@@ -19,6 +19,7 @@ from orch_core.contracts.cluster_state import (
     ViewMember,
 )
 from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.contracts.host_messages import BadHost
 from orch_core.contracts.ids import GlobalStep, JobName, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState, GroupLauncher, Launcher
@@ -36,6 +37,7 @@ class Hosts(Launcher):
         self.started, self.refusal, self.followed, self.closed = 0, "", set[str](), False
         self.is_silent = self.detached = False
         self.told: list[list[str]] = []
+        self.excluded: set[str] = set()
 
     def room(self, workers: int) -> int:
         return 1
@@ -51,6 +53,9 @@ class Hosts(Launcher):
         if self.is_silent:
             raise Unreachable("no answer")
         return dict(self.running)
+
+    def exclude(self, machines) -> None:
+        self.excluded = {*machines}
 
     def why_pending(self) -> str:
         return "all hosts are busy"
@@ -133,6 +138,38 @@ def test_as_many_agents_as_the_job_wants_come_and_go(job: Job) -> None:
     job.on_update("a0", "a1", idle=("a2",))
     job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
     assert job.said == ["a2 is not needed any more, and is handed back"]
+
+
+def report(job: Job, *agents: tuple[str, str, int], aside: str = "") -> None:
+    """Report agents, each with its machine and its number of workers, and the machine that is set aside."""
+    state = replace(job.cluster_state, bad_hosts=(BadHost(aside, "set_aside", 0.0),) if aside else ())
+    rows = [AgentProgress(name, int(machine != aside), workers, 0, machine) for name, machine, workers in agents]
+    job.fleet.on_update(state, Progress(agents=tuple(rows)))
+
+
+def test_a_host_that_is_set_aside_is_excluded_replaced_and_handed_back_when_it_is_idle(job: Job) -> None:
+    report(job)
+    job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
+    report(job, ("a0", "node0", 1), ("a1", "node1", 1), aside="node1")
+    job.until(lambda: "a2" in job.hosts.running)
+    assert (job.hosts.excluded, "a1" in job.hosts.running) == ({"node1"}, True)
+    report(job, ("a0", "node0", 1), ("a1", "node1", 0), aside="node1")
+    job.until(lambda: [*job.hosts.running] == ["a0", "a2"])
+    assert job.said == ["a1 is handed back, because its host is set aside"]
+
+    report(job, ("a0", "node0", 1), ("a2", "node1", 0), aside="node1")  # a backend that excludes nothing
+    job.until(lambda: job.fleet.coming and [*job.hosts.running] == ["a0", "a2", "a3"])
+    report(job, ("a0", "node0", 1), ("a2", "node1", 0), ("a3", "node2", 1))
+    job.until(lambda: not job.hosts.excluded)
+
+
+def test_a_host_that_is_set_aside_is_kept_while_no_other_can_be_had(job: Job) -> None:
+    report(job)
+    job.until(lambda: [*job.hosts.running] == ["a0", "a1"])
+    job.hosts.refusal = "no other node fits"
+    report(job, ("a0", "node0", 1), ("a1", "node1", 0), aside="node1")
+    job.until(lambda: job.said.count("here: no other node fits") >= 2)
+    assert [*job.hosts.running] == ["a0", "a1"]
 
 
 def test_the_agents_of_a_new_job_start_before_it_has_a_leader(tmp_path: Path, quick: None) -> None:

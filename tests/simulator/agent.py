@@ -113,7 +113,8 @@ class Agent(Client):
     def _look(self) -> None:
         now = self.world.now
         known = [replace(p, leaderless=self._by_pid[p.pid].exit_report) for p in self.processes.values()]
-        self.processes = {p.worker: p for p in worker_restarts.observe(known, self.cluster_state, GlobalStep(0), now)}
+        seen = worker_restarts.observe(known, self.cluster_state, GlobalStep(0), now, self.reporter.machine)
+        self.processes = {p.worker: p for p in seen}
         if self.uplink is not None:
             self.closing.led_at = now
         self.closing.watch_workers(list(self.processes.values()), self.cluster_state, self.simulation.spec, now)

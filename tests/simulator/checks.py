@@ -425,7 +425,7 @@ class Checks:
         is_stranded = cluster_state.failure is not None and cluster_state.failure.message == STRANDED
         if is_stranded and len(cluster_state.wanted_slots) == 1 and not self.simulation.swarm.save_every_s:
             return True
-        return not all(store.answers for store in self.simulation.stores.values())
+        return self.simulation.may_fail or not all(store.answers for store in self.simulation.stores.values())
 
     def ended(self) -> None:
         cluster_state = self.simulation.register.cluster_state

@@ -26,6 +26,24 @@ ends-without-time-to-save: if a step outlasts half of the grace period, workers 
 interrupted-trains-on: an interrupted job starts no worker and ends after its current step
     agent.shutdown.Shutdown.intent: if not self._signals: => if True:
 
+# bad hosts
+bad-host-keeps-its-slots: a host that is set aside gets no workers
+    leader.slot_assignment._offers: aside and machine_of(status) in aside => False
+budget-before-the-verdict: a failure that would end the job sets its host aside if another can take over
+    leader.bad_hosts.judge: is_last or _keeps_failing(own) => _keeps_failing(own)
+one-host-after-another: a failure that follows its slot sets no further host aside
+    leader.bad_hosts._followed: if is_open and => if False and
+every-host-is-bad: a failure on most hosts is the script's
+    leader.bad_hosts._is_widespread: return len(failing) > 1 and => return False and
+set-aside-without-room: a host is set aside only while another can take its workers
+    leader.bad_hosts._can_replace: if room >= => if True or room >=
+kills-blame-the-host: a few kills from outside set no host aside
+    leader.bad_hosts._keeps_failing: >= KILLS => >= REPEATS
+excused-ends-the-job: an exception that the leader has excused does not end the job later
+    leader.worker_lifecycle.take_in: if not is_excused(cluster_state, one) =>
+bad-host-keeps-its-members: members move off a host that is set aside when others have room
+    leader.host_failures._vacate: if not aside or => if True or
+
 # rollbacks
 old-generation-joins: a worker that was started before a rollback never joins after it
     leader.admission.ready: status.generation == cluster_state.generation => True

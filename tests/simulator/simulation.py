@@ -75,6 +75,8 @@ class Simulation:
         self.nemesis = Nemesis(self)
         self.is_leaderless_for_good = False  # set by a scenario
         self.reap_late_s = 0.0  # set by a scenario: how much later the agent notices an exit
+        self.fault_of: Callable[[str, str], str] = lambda worker, host: ""  # set by a scenario: one of `BROKEN`
+        self.may_fail = False  # set by a scenario
         self.expect: Callable[[Simulation], None] = lambda simulation: None
         self.milestones: set[str] = set()  # of a scenario: which parts of its schedule have happened
         self._triggers: list[tuple[Callable[[], bool], Callable[[], None]]] = []
@@ -193,6 +195,7 @@ class Simulation:
         self.world.say(f"{agent.name} starts {worker}")
         child.member.generation = 0 if agent.cluster_state is None else agent.cluster_state.generation
         child.code = Code(child, (self.spec if agent.cluster_state is None else agent.cluster_state.job).code or OLD)
+        child.code.digest = self.fault_of(worker, agent.name) or child.code.digest
         self.workers[worker] = child
         self._started_by[worker] = agent
         child.start()

@@ -6,6 +6,7 @@ so a scenario is a family of schedules; `milestones` show that the situation tha
 
 from tests.simulator.play import SCENARIOS
 from tests.simulator.scenarios import (
+    bad_hosts,
     devices,
     forgetting,
     holders,
@@ -25,6 +26,7 @@ from tests.simulator.scenarios import (
 
 __all__ = [
     "SCENARIOS",
+    "bad_hosts",
     "devices",
     "forgetting",
     "holders",

@@ -20,11 +20,13 @@ from dataclasses import dataclass
 
 from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Failure
-from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep
+from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobFile, JobStatus
+from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
 from orch_core.curves.file_format import run_folder
+from orch_runtime.agent import health_check
 from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
@@ -94,6 +96,7 @@ class Agent:
 
     * `LeaderConnection` exchanges statuses and cluster states with the leader.
     * `Workers` and `Coordinators` manage the child processes.
+    * `HealthCheck` must pass before the first worker starts.
     * `CodeKeeper` provides the code and arguments for new workers.
     * `FolderUpkeep` keeps the job's folder small, and notices a full disk.
     * `Shutdown` decides when and how the job ends on this host.
@@ -123,7 +126,10 @@ class Agent:
         self._spawner = Spawner(folder.path)
         self._upkeep, self._disk_was_full = FolderUpkeep(folder.path, self.in_background), False
         self._pump = LogPump(display.output, display.announce, self._upkeep.found_full)
-        self._reporter = Reporter(part.host, part.agent, part.offer)
+        self._reporter = Reporter(part.host, part.agent, part.offer, os.environ.get(MACHINE, ""))
+        check = os.environ.get(health_check.VARIABLE, "") if part.has_workers else ""
+        self._health_check = health_check.HealthCheck(check, os.environ, self._spawner, self.changed)
+        self._reporter.health = self._health_check.result
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)
         is_launched = part.has_workers and job.spec.cluster is not None and bool(job.spec.cluster.backend)
         self._code = CodeKeeper(
@@ -297,9 +303,10 @@ class Agent:
         if self._part.has_workers:  # otherwise it learns of an end without a leader from the other agents
             closing.watch_workers(workers.processes, cluster_state, self._job.spec, now)
         self._judge_coordinators(now)
+        self._check_health(now)
         intent = closing.intent(cluster_state, now)
         situation = Situation(cluster_state, intent, self._leader_connection.heard_at, self._part.agent, closing.until)
-        if self._code.is_ready or intent is not Intent.RUN:
+        if (self._code.is_ready and self._reporter.health == "") or intent is not Intent.RUN:
             dues.append(workers.reconcile(situation, now))
         self._report(now)
         self._display.show(self._snapshot())
@@ -316,6 +323,16 @@ class Agent:
             event = disk_event(self._part.host or socket.gethostname(), time.time(), is_full=is_full)
             self.announce(event.text)
             self._event_reporter.add(event)
+
+    def _check_health(self, now: float) -> None:
+        """Run the site's health check until it passes. A job that has only this host fails with it."""
+        self._health_check.reconcile(now)
+        before, result = self._reporter.health, self._health_check.result
+        self._reporter.health = result
+        if result and not before and self._part.offer is None:
+            self.failed(Failure(WorkerId("agent"), "host", f"{result}; repair this host, or use another"), own=True)
+        elif result and not before:
+            self.announce(f"{result}; this host gets no workers until it passes")
 
     def _follow_code(self, cluster_state: ClusterState) -> None:
         """Make new workers run the version that the cluster state names, once this host has it."""
@@ -369,6 +386,7 @@ class Agent:
     def _clean_up(self) -> None:
         self._coordinators.signal(signal.SIGKILL)
         self._workers.close()
+        self._health_check.close()
         self._spawner.close()
         self._pump.close()
         self._curves.close()

@@ -41,7 +41,7 @@ class DeviceReports:
         for local_rank, file in self._files.get(worker, {}).items():
             with suppress(MalformedMessage):
                 found.append((local_rank, codec.decode(DeviceReport, file.read())))
-        return min(found, key=lambda one: WORST_FIRST.index(one[1].state), default=None)
+        return min(found, key=lambda one: (WORST_FIRST.index(one[1].state), not one[1].why), default=None)
 
     def close(self, worker: WorkerId) -> None:
         for file in self._files.pop(worker, {}).values():
@@ -50,8 +50,13 @@ class DeviceReports:
 
 def check_timeout_s(environment: Mapping[str, str]) -> float:
     """Return the seconds that the check of a device may take. Raises ConfigurationError."""
-    text = environment.get(CHECK_TIMEOUT) or str(CHECK_S)
+    return timeout_s(environment, CHECK_TIMEOUT, CHECK_S)
+
+
+def timeout_s(environment: Mapping[str, str], variable: str, default: float) -> float:
+    """Return the seconds that an environment variable gives. Raises ConfigurationError."""
+    text = environment.get(variable) or str(default)
     with suppress(ValueError):
         if float(text) > 0:
             return float(text)
-    raise ConfigurationError(f"{CHECK_TIMEOUT} is {text!r}: it should be a positive number of seconds")
+    raise ConfigurationError(f"{variable} is {text!r}: it should be a positive number of seconds")

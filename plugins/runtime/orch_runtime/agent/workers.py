@@ -39,8 +39,9 @@ from orch_runtime.local.crash_note import read_note, read_view
 from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.step_journal import VARIABLE as JOURNAL
-from orch_runtime.protocol.agent.device_pool import free_device_for_main
+from orch_runtime.protocol.agent.device_pool import WHY_LIMIT, free_device_for_main
 from orch_runtime.protocol.agent.worker_restarts import (
+    UNKILLABLE_S,
     Action,
     Kill,
     Process,
@@ -52,8 +53,6 @@ from orch_runtime.protocol.agent.worker_restarts import (
     reconcile,
 )
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
-
-UNKILLABLE_S = 60.0  # a worker that SIGKILL has not ended by then is blocked in the driver of its failed device
 
 WorkerProgram = Callable[[JobSpec], Sequence[str]]
 
@@ -114,8 +113,10 @@ class Workers:
                 if group.size > 1 and stopped is not None:
                     self._supervisor.announce(f"{process.worker} is frozen, because its local rank {stopped} is")
             self._read_exit_report(process)
-            if group is not None and stopped is None:
-                self._watch_device(process, group, now)
+            if group is not None and process.killed_at is not None and now - process.killed_at >= UNKILLABLE_S:
+                self._give_up(group)
+            elif group is not None and stopped is None and process.dying_at is None:
+                self._watch_device(group)
         self.processes = prune(self.processes, now)
 
     def observe(self, cluster_state: ClusterState | None, step: GlobalStep, now: float) -> float | None:
@@ -125,8 +126,10 @@ class Workers:
         """
         children = {child.name: child for group in self._groups.values() for child in group.children.values()}
         due = self._stack_collector.look(cluster_state.stuck if cluster_state is not None else (), children, now)
-        self.processes = observe(self.processes, cluster_state, step, now)
+        self.processes = observe(self.processes, cluster_state, step, now, self._reporter.machine)
         self._cluster_state = cluster_state
+        if cluster_state is not None:
+            self._devices.follow(cluster_state)
         if self._reporter.offer is None:
             spec = self._job.spec
             self._devices.expect(
@@ -141,24 +144,27 @@ class Workers:
                 self.dies(self._groups[rejection.worker], signal.SIGKILL)
         return due
 
-    def _watch_device(self, process: Process, group: WorkerGroup, now: float) -> None:
-        """Kill a worker whose device check has timed out, and stop waiting for one that cannot be killed."""
-        if process.dying_at is None:
-            report = self._read_device_report(process.worker)
-            if report is DeviceState.CHECKING and self._devices.is_blamed(process.worker):
-                self.dies(group, signal.SIGKILL)
-        elif process.device_failed and now - process.dying_at >= UNKILLABLE_S:
-            for rank, child in group.children.items():
-                if child.alive:
-                    why = f"process {child.pid} hangs in its driver, and cannot be killed"
-                    self._devices.retire(process.worker, why, rank)
-            group.close()
-            self.ended(group)
+    def _watch_device(self, group: WorkerGroup) -> None:
+        """Kill a worker whose device check has timed out."""
+        if self._read_device_report(group.worker) is DeviceState.CHECKING and self._devices.is_blamed(group.worker):
+            self.dies(group, signal.SIGKILL)
+
+    def _give_up(self, group: WorkerGroup) -> None:
+        """Record a worker that SIGKILL does not end as dead. It runs no code any more, but it keeps its devices."""
+        for rank, child in group.children.items():
+            if child.alive:
+                self._devices.retire(
+                    group.worker, f"process {child.pid} hangs, and cannot be killed", rank, "unkillable"
+                )
+        group.close()
+        self.ended(group)
 
     def _read_device_report(self, worker: WorkerId) -> DeviceState | None:
         if (found := self._device_reports.read(worker)) is None:
             return None
         rank, report = found
+        if report.state is DeviceState.FINE and report.why:
+            self._change(self._process(worker), why=report.why[:WHY_LIMIT])
         self._devices.hear(worker, report, time.monotonic(), rank)
         return report.state
 
@@ -201,6 +207,7 @@ class Workers:
                 case Kill(pid):
                     for process in self._living(pid):
                         self._groups[process.worker].kill()
+                        self._change(process, killed_at=process.killed_at or now)
                 case _:
                     assert_never(action)
 
@@ -290,7 +297,8 @@ class Workers:
         """
         group.kill()  # and the processes that it has started
         process, _ = self._read_exit_files(group)
-        self._change(process, dying_of=number, dying_at=process.dying_at or time.monotonic())
+        now = time.monotonic()
+        self._change(process, dying_of=number, dying_at=process.dying_at or now, killed_at=process.killed_at or now)
         self._supervisor.changed()
 
     def ended(self, group: WorkerGroup) -> None:

@@ -27,13 +27,16 @@ from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.agent.fleet_size import (
     AgentRecord,
     first_to_start,
+    needed_agents,
     observe,
     orphans,
     pause_s,
     reconcile,
+    to_replace,
     with_lost_room,
 )
 from orch_runtime.protocol.agent.worker_restarts import Process
+from orch_runtime.protocol.leader.bad_hosts import set_aside
 
 READ_S = 0.2
 LOOK_S = 1.0
@@ -82,6 +85,7 @@ class Fleet:
         self._answered_at = time.monotonic()
         self._may_end: Callable[[Launcher], bool] = lambda _: True
         self._addresses: Sequence[str] = ()  # the coordinators' addresses that pending agents know
+        self._released: set[str] = set()  # machines that are set aside, and were handed back
         self._abandoned: set[str] = set()  # orphans that were stopped
         self._cluster_state: ClusterState | None = None
         self._connected: Mapping[str, AgentProgress] = {}
@@ -216,17 +220,37 @@ class Fleet:
         if ends:
             return
         wanted = with_lost_room(wanted, self._connected.values())
-        plan = reconcile(wanted, self._backend.room, tuple(self._agents.values()), now, self._backend.spares)
+        aside = {} if cluster_state is None else set_aside(cluster_state)
+        self._launcher.exclude({*aside})
+        limit = needed_agents(wanted, self._backend.room) + self._backend.spares
+        replaced = to_replace(self._agents.values(), aside, limit, now)
+        agents = [agent for agent in self._agents.values() if agent not in replaced]
+        plan = reconcile(wanted, self._backend.room, agents, now, self._backend.spares)
+        self._released.intersection_update(aside)
+        if not plan.start:
+            self._release(replaced)
         for name in plan.hand_back:
             self._announce(f"{name} is not needed any more, and is handed back")
         self._dismiss(plan.hand_back)
         if plan.start and now >= self._start_at:
-            self._start(plan.start, now)
+            self._start(plan.start, agents, now)
 
-    def _start(self, count: int, now: float) -> None:
+    def _release(self, replaced: Sequence[AgentRecord]) -> None:
+        """Hand back the idle agents on machines that are set aside, once their replacements have been requested.
+
+        A machine that the backend provides again is kept, so that the next request gets another one.
+        """
+        busy = {agent.machine for agent in replaced if agent.idle_since is None} | self._released
+        for agent in replaced:
+            if agent.is_ours and agent.machine not in busy:
+                self._announce(f"{agent.name} is handed back, because its host is set aside")
+                self._launcher.stop(agent.name)
+                self._released.add(agent.machine)
+
+    def _start(self, count: int, agents: Sequence[AgentRecord], now: float) -> None:
         start = self._launcher.start
         if isinstance(self._launcher, GroupLauncher):
-            count, is_group = first_to_start(count, self._backend.needed, tuple(self._agents.values()), now)
+            count, is_group = first_to_start(count, self._backend.needed, agents, now)
             start = self._launcher.start_group if is_group else start
         if not count:
             return

@@ -3,16 +3,19 @@
 Every key is always present, even if its value is unknown.
 """
 
+import shlex
 from collections.abc import Sequence
 from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Replica, Slot
 from orch_core.contracts.consensus import ConsensusStatus
+from orch_core.contracts.host_messages import BadHost
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_core.contracts.status import Progress, WorkerProgress
 from orch_runtime.checkpoints import manifests
+from orch_runtime.protocol.leader.bad_hosts import set_aside
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.protocol.time_estimate import remaining_s
 
@@ -133,8 +136,16 @@ def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
         "failure": codec.to_json(cluster_state.failure),
         "partitions": codec.to_json(cluster_state.partitions),
         "out_of_service": codec.to_json(cluster_state.out_of_service),
+        "set_aside": [_set_aside(host, cluster_state.job.name) for host in set_aside(cluster_state).values()],
         "events": codec.to_json(_latest(cluster_state.events)),
     }
+
+
+def _set_aside(host: BadHost, job: str) -> dict[str, Any]:
+    """Return the row of a host that is set aside, with the shell command that takes it back."""
+    words = ("orch", "restore", "--job", job, *(["--"] if host.machine.startswith("-") else []), host.machine)
+    evidence = codec.to_json(host.evidence)
+    return {"host": host.machine, "since": host.since, "evidence": evidence, "restore": shlex.join(words)}
 
 
 def _latest(events: Sequence[Event]) -> Sequence[Event]:

@@ -1,6 +1,7 @@
-"""A short computation with a known result, which shows whether a device works."""
+"""Short computations with known results, which show whether a device and its links to other devices work."""
 
 import torch
+import torch.distributed as dist
 
 SIZE = 64  # all products and sums stay exact in TF32 and float32
 
@@ -19,6 +20,19 @@ def check(device: torch.device) -> str:
     except Exception as error:  # noqa: BLE001 - each backend has its own types of errors
         return first_line(error)
     return "" if is_right else "a matrix product gave a wrong result"
+
+
+def check_collective(device: torch.device, group: dist.ProcessGroup) -> None:
+    """Add up a number from each process of `group`, on `device`. All of them must call this.
+
+    NCCL also needs the links and switches between devices, which :func:`check` does not use. Raises DistBackendError.
+    The caller needs a deadline.
+    """
+    size = dist.get_world_size(group)
+    numbers = torch.full((SIZE,), dist.get_rank(group) + 1, dtype=torch.float32, device=device)
+    dist.all_reduce(numbers, group=group)
+    if numbers.tolist() != [size * (size + 1) / 2] * SIZE:
+        raise dist.DistBackendError("a sum over the devices of this worker gave a wrong result")
 
 
 def first_line(error: BaseException) -> str:

@@ -33,6 +33,17 @@ def device_fault(error: BaseException, ask: Callable[[], str]) -> str:
     return "" if _OF_SCRIPT.search(answer) else answer
 
 
+def collective_fault(error: BaseException) -> str:
+    """Return the error of a collective's backend that has caused `error`, or an empty string.
+
+    NCCL reports a broken link between devices and a wrong call in the same words, so only a second host can tell.
+    """
+    first = next((one for one in _chain(error) if isinstance(one, RuntimeError)), None)
+    if not isinstance(first, torch.distributed.DistBackendError) or _OF_SCRIPT.search(first_line(first)):
+        return ""
+    return f"DistBackendError: {first_line(first)}"
+
+
 def is_out_of_memory(error: BaseException) -> bool:
     """Return whether `error` was caused by a lack of memory on the device."""
     return any(

@@ -21,10 +21,12 @@ from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
+from torch.distributed.device_mesh import DeviceMesh
 
 from orch_core.contracts import codec
 from orch_core.contracts.device_messages import Device, DeviceBrief, DeviceReport, DeviceState, too_few_devices
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.local import local_ranks
 from orch_runtime.worker import accelerator, device_check, device_errors, device_selection, script_errors
 
 CPU = torch.device("cpu")
@@ -41,7 +43,7 @@ class DeviceGuard:
         self._slot, self._brief, self._environment = slot, brief, environment
         self._report = DeviceReport()
         self._kind: str | None = None  # of the selected device
-        self._is_hidden = self._is_checked = self._is_claimed = False
+        self._is_hidden = self._is_checked = self._is_claimed = self._is_mesh_checked = False
         self._fault = ""  # the result of the check
         self._is_unproven = brief.joins  # a lack of memory is blamed on the device
         self._steps: set[int] = set()  # the first ones that this worker has computed
@@ -97,6 +99,19 @@ class DeviceGuard:
             self._exit(DeviceState.UNFIT, self._fault)
         return self.device
 
+    def check_mesh(self, mesh: DeviceMesh) -> None:
+        """Run a collective in each of the mesh's groups, once. All local ranks must call this.
+
+        The script will use the same groups, so the check creates no additional communicator.
+        """
+        if self._is_mesh_checked or mesh.device_type == "cpu":
+            return
+        self._is_mesh_checked = True
+        with self._deadline():
+            for group in mesh.get_all_groups():
+                if group.size() > 1:
+                    device_check.check_collective(self.device, group)
+
     def for_batches(self, parameters: Sequence[Tensor]) -> torch.device:
         """Return the device to which batches are moved: the CPU only if the script does not need the failed device."""
         self.check()
@@ -127,7 +142,7 @@ class DeviceGuard:
         self._is_unproven = False
 
     def exit_if_at_fault(self, error: BaseException) -> None:
-        """Exit if the device, and not the script, has caused `error`."""
+        """Exit if the device, and not the script, has caused `error`, or if its links to other devices may have."""
         if device_errors.is_out_of_memory(error) and self._is_unproven:
             self._exit(
                 DeviceState.UNFIT, f"a joining worker ran out of memory ({device_check.first_line(error)})", error
@@ -135,6 +150,8 @@ class DeviceGuard:
         is_unused = not self._report.devices or (self._report.trains_on_cpu and bool(self._fault))
         if why := device_errors.device_fault(error, lambda: "" if is_unused else self._fault or self._ask()):
             self._exit(DeviceState.UNFIT if self._fault else DeviceState.FAILED, why, error)
+        if (why := device_errors.collective_fault(error)) and not local_ranks.current().has_lost_one():
+            self._exit(DeviceState.FINE, why, error)  # an ordinary crash, which counts against the host
 
     def _list(self, kind: str, *, forks: bool) -> tuple[Device, ...]:
         if not forks:
@@ -184,8 +201,7 @@ class DeviceGuard:
         self._tell(state=state, why=why)
         if error is not None:
             print(script_errors.user_traceback(error), file=sys.stderr)
-        print(
-            f"orch: the accelerator of this worker has failed, so the worker ends: {why}", file=sys.stderr, flush=True
-        )
+        what = "a collective" if state is DeviceState.FINE else "the accelerator"
+        print(f"orch: {what} of this worker has failed, so the worker ends: {why}", file=sys.stderr, flush=True)
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         os.abort()

@@ -166,7 +166,10 @@ class Run:
         Raises:
             ConfigurationError: `tp` does not divide the number of processes, or differs from an earlier call's.
         """
-        return self._session.mesh.device_mesh(self.device, tp)
+        mesh = self._session.mesh.device_mesh(self.device, tp)
+        if self._session.guard is not None:
+            self._session.guard.check_mesh(mesh)
+        return mesh
 
     def prepare(self, *objects: Any) -> None:
         """Register the objects that joining workers receive and checkpoints contain. Call this before the loops.

@@ -24,6 +24,7 @@ from orch_core.filesystem import is_full, write_atomically
 from orch_runtime.protocol.agent.device_pool import DevicePool, reduced
 from orch_runtime.protocol.agent.worker_restarts import Process, processes_to_report
 from orch_runtime.protocol.job_summary import summary_json
+from orch_runtime.protocol.leader.bad_hosts import is_excused
 
 UNWRITTEN_KEPT = 4096
 
@@ -50,8 +51,12 @@ class ExitRecord:
 class Reporter:
     """The builder of an agent's statuses. Each status is complete, with everything that the leader may still need."""
 
-    def __init__(self, host: str = "", agent: AgentId | None = None, offer: Offer | None = None) -> None:
+    def __init__(
+        self, host: str = "", agent: AgentId | None = None, offer: Offer | None = None, machine: str = ""
+    ) -> None:
         self._host = host or socket.gethostname()
+        self.machine = machine or self._host
+        self.health: str | None = ""  # see `AgentStatus`
         self.offer = offer
         self.coming, self.leaving, self.cannot_launch = 0, False, ""  # these and `ports`: see `AgentStatus`
         self.ports: tuple[str, str] | None = None
@@ -59,7 +64,7 @@ class Reporter:
         self.mode_report = ""
         self.disk_is_full = False
         self.agent = agent or AgentId(f"agent-{self._host}")
-        self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room)
+        self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room, machine=machine)
         self._sequence = first_sequence()
         self._last_words: dict[WorkerId, ExitRecord] = {}
         self._stacks: dict[WorkerId, Stacks] = {}
@@ -81,6 +86,9 @@ class Reporter:
         self._sequence += 1
         reported = processes_to_report(tuple(processes), cluster_state)
         self._last_words = {p.worker: self._last_words[p.worker] for p in reported if p.worker in self._last_words}
+        for worker, words in self._last_words.items():
+            if cluster_state is not None and words.failure is not None and is_excused(cluster_state, words.failure):
+                self._last_words[worker] = replace(words, failure=None)
         self._stacks = {p.worker: self._stacks[p.worker] for p in reported if p.worker in self._stacks}
         room, living = self.devices.room, [p.worker for p in reported if not p.ended]
         offer = None if self.offer is None else reduced(self.offer, room, living)
@@ -101,18 +109,19 @@ class Reporter:
             room=room,
             lost_room=0 if self.offer is None or offer is None else self.offer.room - offer.room,
             mode_report=self.mode_report,
+            machine=self.machine,
+            health=self.health,
             disk_is_full=self.disk_is_full,
         )
 
     def _report(self, process: Process) -> ProcessReport:
         words = self._last_words.get(process.worker, ExitRecord())
         state = ProcessState.STOPPED if process.stopped else ProcessState.RUNNING
-        code = -process.dying_of if process.alive and process.dying_of is not None else process.exit_code
         return ProcessReport(
             worker=process.worker,
             pid=process.pid,
             state=ProcessState.EXITED if process.ended else state,
-            exit_code=code,
+            exit_code=process.code,
             note=words.note,
             failure=words.failure,
             saw=words.saw,
@@ -121,6 +130,8 @@ class Reporter:
             other_pids=process.other_pids,
             local_rank=process.local_rank,
             generation=process.generation,
+            cause=process.cause,
+            why=process.why,
         )
 
 

@@ -7,6 +7,7 @@ COMMANDS = {
     "scale": "Change the number of workers while a job runs.",
     "drain": "Remove a worker without pausing the others.",
     "evict": "Declare an unreachable worker dead, or a coordinator's disk lost.",
+    "restore": "Take a host that was set aside back into service.",
     "update": "Move a running job to the present code, or to new arguments.",
     "stop": "End a job after its current step.",
     "logs": "Show what workers have printed.",

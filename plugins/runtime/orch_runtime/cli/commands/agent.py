@@ -20,6 +20,7 @@ import click
 from orch_core.contracts.address import listed, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SlotId
+from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.status import Offer
 from orch_core.network.hosts import own_address, read_list
 from orch_runtime.cli.options.network_options import option, token, token_options
@@ -35,6 +36,7 @@ def _run_agent(workers: int | None, places: str | None, name: str | None, **give
 
 def _run_worker(place: str | None, **given: Any) -> int:
     named = () if place is None else (_parse_slot("--place", place),)
+    os.environ.setdefault(MACHINE, socket.gethostname())  # the agent's name is that of one task
     return _join(f"{socket.gethostname()}-{named[0] if named else os.getpid()}", Offer(1, named), given)
 
 

@@ -25,7 +25,7 @@ SHOWN_KINDS: Final = frozenset(
     {
         "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
         "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected", "recut",
-        "updated", "update-failed", "disk-full", "disk-freed",
+        "updated", "update-failed", "excused", "host-set-aside", "host-in-service", "disk-full", "disk-freed",
         "difference", "rollback", "spike", "non-finite", "skipped",
     }
 )  # fmt: skip

@@ -63,7 +63,7 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     parts += [Text(""), *(Text(f"- {text}") for text in texts)] if texts else []
     Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
     lines = [line.rstrip() for line in file.getvalue().splitlines()]
-    return "".join(f"{line}\n" for line in [*lines, *_end(status)])
+    return "".join(f"{line}\n" for line in [*lines, *_set_aside(status, everything=everything), *_end(status)])
 
 
 def _of_host(status: StatusJson, host: str) -> StatusJson:
@@ -150,6 +150,18 @@ def _worker_tables(status: StatusJson) -> list[Any]:
         _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
     parts: list[Any] = [Text(""), workers] if rows else []
     return parts + ([Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else [])
+
+
+def _set_aside(status: StatusJson, *, everything: bool) -> list[str]:
+    """Return the hosts that are set aside, with the evidence. The lines are not wrapped, because some are commands."""
+    hosts, lines = status.get("set_aside", ()), []
+    shown = hosts if everything else hosts[:HOSTS_SHOWN]
+    for row in shown:
+        lines += ["", f"host {row['host']} is set aside:"]
+        lines += [f"  {clock(one['at'])}  {one['text']}" for one in row["evidence"]]
+        lines += [] if status["status"] in FINAL else [f"  to take it back: {row['restore']}"]
+    lines += [f"and {len(hosts) - len(shown)} more: orch status --all"] if len(hosts) > len(shown) else []
+    return [_cell(line) for line in lines]
 
 
 def _end(status: StatusJson) -> list[str]:

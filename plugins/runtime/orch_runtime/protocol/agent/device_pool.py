@@ -2,11 +2,12 @@
 
 Each process of a worker gets a *local index*, and uses the device with that index; if more processes than devices were
 asked for, the indices wrap around. A new worker gets the lowest free indices, so a replacement checks the devices of
-the worker that it replaces. An index is out of service for the rest of the agent's life once
+the worker that it replaces. An index is out of service, until the user restores the host, once
 
 * a worker reports that it cannot use its device, or does not finish its check in time,
-* FAULTS workers have died of errors or hangs of the device, or have had a damaged state, within FAULTS_WINDOW_S, or
-* the leader has rejected a joiner that had the index.
+* FAULTS workers have died of errors or hangs of the device, or have had a damaged state, within FAULTS_WINDOW_S,
+* the leader has rejected a joiner that had the index, or
+* its process cannot be killed.
 
 A hang or a rejection concerns all indices of a worker: a device that waits for another looks like one that hangs.
 Such deaths do not count against `max_restarts`. They are bounded all the same, because the indices are.
@@ -40,6 +41,8 @@ class DevicePool:
     check_s: float = CHECK_S
     wanted: int = 0  # the most workers that this host was asked to run before an index went out of service
     per_worker: int = 1  # the processes of a worker
+    machine: str = ""  # see `AgentStatus`
+    _restored_at: float | None = None  # Unix time of the newest `orch restore` that has been applied
     _devices: tuple[Device, ...] = ()
     _trains_on_cpu: bool = False
     _taken: dict[WorkerId, tuple[int, ...]] = field(default_factory=dict)
@@ -62,6 +65,15 @@ class DevicePool:
         """Record how many workers the host should run. After a fault, more of them do not make devices shared."""
         if not self._out:
             self.wanted = max(self.wanted, workers)
+
+    def follow(self, cluster_state: ClusterState) -> None:
+        """Return all indices to service if the user has restored this host."""
+        for host in cluster_state.bad_hosts:
+            is_mine = host.machine == (self.machine or self.host)
+            if is_mine and host.standing == "restored" and host.since != self._restored_at:
+                self._restored_at = host.since
+                self._out.clear()
+                self._faults = {index: [] for index in self._faults}
 
     def give(self, worker: WorkerId) -> int | None:
         """Assign `worker` the lowest free indices and return the first, or return None if too few are free."""
@@ -133,18 +145,20 @@ class DevicePool:
             if len(self._faults[index]) >= FAULTS:
                 self._take_out(index, worker, f"{FAULTS} workers have failed on it, the last with: {why}")
 
-    def retire(self, worker: WorkerId, why: str, local_rank: int | None = None) -> None:
+    def retire(self, worker: WorkerId, why: str, local_rank: int | None = None, cause: str = "device") -> None:
         """Take the index of one process of `worker` out of service, or by default those of all."""
         self._blamed.add(worker)
         for index in self.indices(worker, local_rank):
-            self._take_out(index, worker, why)
+            self._take_out(index, worker, why, cause)
 
-    def _take_out(self, index: int, worker: WorkerId, why: str) -> None:
+    def _take_out(self, index: int, worker: WorkerId, why: str, cause: str = "device") -> None:
         name = ""
         if count := len(self._devices):
             is_shared = any(other != index and other % count == index % count for other in self._all_taken())
             name = "" if is_shared else self._devices[index % count].name
-        self._out.setdefault(index, OutOfService(self.agent, self.host, name, worker, why[:WHY_LIMIT]))
+        self._out.setdefault(
+            index, OutOfService(self.agent, self.host, name, worker, why[:WHY_LIMIT], self.machine, cause)
+        )
 
     def _usable(self) -> list[int]:
         count = max(len(self._devices), self.wanted * self.per_worker)

@@ -32,6 +32,7 @@ class AgentRecord:
     is_ours: bool = True  # the backend lists it; if not, it may have been started by hand
     heard_at: float | None = None  # when it last offered workers to the leader; None: never
     idle_since: float | None = None  # since when it has been reporting without any workers
+    machine: str = ""  # see `AgentStatus`; empty until it has reported
 
     def is_here(self, now: float) -> bool:
         return self.heard_at is not None and now - self.heard_at < SILENT_S
@@ -82,6 +83,14 @@ def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float,
     return FleetRequest(hand_back=tuple(agent.name for agent in (*waiting, *idle) if agent.is_ours)[:spare])
 
 
+def to_replace(agents: Iterable[AgentRecord], set_aside: Collection[str], limit: int, now: float) -> list[AgentRecord]:
+    """Return the agents that do not count as capacity because their machines are set aside.
+
+    There are at most `limit`, in case the backend cannot exclude a machine and puts each replacement on it too.
+    """
+    return [agent for agent in agents if agent.machine in set_aside and agent.is_here(now)][:limit]
+
+
 def first_to_start(count: int, needed: int, agents: Sequence[AgentRecord], now: float) -> tuple[int, bool]:
     """Return how many of `count` missing agents to request now, and whether to request them as a group.
 
@@ -122,4 +131,4 @@ def _updated_record(
     if heard is None:
         return replace(before, is_ours=state is not None, idle_since=None)
     idle_since = None if heard.workers else now if before.idle_since is None else before.idle_since
-    return replace(before, is_ours=state is not None, heard_at=now, idle_since=idle_since)
+    return replace(before, is_ours=state is not None, heard_at=now, idle_since=idle_since, machine=heard.machine)

@@ -13,6 +13,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderless_end
 from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
 LEADERLESS_S = 2.0  # a job that was asked to stop waits this long for a leader
@@ -102,6 +103,8 @@ class Shutdown:
         self._ends_alone, self._last_failure = False, None
         if cluster_state is None or cluster_state.status.final:
             return
+        self.failures = [failure for failure in self.failures if not is_excused(cluster_state, failure)]
+        self._failed_at = self._failed_at if self.failures else None
         if cluster_state.finished is not None:
             if leaderless_s >= FINAL_S - 1:  # before `is_over` ends an idle agent without looking at the exit codes
                 self._end_after([p for p in processes if p.worker in cluster_state.living_members])

@@ -14,6 +14,9 @@ a failure record        the script or its configuration is wrong: no restart, th
 0 otherwise             an error that names the worker, unless a leader explains it within a few seconds
 ======================  ================================================================================
 
+With several agents the leader judges each failure first (`leader.host_failures`). It may excuse a failure record, which
+then counts like a signal, or set the host aside, after which none of the host's failures count.
+
 An exit is not counted if the agent had sent the process SIGTERM, or if the cluster state already showed it as gone.
 The count resets once an incarnation has been a member for 100 steps. A process that the cluster state shows as gone
 should exit by itself, and is killed after a second. A frozen process cannot read the cluster state, so it gets 10 s,
@@ -44,7 +47,8 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, IncarnationState
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobSpec, JobStatus
-from orch_runtime.protocol.exit_codes import how_it_ended, in_local_rank
+from orch_runtime.protocol.exit_codes import cause_of, how_it_ended, in_local_rank
+from orch_runtime.protocol.leader import bad_hosts
 from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
@@ -94,6 +98,9 @@ class Process:
     other_pids: tuple[int, ...] = ()  # this and `local_rank`: see `ProcessReport`
     local_rank: int | None = None
     generation: int = 0  # see `ClusterState.generation`
+    killed_at: float | None = None  # when it was first sent SIGKILL, or seen dying
+    why: str = ""  # the error of a collective with which it has aborted
+    is_refunded: bool = False  # its host was set aside after it had failed
 
     @property
     def alive(self) -> bool:
@@ -107,9 +114,23 @@ class Process:
     @property
     def counts(self) -> bool:
         """Whether the process has exited in a way that counts against `max_restarts`."""
-        if self.alive or self.doomed_at is not None or self.asked_at is not None or self.device_failed:
-            return False
-        return is_failure(self.exit_code)
+        return not self.alive and self._has_crashed and not self.is_refunded
+
+    @property
+    def code(self) -> int | None:
+        """The exit code, which is known for a dying process too."""
+        return -self.dying_of if self.alive and self.dying_of is not None else self.exit_code
+
+    @property
+    def cause(self) -> str:
+        """The `HostFailure.cause` of a crash, or "". A worker that has died with an earlier agent has none."""
+        if not (self.ended and self._has_crashed and self.pid):
+            return ""
+        return "stuck" if self.stuck else "collective" if self.why else cause_of(self.code)
+
+    @property
+    def _has_crashed(self) -> bool:
+        return self.doomed_at is None and self.asked_at is None and not self.device_failed and is_failure(self.code)
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,11 +164,13 @@ class Reconciliation:
 
 
 def observe(
-    processes: Iterable[Process], cluster_state: ClusterState | None, step: GlobalStep, now: float
+    processes: Iterable[Process], cluster_state: ClusterState | None, step: GlobalStep, now: float, machine: str = ""
 ) -> tuple[Process, ...]:
-    """Return the process records, updated from the cluster state. `step` is the current global step."""
+    """Return the process records of the host `machine`, updated from the cluster state. `step` is the global step."""
     if cluster_state is None:
         return tuple(processes)
+    if machine in bad_hosts.set_aside(cluster_state):
+        processes = [replace(p, is_refunded=True) if p.ended and not p.is_refunded else p for p in processes]
     return tuple(_observe(process, cluster_state, step, now) for process in processes)
 
 
@@ -242,6 +265,8 @@ def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
 
 
 def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, now: float) -> Process:
+    if process.failed and cluster_state.failure is None and bad_hosts.is_recorded(cluster_state, process.worker):
+        process = replace(process, failed=False)
     if not process.alive:
         explained = not process.left and process.exit_code == 0 and _has_left(process.worker, cluster_state)
         return replace(process, left=True) if explained else process
@@ -336,6 +361,8 @@ def _reconcile_slot(
     unheard = last is not None and last.exited_at is not None and heard_at is not None and heard_at < last.exited_at
     if last is not None and last.exit_code == 0 and unheard:
         return Reconciliation()  # training may have finished, and the cluster state that shows it may not be here yet
+    if allowed is not None and allowed < incarnation:
+        return Reconciliation()  # the leader has not yet recorded the end of the previous incarnation, or judged it
     used = _used_restarts(incarnations, now)
     if last is not None and used > spec.max_restarts:
         return Reconciliation(failure=_restart_limit_failure(last, spec))
@@ -344,8 +371,6 @@ def _reconcile_slot(
     due = _next_start_at(incarnations)
     if now < due:
         return Reconciliation(next_look=due)
-    if allowed is not None and allowed < incarnation:
-        return Reconciliation()  # the leader has not yet recorded the end of the previous incarnation
     return Reconciliation((Start(worker_id(slot, allowed or incarnation)),))
 
 
@@ -391,6 +416,7 @@ def _restart_limit_failure(last: Process, spec: JobSpec) -> Failure:
     many = {0: "no restart is allowed", 1: "its one restart is used up"}
     rest = many.get(spec.max_restarts, f"its {spec.max_restarts} restarts within 10 minutes are used up")
     how = "was stuck, and killed after --step-timeout" if last.stuck else how_it_ended(last.exit_code, guess=True)
+    how = f"raised {last.why}" if last.why else how
     message = f"worker {last.worker} {how}{in_local_rank(last.local_rank)}, and {rest}"
     return Failure(last.worker, "exit", message, exit_code=1, local_rank=last.local_rank)
 

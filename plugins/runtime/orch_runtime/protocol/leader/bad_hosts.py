@@ -97,6 +97,11 @@ def is_recorded(cluster_state: ClusterState, worker: WorkerId) -> bool:
     return any(one.worker == worker for one in (*cluster_state.host_failures, *evidence))
 
 
+def is_excused(cluster_state: ClusterState, failure: Failure) -> bool:
+    """Return whether the leader has let the job continue after a worker's exception."""
+    return failure.kind == "script" and cluster_state.failure is None and is_recorded(cluster_state, failure.worker)
+
+
 def judge(cluster_state: ClusterState, failure: HostFailure, capacity: Capacity, *, is_last: bool = False) -> Judgement:
     """Record a failure, and set its host aside or clear another one. Call this once for each failure.
 
@@ -195,7 +200,9 @@ def _followed(cluster_state: ClusterState, failure: HostFailure, *, keeps_failin
 
 
 def _is_widespread(cluster_state: ClusterState, failure: HostFailure, capacity: Capacity) -> bool:
-    failing = {one.machine for one in _open_failures(cluster_state) if _is_alike(one, failure)}
+    aside = set_aside(cluster_state)  # a script that fails everywhere may have failed twice on one host first
+    failures = (*_open_failures(cluster_state), *(one for one in cluster_state.host_failures if one.machine in aside))
+    failing = {one.machine for one in failures if _is_alike(one, failure)}
     working = failing | {machine for machine, load in capacity.load.items() if load}
     return len(failing) > 1 and (failure.cause in FROM_OUTSIDE or 2 * len(failing) > len(working))
 
@@ -238,7 +245,7 @@ def _set_aside(cluster_state: ClusterState, evidence: Sequence[HostFailure]) -> 
     last = evidence[-1]
     count = f"{len(evidence)} workers have failed there, and last " if len(evidence) > 1 else ""
     text = f"host {last.machine} is set aside: {count}{last.text}"
-    event = Event(last.at, "host_set_aside", text, last.worker, step=last.step, host=last.machine, cause=last.cause)
+    event = Event(last.at, "host-set-aside", text, last.worker, step=last.step, host=last.machine, cause=last.cause)
     host = BadHost(last.machine, "set_aside", last.at, tuple(evidence[-EVIDENCE_KEPT:]))
     return _with(cluster_state, host).with_events([event])
 
@@ -258,7 +265,7 @@ def _take_back(
     wall: float,
 ) -> ClusterState:
     text = f"host {host.machine} is back in service: {why}"
-    event = Event(wall, "host_in_service", text, host=host.machine, cause=standing)
+    event = Event(wall, "host-in-service", text, host=host.machine, cause=standing)
     return _with(cluster_state, BadHost(host.machine, standing, wall, host.evidence)).with_events([event])
 
 

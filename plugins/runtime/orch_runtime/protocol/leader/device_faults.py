@@ -1,13 +1,14 @@
 """The leader's response to failed devices, and to joiners that would compute different results than the members.
 
 Agents take devices out of service (:mod:`orch_runtime.protocol.agent.device_pool`). In a job with several agents
-they then offer less room, and `slot_assignment` moves the slots. A job's only agent fills all slots, so there the
-leader removes slots instead, as `orch drain` does. The shard count does not change, and so neither do the weights.
+they then offer less room, and `slot_assignment` moves the slots; `host_failures` sets the whole host aside if it can be
+replaced. A job's only agent fills all slots, so there the leader removes slots instead, as `orch drain` does. The shard
+count does not change, and so neither do the weights.
 """
 
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, amended
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, amended
 from orch_core.contracts.device_messages import Rejection
 from orch_core.contracts.ids import MAIN, WorkerId
 from orch_runtime.protocol.leader.commands import with_slots
@@ -50,7 +51,8 @@ def wait_for_main(cluster_state: ClusterState, observed: Observed, now: float, w
         return cluster_state if is_known else cluster_state.told(wall, "waiting", text)
     how = " with --resume" if cluster_state.named_checkpoints else ""
     message = f"{problem}: check the devices with orch doctor, and start the job again{how}"
-    return replace(cluster_state, failure=Failure(cluster_state.out_of_service[-1].worker, "device", message, at=wall))
+    worker = cluster_state.out_of_service[-1].worker if cluster_state.out_of_service else WorkerId(MAIN)
+    return replace(cluster_state, failure=Failure(worker, "device", message, at=wall))
 
 
 def _fingerprint(cluster_state: ClusterState, observed: Observed) -> str:
@@ -68,7 +70,9 @@ def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     kept = [one for one in known if one in reported or one.agent in unheard]
     new = [one for one in reported if one not in known]
     for one in new:
-        cluster_state = cluster_state.told(wall, "device", one.text, one.worker)
+        cluster_state = cluster_state.with_events(
+            [Event(wall, "device", one.text, one.worker, host=one.machine or one.host, cause=one.cause)]
+        )
     return amended(cluster_state, out_of_service=(*kept, *new))
 
 

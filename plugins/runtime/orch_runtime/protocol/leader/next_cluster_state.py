@@ -2,7 +2,8 @@
 
 :func:`decide` runs on every status and every deadline, and applies these rules in order:
 
-1. record what processes report about themselves (``worker_lifecycle.take_in``) and their devices (``device_faults``);
+1. record what processes report about their hosts (``host_failures``), themselves (``worker_lifecycle.take_in``) and
+   their devices (``device_faults``);
 2. roll back if the members' states differ (``differences``), take an update to its next stage (``code_updates``),
    and end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
@@ -13,7 +14,7 @@
 8. handle scripts that have diverged (``_disagreement``) or have called ``run.stop()`` (``_stop``);
 9. find workers that hang in user code or on their device (``hang_detector.find``);
 10. request a checkpoint if one is due (``checkpoint_schedule.order``);
-11. with several agents, assign each slot to one of them (``slot_assignment.assign``);
+11. with several agents, review the hosts (``host_failures.review``) and assign the slots (``slot_assignment.assign``);
 12. choose the agent that starts and replaces hosts (``fleet_placement.choose``);
 13. choose the agent that runs the dashboard (``dashboard_placement.choose``).
 
@@ -52,6 +53,7 @@ from orch_runtime.protocol.leader import (
     fleet_placement,
     guard_events,
     hang_detector,
+    host_failures,
     log_recovery,
     recutting,
 )
@@ -179,9 +181,8 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     """
     if cluster_state.status.final:
         return NextClusterState(None)
-    new = checkpoint_schedule.take_in(
-        take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, wall), observed, wall
-    )
+    new = host_failures.take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, now, wall)
+    new = checkpoint_schedule.take_in(take_in(new, observed, wall), observed, wall)
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
     new = guard_events.take_in(new, observed, wall)
     new = code_updates.advance(new, observed, now, wall)
@@ -210,7 +211,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
     new = amended(new, draining=tuple(w for w in new.draining if w not in gone))
     trained = _all_done(new, observed)
-    new, loss_at = assign(new, observed, now, wall, trained=trained)
+    new, loss_at = assign(host_failures.review(new, observed, now, wall), observed, now, wall, trained=trained)
     if trained:
         new = device_faults.wait_for_main(new, observed, now, wall)
     new = fleet_placement.choose(new, observed, now, wall)

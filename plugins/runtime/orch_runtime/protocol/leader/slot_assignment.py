@@ -15,7 +15,7 @@ network. Results are unaffected, because they depend only on the shards.
 The main worker's script may do more than the others', so its slot should not stay empty. But a worker that makes room
 for it has to restart. So the slot waits for another host, as long as one is expected and for at least MAIN_S. After
 that, or as soon as training is over, the worker in the highest slot makes room. MAIN_S does not apply if only the main
-worker's device has failed.
+worker's device has failed, and the slot does not wait at all if its host was set aside for its failures.
 
 `incarnations` and `views` decide whether a member is gone. The last holder of the state is never gone merely because it
 is silent: it may be training behind a partition, and a new incarnation elsewhere would wrongly prove it dead. So its
@@ -62,7 +62,8 @@ def assign(
     chosen = _distribute(waiting, cluster_state.wanted_slots, held, offers, load)
     again = _next_loss(observed, now)
     if MAIN in waiting and MAIN not in chosen:
-        until = now if trained else _main_waits_until(held, observed, now)
+        is_urgent = trained or _has_main_failed(cluster_state)
+        until = now if is_urgent else _main_waits_until(held, observed, now)
         if now < until:
             again = min(until, math.inf if again is None else again)
         else:
@@ -109,11 +110,19 @@ def without_device(cluster_state: ClusterState, observed: Observed, now: float) 
 
 
 def main_lacks_device(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    """Return whether the main worker's slot is waiting for an agent after a device has failed on its last one."""
+    """Return whether the main worker's slot is waiting, because its last host has lost a device or is set aside."""
     failed = {one.agent for one in cluster_state.out_of_service}
-    if not any(a.place == MAIN and a.agent in failed for a in cluster_state.assignments):
+    has_failed = any(a.place == MAIN and a.agent in failed for a in cluster_state.assignments)
+    if not (has_failed or _is_main_set_aside(cluster_state, observed)):
         return False
     return MAIN in _waiting(cluster_state, _offers(cluster_state, observed, now), observed, now)[0]
+
+
+def _is_main_set_aside(cluster_state: ClusterState, observed: Observed) -> bool:
+    """Return whether the main worker's slot was last assigned to a host that is set aside."""
+    assigned = cluster_state.assignment_of.get(MAIN)
+    heard = None if assigned is None else observed.agents.get(assigned.agent)
+    return heard is not None and is_set_aside(cluster_state, heard.status)
 
 
 def _waiting(
@@ -166,6 +175,13 @@ def _distribute(
                 del shares[chosen[slot]]
         before = chosen.get(slot, NOBODY) if slot in unplaced else held[slot].agent
     return chosen
+
+
+def _has_main_failed(cluster_state: ClusterState) -> bool:
+    """Return whether a host was set aside for the main worker's failures, which only a try on another can explain."""
+    hosts = set_aside(cluster_state).values()
+    workers = (one.worker for host in hosts if host.replaced_at is None for one in host.evidence if one.worker)
+    return any(slot_and_incarnation(worker)[0] == MAIN for worker in workers)
 
 
 def _main_waits_until(held: Mapping[SlotId, Assignment], observed: Observed, now: float) -> float:

@@ -23,6 +23,7 @@ from orch_core.contracts.cluster_state import (
 )
 from orch_core.contracts.ids import GlobalStep, Shard, WorkerId, slot_and_incarnation, worker_order
 from orch_core.contracts.status import Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.leader.failure_detector import Observed, death_of, end_of, leaves, reached
 from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
@@ -41,10 +42,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     cluster_state = _record_exits(cluster_state, observed, wall)
     cluster_state = _asked_to_stop(cluster_state, observed, wall)
     if cluster_state.failure is None:
-        generation = cluster_state.generation  # earlier workers may have run other code
-        failures = [r.failure for r, _ in observed.reports() if r.failure and r.generation == generation]
-        statuses = (heard.status for heard in observed.workers.values())
-        failures += [s.failure for s in statuses if s.failure and s.generation == generation]
+        failures = [one for one in reported_failures(cluster_state, observed) if not is_excused(cluster_state, one)]
         failures += [h.status.failure for h in observed.agents.values() if h.status.failure]
         failures += list(_poison(cluster_state, observed))
         if failures:
@@ -56,6 +54,15 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     if step > cluster_state.reached and wall - cluster_state.reached_at >= REACHED_EVERY_S:
         cluster_state = replace(cluster_state, reached=step, reached_evaluations=evaluations, reached_at=wall)
     return _recoveries(cluster_state, observed)
+
+
+def reported_failures(cluster_state: ClusterState, observed: Observed) -> list[Failure]:
+    """Return the failures that workers have reported, themselves or through their agents."""
+    generation = cluster_state.generation  # earlier workers may have run other code
+    failures = [r.failure for r, _ in observed.reports() if r.failure and r.generation == generation]
+    judged = cluster_state.dead_set if cluster_state.assignments else ()  # their last statuses outlast an excuse
+    statuses = (heard.status for worker, heard in observed.workers.items() if worker not in judged)
+    return failures + [s.failure for s in statuses if s.failure and s.generation == generation]
 
 
 def _record_incarnations(cluster_state: ClusterState, observed: Observed) -> ClusterState:

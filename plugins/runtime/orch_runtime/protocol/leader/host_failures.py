@@ -1,0 +1,156 @@
+"""The failures of `orch run`'s workers as evidence for the rule in :mod:`orch_runtime.protocol.leader.bad_hosts`.
+
+The evidence is what would otherwise count against the job: crashes, exceptions, and devices that an agent has taken out
+of service. A single error of a device is not evidence, because `device_pool` replaces that worker without counting.
+
+An exception normally ends the job. It is *excused*, so that the worker is replaced as after a crash, only if the host
+may be the cause and the same code will run again, so that an error of the script shows again at once:
+
+* The worker was not a member yet. Its replacement starts the script from the beginning.
+* The worker was in a pass, which a member on another host then repeats. This does not hold for the main worker, whose
+  script may do more than the others'.
+
+Workers that still run on a host that is set aside continue until other hosts have room for them.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState
+from orch_core.contracts.host_messages import HostFailure
+from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
+from orch_core.contracts.status import ProcessReport
+from orch_runtime.protocol.agent.worker_restarts import WINDOW_S
+from orch_runtime.protocol.leader import bad_hosts
+from orch_runtime.protocol.leader.bad_hosts import Verdict
+from orch_runtime.protocol.leader.failure_detector import Observed, end_of
+from orch_runtime.protocol.leader.slot_assignment import capacity
+from orch_runtime.protocol.leader.worker_lifecycle import reported_failures
+
+EXCEPTION = "exception"
+
+
+def take_in(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Judge the failures that the cluster state does not show yet. Call this before they are recorded as deaths."""
+    if not cluster_state.assignments or cluster_state.is_ending or cluster_state.is_on_trial:
+        return cluster_state
+    for failure in sorted(reported_failures(cluster_state, observed), key=lambda one: one.at):
+        if not bad_hosts.is_excused(cluster_state, failure):
+            if (excused := _excuse(cluster_state, failure, observed, now, wall)) is None:
+                return cluster_state  # the job fails
+            if (cluster_state := excused).failure is not None:
+                return cluster_state
+    for crash in _crashes(cluster_state, observed, wall):
+        is_last = _is_last(cluster_state, crash)
+        room = capacity(cluster_state, observed, now)
+        cluster_state = bad_hosts.judge(cluster_state, crash, room, is_last=is_last).cluster_state
+    for loss in _lost_devices(cluster_state, observed, wall):
+        cluster_state = bad_hosts.judge(cluster_state, loss, capacity(cluster_state, observed, now)).cluster_state
+    return cluster_state
+
+
+def review(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Apply health checks, take back hosts that the job needs, and move workers off hosts that are set aside."""
+    if not cluster_state.bad_hosts and not any(heard.status.health for heard in observed.agents.values()):
+        return cluster_state
+    cluster_state = bad_hosts.review(cluster_state, observed, capacity(cluster_state, observed, now), now, wall)
+    return _vacate(cluster_state, observed, now, wall)
+
+
+def _excuse(
+    cluster_state: ClusterState, failure: Failure, observed: Observed, now: float, wall: float
+) -> ClusterState | None:
+    """Return the cluster state after judging an exception, or None if the exception is no matter for the rule."""
+    worker, room = failure.worker, capacity(cluster_state, observed, now)
+    machine = _machine(worker, cluster_state, observed)
+    if failure.kind != "script" or machine is None or not room.load.keys() - {machine}:
+        return None
+    is_member = worker in cluster_state.living_members
+    if is_member and not _is_repeated_elsewhere(cluster_state, failure, machine, observed):
+        return None
+    text, kind = f"{worker} raised {failure.message}", failure.message.partition(":")[0]
+    evidence = HostFailure(machine, worker, EXCEPTION, text, wall, kind, failure.step if is_member else None)
+    judgement = bad_hosts.judge(cluster_state, evidence, room, is_last=_is_last(cluster_state, evidence))
+    if judgement.verdict is Verdict.COUNTS:
+        return replace(judgement.cluster_state, failure=failure)
+    text = f"{text}; it is replaced, because its host {machine} may be the cause"
+    event = Event(wall, "excused", text, worker, step=failure.step, host=machine, cause=EXCEPTION)
+    dead = (*cluster_state.dead, worker) if is_member else cluster_state.dead  # nobody waits while it saves the state
+    return replace(judgement.cluster_state, dead=dead).with_events([event])
+
+
+def _is_repeated_elsewhere(cluster_state: ClusterState, failure: Failure, machine: str, observed: Observed) -> bool:
+    """Return whether a member on another host will repeat the pass that has failed, and none has failed in its step."""
+    view = cluster_state.view
+    if failure.shard is None or slot_and_incarnation(failure.worker)[0] == MAIN or cluster_state.hold is not None:
+        return False
+    earlier = (one for one in cluster_state.host_failures if one.cause == EXCEPTION and one.machine != machine)
+    if view is None or any(one.step == failure.step for one in earlier):
+        return False
+    holders = {*cluster_state.formed_members}.intersection(cluster_state.living_members)
+    return any(_machine(holder, cluster_state, observed) not in (None, machine) for holder in holders)
+
+
+def _crashes(cluster_state: ClusterState, observed: Observed, wall: float) -> Iterator[HostFailure]:
+    for report, _ in observed.reports():
+        if not report.cause or report.generation != cluster_state.generation:
+            continue
+        machine = _machine(report.worker, cluster_state, observed)
+        if machine is not None and not bad_hosts.is_recorded(cluster_state, report.worker):
+            step = None if report.note is None else report.note.step
+            yield HostFailure(machine, report.worker, report.cause, _described(report), wall, step=step)
+
+
+def _described(report: ProcessReport) -> str:
+    if report.cause == "stuck":
+        return f"{report.worker} was stuck"
+    return f"{report.worker} {f'raised {report.why}' if report.why else end_of(report)}"
+
+
+def _lost_devices(cluster_state: ClusterState, observed: Observed, wall: float) -> Iterator[HostFailure]:
+    """Yield the devices that have gone out of service, except where the host has another to use instead."""
+    for heard in observed.agents.values():
+        for one in heard.status.out_of_service:
+            matters = heard.status.lost_room or one.cause != "device"
+            if matters and one not in cluster_state.out_of_service and not _is_known_loss(cluster_state, one.worker):
+                yield HostFailure(bad_hosts.machine_of(heard.status), one.worker, one.cause, one.text, wall)
+
+
+def _is_known_loss(cluster_state: ClusterState, worker: WorkerId) -> bool:
+    """Return whether devices of this worker were judged before. A worker can lose several, and agents reconnect."""
+    known = (*cluster_state.host_failures, *(one for host in cluster_state.bad_hosts for one in host.evidence))
+    return any(one.worker == worker and one.cause in bad_hosts.CONCLUSIVE for one in known)
+
+
+def _machine(worker: WorkerId, cluster_state: ClusterState, observed: Observed) -> str | None:
+    """Return the host of a worker that is assigned to an agent and not known to be gone, and otherwise None."""
+    slot, incarnation = slot_and_incarnation(worker)
+    assigned, known = cluster_state.assignment_of.get(slot), cluster_state.slot_of.get(worker)
+    if assigned is None or assigned.life != incarnation or assigned.agent not in observed.agents:
+        return None
+    if worker in cluster_state.dead_set or (known is not None and known.state is IncarnationState.GONE):
+        return None
+    return bad_hosts.machine_of(observed.agents[assigned.agent].status)
+
+
+def _is_last(cluster_state: ClusterState, failure: HostFailure) -> bool:
+    """Return whether the worker's slot has used up its restarts on this host."""
+    assert failure.worker is not None
+    slot = slot_and_incarnation(failure.worker)[0]
+    recent = (one for one in cluster_state.host_failures if failure.at - one.at < WINDOW_S)
+    workers = (one.worker for one in recent if one.machine == failure.machine and one.worker is not None)
+    return sum(slot_and_incarnation(worker)[0] == slot for worker in workers) >= cluster_state.job.max_restarts
+
+
+def _vacate(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:
+    """Drain as many members of hosts that are set aside as others have room for, once all slots have members."""
+    aside, members = bad_hosts.set_aside(cluster_state), cluster_state.living_members
+    if not aside or cluster_state.is_ending or cluster_state.hold is not None or cluster_state.draining:
+        return cluster_state
+    if len(members) < len(cluster_state.wanted_slots):
+        return cluster_state
+    hosts = {worker: _machine(worker, cluster_state, observed) for worker in members}
+    room = sum(capacity(cluster_state, observed, now).free.values())
+    moving = [worker for worker in members if hosts[worker] in aside][: min(room, len(members) - 1)]
+    events = [Event(wall, "drain", f"{one} moves off host {hosts[one]}", one, host=hosts[one]) for one in moving]
+    return replace(cluster_state, draining=tuple(moving)).with_events(events)

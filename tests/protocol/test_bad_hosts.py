@@ -1,0 +1,181 @@
+"""Tests of the rule for bad hosts. The simulator's scenarios show it in whole jobs."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import ClusterState, Slot
+from orch_core.contracts.device_messages import DeviceReport, DeviceState
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.host_messages import HostFailure
+from orch_core.contracts.job import ClusterSpec, JobSpec
+from orch_core.contracts.status import AgentStatus
+from orch_runtime.protocol.agent.device_pool import DevicePool
+from orch_runtime.protocol.leader import bad_hosts
+from orch_runtime.protocol.leader.bad_hosts import MEMORY_S, MISSED_S, Capacity, Verdict
+from orch_runtime.protocol.leader.failure_detector import Heard, Observed
+from orch_runtime.protocol.leader.next_cluster_state import command
+
+SPARE = Capacity({"a": 1, "b": 1, "c": 0}, {"c": 1})
+FULL = Capacity({"a": 1, "b": 1}, {})
+SHORT = Capacity({"b": 1}, {}, waiting=1)
+
+
+class Job:
+    """A cluster state and a clock, on which every call takes a second."""
+
+    def __init__(self, backend=None):
+        cluster = None if backend is None else ClusterSpec(backend)
+        self.state, self.now = ClusterState(JobSpec("job", cluster=cluster), 0.0, wanted=2), 100.0
+
+    def fail(self, machine, worker, cause="SIGSEGV", capacity=SPARE, **options):
+        self.now += 1
+        failure = HostFailure(machine, worker, cause, f"{worker} has failed", self.now)
+        self.judgement = bad_hosts.judge(self.state, failure, capacity, **options)
+        self.state = self.judgement.cluster_state
+        return self.judgement.verdict
+
+    def review(self, capacity, *statuses):
+        self.now += 1
+        observed = Observed(agents={one.agent: Heard(one, self.now, 0.0) for one in statuses})
+        self.state = bad_hosts.review(self.state, observed, capacity, self.now, self.now)
+
+    @property
+    def aside(self):
+        return [*bad_hosts.set_aside(self.state)]
+
+
+def agent(machine, name="", **fields):
+    return AgentStatus(name or machine, 1, name or machine, machine=machine, **fields)
+
+
+def test_the_second_crash_sets_a_host_aside_and_refunds_the_first():
+    job = Job()
+    assert [job.fail("a", "w0.1"), job.fail("a", "w0.2", "exit")] == [Verdict.SUSPECT, Verdict.SET_ASIDE]
+    assert [one.worker for one in job.judgement.refunded] == ["w0.1"]
+    event = job.state.events[-1]
+    assert (event.kind, event.host, event.cause, event.worker) == ("host-set-aside", "a", "exit", "w0.2")
+
+
+def test_a_later_agent_on_the_same_machine_is_set_aside_too():
+    job = Job()
+    job.fail("a", "w0.1", "device")
+    assert not bad_hosts.may_get_workers(job.state, agent("a", "slurm-124"))
+    assert bad_hosts.may_get_workers(job.state, agent("b", "slurm-125"))
+
+
+def test_workers_that_fail_together_count_once_and_old_failures_not_at_all():
+    job = Job()
+    assert {job.fail("a", f"w{slot}.1") for slot in range(8)} == {Verdict.SUSPECT}
+    job.now += MEMORY_S
+    assert job.fail("a", "w0.2") is Verdict.SUSPECT
+
+
+def test_kills_set_a_host_aside_only_if_they_hit_no_other():
+    alone, chaos = Job(), Job()
+    chaos.fail("b", "w1.1", "SIGKILL")
+    assert [alone.fail("a", f"w0.{n}", "SIGKILL") for n in range(4)] == [*[Verdict.SUSPECT] * 3, Verdict.SET_ASIDE]
+    assert {chaos.fail("a", f"w0.{n}", "SIGKILL", is_last=True) for n in range(9)} == {Verdict.COUNTS}
+
+
+def test_two_bad_hosts_of_many_are_both_set_aside():
+    job, many = Job(), Capacity(dict.fromkeys("abcdef", 1), {"g": 1, "h": 1})
+    for incarnation in (1, 2):
+        job.fail("a", f"w0.{incarnation}", capacity=many)
+        job.fail("b", f"w1.{incarnation}", capacity=many)
+    assert job.aside == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("capacity", "backend", "verdict"),
+    [
+        (FULL, None, Verdict.COUNTS),
+        (FULL, "", Verdict.COUNTS),
+        (FULL, "slurm", Verdict.SET_ASIDE),
+        (replace(FULL, slack=1), None, Verdict.SET_ASIDE),
+        (replace(SPARE, waiting=1), None, Verdict.COUNTS),
+        (Capacity({"a": 2, "b": 1}, {"a": 2, "b": 1}), None, Verdict.COUNTS),
+    ],
+)
+def test_a_host_is_set_aside_only_if_all_its_workers_can_go_elsewhere(capacity, backend, verdict):
+    assert Job(backend).fail("a", "w0.1", "unkillable", capacity) is verdict
+
+
+def test_a_failure_follows_its_slot_even_after_hours_in_a_queue():
+    job = Job("slurm")
+    job.fail("a", "w0.1", is_last=True)
+    job.review(SHORT, agent("b", coming=1))
+    job.now += 5 * MEMORY_S
+    job.review(FULL, agent("b"))
+    assert (job.fail("c", "w0.2"), job.aside) == (Verdict.COUNTS, [])
+    for incarnation in range(3, 9):
+        job.now += MEMORY_S / 2
+        assert job.fail("c", f"w0.{incarnation}", is_last=True) is Verdict.COUNTS
+
+
+def test_a_failure_long_after_the_move_is_a_new_case():
+    job = Job()
+    job.fail("a", "w0.1", is_last=True)
+    job.review(FULL, agent("b"))
+    job.now += MEMORY_S
+    assert (job.fail("b", "w0.2", is_last=True), job.aside) == (Verdict.SET_ASIDE, ["a", "b"])
+
+
+def test_a_host_returns_when_the_launcher_has_no_other_and_then_its_failures_count():
+    job = Job("ssh")
+    job.fail("a", "w0.1", capacity=FULL, is_last=True)
+    for coming, aside in ((1, ["a"]), (1, ["a"]), (0, ["a"]), (0, [])):
+        job.now += MISSED_S
+        job.review(SHORT, agent("b", coming=coming))
+        assert job.aside == aside
+    assert job.state.events[-1].cause == "needed"
+    assert job.fail("a", "w0.2", capacity=FULL, is_last=True) is Verdict.COUNTS
+
+
+def test_an_unhealthy_host_is_set_aside_without_a_replacement_until_it_passes():
+    job = Job()
+    for health, aside in ((None, []), ("too hot", ["a"]), ("too hot", ["a"]), (None, ["a"]), ("", [])):
+        job.now += MISSED_S
+        job.review(SHORT, agent("a", health=health))
+        assert job.aside == aside
+        assert bad_hosts.may_get_workers(job.state, agent("a", health=health)) == (health == "")
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_check_that_passes_nowhere_ends_the_job_instead_of_trying_every_host(has_started):
+    job = Job("slurm")
+    job.state = replace(job.state, places=(Slot("w0", "w0.1", "member"),) * has_started)
+    for machine in "abcd":
+        assert job.state.failure is None
+        job.review(SHORT, agent(machine, health="no such file"), agent("here", coming=1))
+    assert (job.state.failure is None) == has_started
+
+
+def test_a_restored_host_starts_with_a_clean_record_and_all_its_devices():
+    job, pool = Job(), DevicePool("a-1", "a", wanted=1)
+    pool.give("w0.2")
+    pool.hear("w0.2", DeviceReport(DeviceState.UNFIT, "ECC"), 0.0)
+    job.fail("a", "w0.1")
+    job.fail("a", "w0.2", "device")
+    pool.follow(job.state)
+    assert pool.room == 0
+    job.state = command(job.state, "restore", {"host": "a"}, job.now)
+    assert command(job.state, "restore", {"host": "a"}, job.now + 1) is job.state
+    pool.follow(job.state)
+    assert (job.aside, pool.room, job.fail("a", "w0.3")) == ([], None, Verdict.SUSPECT)
+
+
+def test_restoring_an_unknown_host_names_those_that_are_set_aside():
+    job = Job()
+    job.fail("a", "w0.1", "device")
+    with pytest.raises(ConfigurationError, match=r"no host 'x' is set aside.*these are: a"):
+        command(job.state, "restore", {"host": "x"}, job.now)
+
+
+def test_the_records_are_bounded():
+    job = Job("slurm")
+    for number in range(200):
+        job.now += MEMORY_S / 100
+        job.fail(f"h{number}", f"w{number}.1", "device", Capacity(dict.fromkeys(map(str, range(500)), 1), {}))
+    assert (len(job.state.bad_hosts), len(job.state.host_failures)) == (bad_hosts.HOSTS_KEPT, bad_hosts.FAILURES_KEPT)
+    assert job.aside[-1] == "h199"
