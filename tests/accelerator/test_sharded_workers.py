@@ -28,6 +28,22 @@ device = orch.init().device
 print(f"uses {torch.fake.number()} as {device} of {torch.fake.device_count()}.")
 time.sleep(600)
 """
+LOSES_ITS_LINKS = """
+import os, time
+import torch
+import orch_core as orch
+from orch_testing import fake_device
+
+def fail(tensor, op=None, group=None):
+    raise torch.distributed.DistBackendError("NCCL error: unhandled cuda error")
+
+fake_device.install()
+if os.environ["ORCH_WORKER"] == "w0.1":
+    torch.distributed.all_reduce = fail
+orch.init().mesh()
+print(f"{os.environ['ORCH_WORKER']} has its mesh")
+time.sleep(600)
+"""
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(900)]
 only_fake = pytest.mark.skipif(REAL > 0, reason="a real device cannot be made to hang safely")
@@ -55,6 +71,16 @@ def test_a_spare_replaces_only_the_device_that_fails_its_check(tmp_path):
         assert used() == {"w0.2": 0, "w0.2:1": 4, "w1.1": 2, "w1.1:1": 3}
         status = job.wait("a device out of service", lambda status: status["out_of_service"])
     assert [out["device"] for out in status["out_of_service"]] == ["1"]
+
+
+@pytest.mark.thorough
+def test_a_worker_whose_devices_cannot_reach_each_other_is_replaced_before_it_loads_a_model(tmp_path):
+    (script := tmp_path / "script.py").write_text(LOSES_ITS_LINKS)
+    env = {**FakeHost.create(tmp_path / "devices", 2).environment, "CUDA_VISIBLE_DEVICES": ""}
+    with LiveJob(tmp_path, script, workers=1, options=TWO, env=env) as job:
+        job.until("a worker that passes the check", lambda: "w0.2 has its mesh" in job.output())
+        assert "w0.1 has its mesh" not in job.output()
+        assert job.wait("a status", bool)["out_of_service"] == []
 
 
 @pytest.mark.thorough

@@ -26,6 +26,7 @@ def sent(folder, monkeypatch):
         (["drain", "w1.2", "--replace"], ("drain", {"worker": "w1.2", "replace": "yes"})),
         (["evict", "w1", "--dead"], ("evict", {"worker": "w1.3"})),
         (["evict", "--dead", "w7"], ("evict", {"worker": "w7"})),
+        (["restore", "node17"], ("restore", {"host": "node17"})),
         (["evict", "c1", "--dead"], ("evict", {"coordinator": "c1"})),
         (["stop"], ("stop", {})),
     ],

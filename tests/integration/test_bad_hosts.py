@@ -1,4 +1,4 @@
-"""Real jobs with three hosts and room for two, of which host a is bad. They have no restart to spend."""
+"""Real jobs with three hosts and room for two, of which host a is bad. Most have no restart to spend."""
 
 import ctypes
 import json
@@ -35,7 +35,7 @@ class Scene:
     def __init__(self, job, bad, good=None, restarts=0):
         self.job = job
         (job.folder / "slow").touch()
-        options = ("--workers", "2", "--shards", "2", "--seed", "0", "--max-restarts", str(restarts))
+        options = ("--workers", "2", "--shards", "2", "--max-restarts", str(restarts))
         self._join = job.start_coordinators("127.0.0.1", 1, *options)
         job.start("a", "agent", *self._join, "--name", "a", "--places", "w1", env=bad)
         job.start("b", "agent", *self._join, "--name", "b", "--places", "w0", "--summary", "b.json", env=good)
@@ -85,11 +85,17 @@ def test_a_host_on_which_the_script_cannot_start_is_set_aside_until_it_is_restor
         scene.finish(weights)
 
 
+def test_an_exception_in_a_pass_on_one_host_does_not_end_the_job(tmp_path):
+    with SeveralHosts(tmp_path, SCRIPT) as job:
+        assert [one["cause"] for one in Scene(job, {"FAULT": "read error"}).wait_replaced()] == ["exception"]
+
+
+@thorough
 @pytest.mark.parametrize(
     ("fault", "cause", "text"),
     [
         ("read error", "exception", "w1.1 raised OSError: [Errno 5] Input/output error"),
-        pytest.param("collective", "collective", "w1.1 raised DistBackendError: NCCL error in", marks=thorough),
+        ("collective", "collective", "w1.1 raised DistBackendError: NCCL error in"),
     ],
 )
 def test_a_host_on_which_passes_fail_is_set_aside(tmp_path, weights, fault, cause, text):

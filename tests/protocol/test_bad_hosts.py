@@ -5,11 +5,14 @@ from dataclasses import replace
 import pytest
 
 from orch_core.contracts.cluster_state import ClusterState, Slot
+from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.device_messages import DeviceReport, DeviceState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.host_messages import HostFailure
-from orch_core.contracts.job import ClusterSpec, JobSpec
-from orch_core.contracts.status import AgentStatus
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
+from orch_core.contracts.status import AgentStatus, Progress
+from orch_runtime.cli.output.status_text import render
+from orch_runtime.coordinator.status_document import status_json
 from orch_runtime.protocol.agent.device_pool import DevicePool
 from orch_runtime.protocol.leader import bad_hosts
 from orch_runtime.protocol.leader.bad_hosts import MEMORY_S, MISSED_S, Capacity, Verdict
@@ -179,3 +182,15 @@ def test_the_records_are_bounded():
         job.fail(f"h{number}", f"w{number}.1", "device", Capacity(dict.fromkeys(map(str, range(500)), 1), {}))
     assert (len(job.state.bad_hosts), len(job.state.host_failures)) == (bad_hosts.HOSTS_KEPT, bad_hosts.FAILURES_KEPT)
     assert job.aside[-1] == "h199"
+
+
+def test_the_status_names_the_host_the_evidence_and_a_command_that_a_shell_can_run():
+    job = Job()
+    job.fail("node 17", "w0.1", "device")
+    file, consensus = JobFile("job", 1, (), "", job.state.job, 0.0), ConsensusStatus("c0", "leader", 1, "c0", True)
+    status = status_json(file, 1, consensus, job.state, Progress(), job.now)
+    (row,) = status["set_aside"]
+    assert (row["host"], row["evidence"][0]["cause"]) == ("node 17", "device")
+    host, evidence, again = render(status).splitlines()[-3:]
+    assert (host, evidence.endswith("w0.1 has failed")) == ("host node 17 is set aside:", True)
+    assert again == "  to take it back: orch restore --job job 'node 17'"

@@ -78,7 +78,7 @@ done-without-a-step: an update is done only when all members have completed a st
 failed-code-stays: a failed update returns to the old code
     leader.code_updates._fail: code=update.old_code, =>
 trial-fails-the-job: the failure of code that was on trial does not end the job
-    leader.worker_lifecycle.take_in: if r.failure and r.generation == generation => if r.failure
+    leader.worker_lifecycle.reported_failures: if r.failure and r.generation == generation => if r.failure
 trial-is-charged: workers of a failed trial use up no restarts, and block no slot
     agent.worker_restarts._reconcile_slot: if p.generation == cluster_state.generation =>
 returns-past-the-agreement: after a difference the job returns to a checkpoint on which the members have agreed

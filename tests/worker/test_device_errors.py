@@ -5,7 +5,7 @@ import torch
 
 from orch_core.contracts.device_messages import DeviceBrief, DeviceState
 from orch_runtime.worker import device_check
-from orch_runtime.worker.device_errors import device_fault, is_out_of_memory
+from orch_runtime.worker.device_errors import collective_fault, device_fault, is_out_of_memory
 from orch_runtime.worker.device_guard import DeviceGuard
 from tests.scripts import cuda_errors
 
@@ -49,6 +49,22 @@ def test_an_error_of_the_device_is_found_behind_the_error_that_wraps_it():
     assert not device_fault(wrapper, never)
     wrapper.__cause__ = error("2.12", *cuda_errors.ECC)
     assert "ECC" in device_fault(wrapper, never)
+
+
+def test_only_an_error_of_a_collectives_backend_may_be_the_hosts():
+    error = torch.distributed.DistBackendError
+    assert collective_fault(error("NCCL error: unhandled cuda error\nadvice")).endswith("unhandled cuda error")
+    assert not collective_fault(error("NCCL error: CUDA error: out of memory"))
+    assert not collective_fault(RuntimeError("NCCL error: unhandled cuda error"))
+
+
+def test_the_check_of_a_collective_finds_a_wrong_sum(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "get_world_size", lambda group: 2)
+    monkeypatch.setattr(torch.distributed, "get_rank", lambda group: 1)
+    monkeypatch.setattr(torch.distributed, "all_reduce", lambda tensor, group: tensor.add_(group))
+    device_check.check_collective(torch.device("cpu"), 1)
+    with pytest.raises(torch.distributed.DistBackendError, match="wrong result"):
+        device_check.check_collective(torch.device("cpu"), 0)
 
 
 def test_the_check_finds_a_wrong_result_and_draws_no_random_numbers(monkeypatch):

@@ -107,14 +107,15 @@ def kills_from_outside_set_no_host_aside(play: Play) -> None:
     play.expect("no host is set aside", lambda: not _blamed(play))
 
 
-@_spare(max_restarts=3, workers=3, agents={"a": 2, "b": 1, "c": 2}, steps=100)
+@_spare(max_restarts=3, workers=3, agents={"a": 2, "b": 1}, steps=100)
 def the_other_workers_of_a_bad_host_move_without_loss(play: Play) -> None:
     """The host has two workers, and only new processes fail there."""
     play.simulation.fault_of = lambda worker, host: CRASHES if host == "a" and not worker.endswith(".1") else ""
-    play.when(play.applies("w0.1", 3), lambda: play.kill(_on(play, "a")[-1])())
-    play.when(lambda: bool(_blamed(play)) and not _on(play, "a"), play.reached)
-    play.expect("no step is lost", lambda: not play.simulation.restarted and not _on(play, "a"))
 
+    def slots() -> list[str]:
+        return [str(one.place) for one in play.cluster_state.assignments if one.agent == "a"]
 
-def _on(play: Play, host: str) -> list[str]:
-    return [str(worker.id) for worker in play.simulation.living() if worker.host.endswith(f"@{host}")]
+    play.when(play.applies("w0.1", 1), play.simulation.add_agent("c", 2))
+    play.when(play.applies("w0.1", 9), lambda: play.kill(f"{slots()[-1]}.1")())
+    play.when(lambda: bool(_blamed(play)) and not slots(), play.reached)
+    play.expect("all have moved, and no step is lost", lambda: not slots() and not play.simulation.restarted)

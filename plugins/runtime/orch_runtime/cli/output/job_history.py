@@ -25,7 +25,8 @@ SHOWN_KINDS: Final = frozenset(
     {
         "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
         "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected", "recut",
-        "updated", "update-failed", "excused", "host-set-aside", "host-in-service", "disk-full", "disk-freed",
+        "updated", "update-failed",
+        "excused", "host-set-aside", "host-in-service", "host-silent", "host-back", "disk-full", "disk-freed",
         "difference", "rollback", "spike", "non-finite", "skipped",
     }
 )  # fmt: skip
