@@ -1,11 +1,15 @@
 """A job whose folder is on a full disk keeps training, and still replaces what dies."""
 
 import json
+import os
+import signal
 from pathlib import Path
 
 import pytest
 
-from orch_testing.live import LiveJob
+from orch_core.contracts.job import DEFAULT_SHARDS
+from orch_testing.live import LiveJob, plain_weights
+from tests.support.several_hosts import SeveralHosts
 from tests.support.small_disk import fill, make_room, small_disk
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
@@ -37,3 +41,20 @@ def test_a_worker_and_the_leader_are_replaced_on_a_full_disk(tmp_path):
     assert (ended.summary["lost_steps"], ended.summary["restarts"]) == (0, 1)
     assert (ended.output.count(FULL), ended.output.count("cannot be written")) == (1, 1), ended.output[-3000:]
     assert [kinds.count(kind) for kind in ("disk-full", "died", "disk-freed")] == [1, 1, 1]
+
+
+@pytest.mark.thorough
+def test_the_other_hosts_learn_of_a_full_disk_and_the_weights_do_not(tmp_path):
+    env = {"EPOCHS": "30", "PAUSE": "0.05"}
+    with small_disk(tmp_path / "b") as disk, SeveralHosts(tmp_path, SMALL, env) as job:
+        join = job.start_coordinators("127.0.0.1", 1, "--workers", "2", "--shards", str(DEFAULT_SHARDS))
+        for name in "ab":
+            job.start(name, "agent", *join, "--name", name, "--workers", "1", "--summary", f"{name}.json")
+        status = job.wait_for("a", join[1], lambda status: status["step"] > 2 and len(status["workers"]) == 2)
+        fill(disk)
+        os.kill(next(row["pid"] for row in status["workers"] if row["host"] == "b"), signal.SIGKILL)
+        job.wait_until_told("a", "the disk of b that holds")
+        assert (job.end("a"), job.end("b")) == (0, 0), job.outputs()
+    summary = json.loads((tmp_path / "b.json").read_text())
+    assert (summary["weights_sha256"], summary["restarts"]) == (plain_weights(SMALL, EPOCHS=env["EPOCHS"]), 1)
+    assert [job.output(name).count(FULL) for name in "ab"] == [1, 1]

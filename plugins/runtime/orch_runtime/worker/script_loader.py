@@ -10,6 +10,7 @@ import io
 import linecache
 import os
 import sys
+import tempfile
 import types
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -28,6 +29,7 @@ def program(argv: Sequence[str]) -> Program:
     Raises ConfigurationError or SyntaxError.
     """
     pin(argv)
+    _allow_full_temporary_folder()
     if argv[:1] == ["-m"] and len(argv) > 1:
         run = _module(argv[1], argv[2:])
     elif argv:
@@ -107,3 +109,13 @@ def _main_module(path: str, package: str | None, spec: Any, loader: Any) -> type
 
 
 _kept: list[types.ModuleType] = []
+
+
+def _allow_full_temporary_folder() -> None:
+    """Keep `tempfile.gettempdir` from raising if no disk has room. PyTorch calls it when an optimizer is created."""
+    if tempfile.tempdir is None:
+        try:
+            tempfile.gettempdir()
+            tempfile.tempdir = None  # the script may still set TMPDIR
+        except FileNotFoundError:
+            tempfile.tempdir = os.environ.get("TMPDIR") or "/tmp"
