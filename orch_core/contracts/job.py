@@ -140,6 +140,7 @@ class JobSpec:
     guard: str = ""  # the plugin that judges each step; "": none
     guard_options: Mapping[str, str] = field(default_factory=dict)
     skip_steps: str = ""  # steps that change nothing, such as "7,248-300"
+    health_check: str = ""  # a shell command that must succeed on a host before it gets workers
 
     @property
     def coordinators_move(self) -> bool:

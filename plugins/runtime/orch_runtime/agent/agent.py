@@ -127,7 +127,7 @@ class Agent:
         self._upkeep, self._disk_was_full = FolderUpkeep(folder.path, self.in_background), False
         self._pump = LogPump(display.output, display.announce, self._upkeep.found_full)
         self._reporter = Reporter(part.host, part.agent, part.offer, os.environ.get(MACHINE, ""))
-        check = os.environ.get(health_check.VARIABLE, "") if part.has_workers else ""
+        check = (job.spec.health_check or os.environ.get(health_check.VARIABLE, "")) if part.has_workers else ""
         self._health_check = health_check.HealthCheck(check, os.environ, self._spawner, self.changed)
         self._reporter.health = self._health_check.result
         self._coordinators = Coordinators(folder, ids, self._spawner, coordinator, shared, self.changed)

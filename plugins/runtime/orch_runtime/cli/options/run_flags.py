@@ -131,6 +131,11 @@ def declared() -> list[click.Parameter]:
             _step_timeout,
             field="step_timeout_s",
         ),
+        _stored(
+            "--health-check",
+            "COMMAND",
+            "Shell command that must succeed on a host before it gets workers. Default: each host's ORCH_HEALTH_CHECK.",
+        ),
         _stored("--device-patience", "SECONDS", "For tests.", checks.seconds, field="device_patience_s", hidden=True),
         _stored(
             "--deal",
