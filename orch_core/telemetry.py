@@ -302,6 +302,7 @@ _SEVERITIES = {
     "failed": _logs.SeverityNumber.ERROR,
     "lost": _logs.SeverityNumber.ERROR,
     "device": _logs.SeverityNumber.ERROR,
+    "host-set-aside": _logs.SeverityNumber.ERROR,
     "rejected": _logs.SeverityNumber.WARN,
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,

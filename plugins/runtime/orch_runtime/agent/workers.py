@@ -54,6 +54,8 @@ from orch_runtime.protocol.agent.worker_restarts import (
 )
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 
+SUSPENDED_S = 15.0  # a gap of this length between two heartbeats means that the host was frozen
+
 WorkerProgram = Callable[[JobSpec], Sequence[str]]
 
 logger = logging.getLogger(__name__)
@@ -93,6 +95,7 @@ class Workers:
         self._devices.check_s, self._devices.per_worker = check_timeout_s(environment), job.spec.procs_per_worker
         self._cluster_state: ClusterState | None = None
         self._has_failed = False
+        self._refreshed_at = float("inf")
         self._stack_collector = StackCollector(folder.path, self._captured, job.spec.procs_per_worker)
         self.journals = Journals(job.job, job.started_at)
 
@@ -105,6 +108,9 @@ class Workers:
 
     def refresh(self, now: float) -> None:
         """Update the records of live workers, and drop those that are no longer needed. Call once per heartbeat."""
+        if now - self._refreshed_at >= SUSPENDED_S:  # a killed process has had no time to exit either
+            self.processes = tuple(p if p.killed_at is None else replace(p, killed_at=now) for p in self.processes)
+        self._refreshed_at = now
         for process in self.processes:
             group = self._groups.get(process.worker)
             stopped = None if group is None else group.follow_stops()
