@@ -67,6 +67,11 @@ class Descendants:
             task.cancel()
             self._release(rank, kills=True)
 
+    def kill_those_of(self, rank: Child) -> None:
+        """Kill the descendants of one rank, which need not have exited."""
+        _send(-rank.pid, signal.SIGKILL)
+        self._host.supervisor.in_background(_kill_all, self._marks[rank.name], rank.pid)
+
     async def _wait(self, rank: Child) -> None:
         announce = self._host.supervisor.announce
         signaled: set[int] = set()
@@ -93,8 +98,7 @@ class Descendants:
 
     def _release(self, rank: Child, *, kills: bool) -> None:
         if kills:
-            _send(-rank.pid, signal.SIGKILL)
-            self._host.supervisor.in_background(_kill_all, self._marks[rank.name], rank.pid)
+            self.kill_those_of(rank)
         self._waits.pop(rank, None)
         self._host.spawner.forget(rank)
         self._gone(rank)

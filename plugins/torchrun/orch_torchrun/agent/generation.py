@@ -125,9 +125,10 @@ class LocalGeneration:
         for rank in self.ranks.values():
             rank.refresh(passed_s)
             self._look_for_evidence(rank)
-            if rank.is_running and (rank.killed_s or 0.0) >= limit_s:  # it hangs in a driver, and may do so for ever
+            if rank.child is not None and rank.is_running and (rank.killed_s or 0.0) >= limit_s:  # it hangs in a driver
                 self._host.supervisor.announce(f"SIGKILL has not ended {rank.worker} in {limit_s:g} s: it is given up")
                 self._ended(rank, -signal.SIGKILL, is_unkillable=True)
+                self._descendants.kill_those_of(rank.child)
 
     def end(self, now: float, grace_s: float, number: int) -> float | None:
         """End the processes like :meth:`ProcessGroup.end`. From now on their exit codes mean nothing."""
