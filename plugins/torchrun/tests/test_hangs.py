@@ -1,9 +1,13 @@
 """Tests of the rules that tell a hang from a long evaluation or checkpoint, and name the rank that differs."""
 
+import os
+import subprocess
+import sys
 from dataclasses import replace
 
 import pytest
 
+from orch_torchrun.agent.stall_probe import is_dying
 from orch_torchrun.reports import Stack
 from simulated_job import started
 
@@ -63,3 +67,14 @@ def test_a_hang_ends_the_generation_and_names_the_rank_that_differs(odd, others,
 def test_a_pause_that_may_be_work_is_at_most_reported_once(odd, others, timeout_s, reports):
     is_ended, events = judged(odd, others, timeout_s)
     assert (is_ended, len(events)) == (False, reports)
+
+
+@pytest.mark.parametrize("code", [0, 3])
+def test_only_a_process_that_exits_with_a_failure_counts_as_dying(code):
+    with subprocess.Popen(
+        [sys.executable, "-S", "-c", f"input(); raise SystemExit({code})"], stdin=subprocess.PIPE
+    ) as one:
+        assert not is_dying(one.pid)
+        os.write(one.stdin.fileno(), b"\n")
+        os.waitid(os.P_PID, one.pid, os.WEXITED | os.WNOWAIT)
+        assert is_dying(one.pid) == bool(code)

@@ -165,7 +165,9 @@ def test_a_bad_host_costs_at_most_90_s_and_no_restart_of_the_budget(site, fault)
         os.kill(status["workers"][0]["pid"], signal.SIGKILL)  # the one restart that is allowed is still there
         watcher.wait_for_steps(2, status["view"]["number"])
         site.finish(*commands)
-    assert [event["host"] for event in site.events("host-set-aside")] == ["b"]
+    (event,) = site.events("host-set-aside")
+    evidence = {"device": "uncorrectable ECC error", "disk": "No space left", "unkillable": "not ended by SIGKILL"}
+    assert (event["host"], evidence[fault] in event["text"]) == ("b", True), event
 
 
 @pytest.mark.skipif(not (shutil.which("slurmctld") and shutil.which("munged")), reason="Slurm is not installed")

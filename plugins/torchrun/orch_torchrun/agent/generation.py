@@ -113,6 +113,7 @@ class LocalGeneration:
                 journal=self._journals.open(rank.worker) or "",
                 streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
                 mark=self._descendants.new_mark(rank.worker),
+                error_copy=rank.error_path,
             )
             if not order.executes:  # another program would pass them on to jobs that it starts
                 variables |= code_versions.variables(self._host.folder.path, spec.code)

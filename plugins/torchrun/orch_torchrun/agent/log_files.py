@@ -6,6 +6,7 @@ The layout is ``LOG_DIR/RUN_ID_*/attempt_N/LOCAL_RANK/{stdout.log,stderr.log,err
 import os
 import tempfile
 from collections import deque
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -54,9 +55,9 @@ class LogFolder:
         return {one: bool(tee & one) and self.is_shown(local_rank) for one in STREAMS if (tee | redirects) & one}
 
 
-def read_exit(folder: Path | None, code: int, reaped_at: float, asked_at: float | None) -> Exit:
-    """Describe a process's exit, with the exception in its error file, if any. Times are Unix seconds."""
-    if folder is None or code == 0 or (found := error_file.read(folder / ERROR_FILE)) is None:
+def read_exit(error_files: Sequence[Path], code: int, reaped_at: float, asked_at: float | None) -> Exit:
+    """Describe a process's exit, with the exception in its first readable error file. Times are Unix seconds."""
+    if code == 0 or (found := next(filter(None, map(error_file.read, error_files)), None)) is None:
         return Exit(code, reaped_at, was_asked=asked_at is not None)
     error, traceback, at = found
     return Exit(code, at, asked_at is not None and asked_at < at, error[:ERROR_LIMIT], traceback[-TRACEBACK_LIMIT:])

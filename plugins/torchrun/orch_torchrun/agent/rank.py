@@ -10,10 +10,10 @@ from pathlib import Path
 
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.api.agent import Child, Host
-from orch_runtime.api.host import SharedMemory, stack_dumps
+from orch_runtime.api.host import ExitReport, SharedMemory, stack_dumps
 from orch_torchrun import step_counters as counters
 from orch_torchrun.agent import log_files
-from orch_torchrun.agent.stall_probe import StallProbe
+from orch_torchrun.agent.stall_probe import StallProbe, is_dying
 from orch_torchrun.reports import RankReport
 from orch_torchrun.settings import settings_of
 
@@ -31,7 +31,8 @@ class Rank:
         self.folder: Path | None = None  # in torchrun's log folder
         self.pipes: dict[int, int] = {}  # redirected descriptor of the process -> the agent's end of its pipe
         self.child: Child | None = None
-        self.killed_s: float | None = None  # for how long the agent has run since it sent SIGKILL
+        self.killed_s: float | None = None  # for how long the agent has run since SIGKILL, or since a failed exit began
+        self._error: ExitReport | None = None  # a copy of the error file in memory, because the disk may be full
         self._shared: SharedMemory | None = None
         self._probe: StallProbe | None = None
         self._recent: deque[tuple[int, float]] = deque(maxlen=RATE_SAMPLES)  # steps, and the time of the last one
@@ -40,6 +41,11 @@ class Rank:
     def counters_path(self) -> str:
         """The path at which the process opens its step counters, or "" if it has none."""
         return "" if self._shared is None else self._shared.path
+
+    @property
+    def error_path(self) -> str:
+        """The path at which the process leaves a copy of its error file, or "" if it has none."""
+        return "" if self._error is None else self._error.path
 
     @property
     def is_running(self) -> bool:
@@ -51,6 +57,7 @@ class Rank:
         host, log = self._host, self._host.folder.log_of(self.worker)
         try:
             self._shared = SharedMemory("orch-steps", counters.SIZE)
+            self._error = ExitReport()
         except OSError as error:
             logger.warning("event=no-step-counters why=%r", str(error))
         try:
@@ -89,7 +96,10 @@ class Rank:
         """Update the report on a live process, `passed_s` seconds after the previous update."""
         if self.report is None or self._probe is None or self.report.exit is not None:
             return
-        self.killed_s = None if self.killed_s is None else self.killed_s + passed_s
+        if self.killed_s is not None:
+            self.killed_s += passed_s
+        elif self.report.stalled_s and is_dying(self.report.pid):
+            self.killed_s = 0.0
         steps, probe = self.report.steps, self._probe
         report = self._counted(self.report)
         probe.advance(passed_s, has_stepped=report.steps != steps)
@@ -100,7 +110,9 @@ class Rank:
     def exited(self, code: int, asked_at: float | None, *, is_unkillable: bool = False) -> None:
         """Complete the report. `asked_at` is the Unix time at which the agent signaled the process, if it did."""
         assert self.report is not None
-        ended = log_files.read_exit(self.folder, code, time.time(), asked_at)
+        files = [] if self.folder is None else [self.folder / log_files.ERROR_FILE]
+        files += [Path(self.error_path)] if self.error_path else []
+        ended = log_files.read_exit(files, code, time.time(), asked_at)
         self.report = replace(self._counted(self.report), stack=None, exit=ended, is_unkillable=is_unkillable)
 
     def interrupted(self) -> None:
@@ -115,6 +127,9 @@ class Rank:
         if self._shared is not None:
             self._shared.close()
             self._shared = None
+        if self._error is not None:
+            self._error.close()
+            self._error = None
 
     def _counted(self, report: RankReport) -> RankReport:
         if self._shared is None:

@@ -67,6 +67,13 @@ class StallProbe:
             self._child.signal(stack_dumps.SIGNAL)
 
 
+def is_dying(pid: int) -> bool:
+    """Return whether a process has failed and is inside the kernel's exit, where a driver may hold it for ever."""
+    with contextlib.suppress(OSError, IndexError):
+        return proc.is_ending(pid) and int(proc.fields(Path(f"/proc/{pid}/stat").read_bytes())[proc.EXIT_STATUS]) != 0
+    return False
+
+
 def read_stack(dump: Path) -> Stack | None:
     """Return the main thread's stack in a dump, or None if the process has not written one."""
     frame, text = stack_dumps.read(dump, 0)

@@ -59,6 +59,7 @@ def _run_rank(order: RankOrder) -> None:
             _drop_own_frames(error)
             if os.getpid() == pid:
                 message, text = f"{type(error).__name__}: {error}", "".join(traceback.format_exception(error))
+                error_file.write(order.error_copy, message, text, time.time())
                 error_file.write(path, message, text, time.time(), replaces=False)  # `@record` may have written it
             sys.excepthook(type(error), error, error.__traceback__)
             sys.exit(1)

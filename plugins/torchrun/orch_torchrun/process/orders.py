@@ -28,6 +28,7 @@ class RankOrder:
     journal: str = ""
     streams: dict[int, str] = field(default_factory=dict)  # file descriptor -> the file or pipe that replaces it
     mark: int = 0  # see `inherited_mark`
+    error_copy: str = ""  # a second error file, which a full disk does not affect
 
 
 @dataclass(frozen=True, slots=True)
