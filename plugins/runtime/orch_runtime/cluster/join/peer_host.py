@@ -50,6 +50,8 @@ from orch_runtime.rpc.tls_mismatch import check_tls_mode
 FOUNDER = CoordinatorId("c0")
 REJOIN_S = 5.0  # how long the endpoint's host looks for a job that has continued without it
 
+IsForeign = Callable[[ClusterSpec | None], bool]  # whether the job that has answered is another one
+
 
 @dataclass(frozen=True, slots=True)
 class PeerHost:
@@ -170,8 +172,9 @@ class PeerHost:
         have passed to another job since it was written down.
         """
         tls_token = "" if self.insecure else self.secret
-        places = dict.fromkeys(traces.coordinators, self._identity.contradicts)
-        places |= {(self.endpoint,): lambda _: False} if asks_endpoint else {}
+        places: dict[Sequence[str], IsForeign] = dict.fromkeys(traces.coordinators, self._identity.contradicts)
+        if asks_endpoint:
+            places[(self.endpoint,)] = lambda _: False
         if not places:
             return None
         searches = [asyncio.ensure_future(_first_open_state(*one, self.secret, tls_token)) for one in places.items()]
@@ -222,7 +225,7 @@ class PeerHost:
 
 
 async def _first_open_state(
-    addresses: Sequence[str], is_foreign: Callable[[ClusterSpec | None], bool], secret: str, tls_token: str
+    addresses: Sequence[str], is_foreign: IsForeign, secret: str, tls_token: str
 ) -> ClusterState:
     """Wait for a job that is not ending. In a script with several commands, the previous job may still answer."""
     while True:
