@@ -144,7 +144,7 @@ def test_a_bad_host_costs_at_most_90_s_and_no_restart_of_the_budget(site, fault)
     disk = site.folder / "disk"
     disk.mkdir()
     on_b = {
-        "device": {"BROKEN_GPU": "1"},
+        "device": {"ORCH_MACHINE": "b", "script": (DDP, "--until", "end", "--broken", "b")},
         "disk": {"disk": disk, "LOCAL_DISK": str(disk), "ORCH_HOME": str(disk / "orch")},
     }.get(fault, {})
     flags = "--nnodes", "2:3", "--max-restarts", "1", *meeting("a"), "--rdzv-conf", "last_call_timeout=600"

@@ -78,6 +78,22 @@ def test_with_on_a_spare_takes_the_place_of_a_lost_host(tmp_path, rank):
         assert "rank 1 of 2 begins" in job.orch("logs", "w1")
 
 
+@pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)")
+@THOROUGH
+def test_with_on_a_host_with_a_broken_gpu_is_replaced(tmp_path):
+    with Hosts("abcd") as hosts, Command(hosts["a"], tmp_path) as job:
+        known = start_servers([hosts[name] for name in "bcd"], tmp_path)
+        options = [word for name, value in known.items() for word in ("--on-opt", f"{name}={value}")]
+        b, c, d = (hosts[name].address for name in "bcd")
+        script = [DDP, "--until", "end", "--interface", "eth0", "--broken", c]
+        job.begin("--on", f"ssh:{b},{c},{d}", *options, "--nnodes", "2", "--max-restarts", "1", *script)
+        status = job.wait_for(lambda status: status["step"])
+        assert (addresses(status), [host["machine"] for host in status["set_aside"]]) == ([b, d], [c])
+        job.until(lambda: not hosts["c"].pids()[1:])  # only its sshd is left
+        (tmp_path / "end").touch()
+        assert job.end() == 0, job.output()
+
+
 @THOROUGH
 def test_a_job_on_two_hosts_continues_when_the_first_one_is_replaced_by_one_with_an_empty_disk(tmp_path):
     with Hosts("ab") as hosts, contextlib.ExitStack() as stack:

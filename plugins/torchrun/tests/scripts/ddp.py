@@ -1,7 +1,7 @@
 """A DistributedDataParallel script with a snapshot, written for torchrun, that can be told to fail.
 
 A fault is KIND:RANK:STEP:ATTEMPT, and happens before that step. ATTEMPT is a restart count, or * for all.
-The variables BROKEN_GPU and LOCAL_DISK, a folder to which each step writes, make a single host fail.
+If the variable LOCAL_DISK names a folder, each step writes to it.
 """
 
 import argparse
@@ -26,6 +26,7 @@ parser.add_argument("--pause", type=float, default=0.0, help="seconds that the f
 parser.add_argument("--on-term", action="store_true", help="on SIGTERM, clean up for a second and exit with code 0")
 parser.add_argument("--interface", help="the network interface for gloo")
 parser.add_argument("--slow", type=int, help="the rank whose passes take 0.2 s longer")
+parser.add_argument("--broken", help="the ORCH_MACHINE on which each step raises a device error")
 args = parser.parse_args()
 
 
@@ -43,7 +44,7 @@ def faults(step):
 
 
 def suffer(kinds):
-    if "BROKEN_GPU" in os.environ:
+    if args.broken and args.broken == os.environ.get("ORCH_MACHINE"):
         raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
     if "LOCAL_DISK" in os.environ:
         with Path(os.environ["LOCAL_DISK"], "cache").open("ab") as cache:
