@@ -76,6 +76,10 @@ def test_with_on_a_job_waits_for_its_hosts_as_long_as_the_user_allows(parse, con
     assert settings_of(spec).join_timeout_s == limit_s
 
 
+def test_the_job_gets_the_health_check(parse):
+    assert parse("--health-check 'dcgmi diag -r 1' train.py")[0].asked.health_check == "dcgmi diag -r 1"
+
+
 def test_with_on_each_host_gets_its_processes(parse):
     options, _ = parse("--nnodes 2:3 --nproc-per-node 4 --on ssh:a,b,c train.py")
     assert (options.asked.workers, options.asked.min_workers, options.on.per_host) == (12, 8, 4)

@@ -166,6 +166,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         telemetry=given["telemetry"] or "",
         grace_s=GRACE_S if grace_s is None else grace_s,
         integrations=False,
+        health_check=given["health_check"] or "",
         script=_script(given["script"], module=given["module"], no_python=settings.no_python),
         module=given["module"],
         args=tuple(given["script"][1:]),
