@@ -89,6 +89,7 @@ BENCHMARKS = (
     Benchmark("fine-tuning", "fine_tuning.py", "", None),
     Benchmark("loops", "loops.py", "", "--epochs 40 --widths 24"),
     Benchmark("sharded", "sharded.py", "", None),
+    Benchmark("sharded-hosts", "sharded_hosts.py", "", None),
     Benchmark("streams", "streams.py", "", "--epochs 2 --widths 24 --samples 100000"),
     Benchmark("frameworks", "frameworks.py", "--pairs 1", None),
     Benchmark("dataplane", "dataplane.py", "", "--members 2 --seconds 0.2"),

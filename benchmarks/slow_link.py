@@ -1,4 +1,4 @@
-"""Two simulated hosts with a narrow link between them, on which `throughput.py --mbit` runs one process each.
+"""Two simulated hosts with a narrow link between them, for `throughput.py --mbit` and `sharded_hosts.py`.
 
 The hosts are network namespaces, so this needs root, `ip` and `tc`. orch encrypts its traffic, and gloo does not.
 """
@@ -36,16 +36,17 @@ class SlowLink:
         command = [sys.executable, "-m", "torch.distributed.run", *where, "--node-rank"]
         return [self._start(host, [*command, str(rank), *script]) for rank, host in enumerate(self._hosts)][-1]
 
-    def orch(self, script: Sequence[str]) -> subprocess.Popen[bytes]:
+    def orch(self, script: Sequence[str], *, insecure: bool = False) -> subprocess.Popen[bytes]:
         """Start `script` with a coordinator and an agent on each host, and return the second host's agent."""
         first, token = self._hosts["a"], self._folder / "token"
+        secured = ["--token-file", str(token), *["--insecure"] * insecure]
         job = ["--job", "slow", "--workers", "2", "--min-workers", "2", "--seed", "7", "--checkpoint", "off", *script]
         replica = ["--id", "c0", "--replica", f"c0={first.address}:{PORT},{PORT + 1}"]
-        coordinator = self._start(first, [*ORCH, "coordinator", *replica, "--token-file", str(token), *job])
+        coordinator = self._start(first, [*ORCH, "coordinator", *replica, *secured, *job])
         deadline = time.monotonic() + START_S
         while not token.exists() and coordinator.poll() is None and time.monotonic() < deadline:
             time.sleep(0.05)
-        agent = [*ORCH, "agent", "--join", f"{first.address}:{PORT}", "--workers", "1", "--token-file", str(token)]
+        agent = [*ORCH, "agent", "--join", f"{first.address}:{PORT}", "--workers", "1", *secured]
         return [self._start(host, [*agent, "--host", host.address, "--name", host.name]) for host in self._hosts][-1]
 
     def sent(self) -> int:

@@ -312,6 +312,7 @@ _SEVERITIES = {
     "quorum-lost": _logs.SeverityNumber.ERROR,
     "refused": _logs.SeverityNumber.WARN,
     "restart": _logs.SeverityNumber.WARN,
+    "slow-exchange": _logs.SeverityNumber.WARN,
     "stuck": _logs.SeverityNumber.WARN,
     "spike": _logs.SeverityNumber.WARN,
     "non-finite": _logs.SeverityNumber.WARN,

@@ -415,6 +415,7 @@ class ClusterState:
     host_failures: tuple[HostFailure, ...] = ()  # the newest ones
     bad_hosts: tuple[BadHost, ...] = ()
     full_disks: tuple[str, ...] = ()  # the hosts whose agents report a full disk
+    has_slow_exchange: bool = False  # the event `slow-exchange` has been added
 
     @property
     def is_large(self) -> bool:

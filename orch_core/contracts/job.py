@@ -141,6 +141,7 @@ class JobSpec:
     guard_options: Mapping[str, str] = field(default_factory=dict)
     skip_steps: str = ""  # steps that change nothing, such as "7,248-300"
     health_check: str = ""  # a shell command that must succeed on a host before it gets workers
+    interface: str = ""  # names of the network interface between workers; "": that of the route to the coordinators
 
     @property
     def coordinators_move(self) -> bool:

@@ -98,6 +98,7 @@ class WorkerStatus:
     held: Hold | None = None  # the hold of an update for which it waits
     held_digest: str = ""  # of its state, if it is held at a checkpoint
     findings: tuple[Finding, ...] = ()  # of its guard, until the cluster state has them
+    slow_exchange: str = ""  # the advice for a gradient exchange that takes longer than the passes
 
     @property
     def global_step(self) -> GlobalStep:

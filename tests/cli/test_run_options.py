@@ -439,6 +439,12 @@ def test_what_does_not_work_with_several_processes_points_to_torchrun(given):
     assert "orch torchrun" in message
 
 
+def test_an_interface_is_given_by_names_and_not_by_an_address():
+    assert parse_run(["--interface", "ib0,bond0.12", "train.py"]).asked.interface == "ib0,bond0.12"
+    for wrong in ("10.0.0.5", "ib0,10.0.0.5", "fd00::5", "ib0,", "^docker"):
+        assert "give the name of a network interface" in refused("--interface", wrong, "train.py")
+
+
 def test_a_resumed_job_keeps_its_processes_per_worker_unless_others_are_given(monkeypatch):
     resumed = Resumed("job", 0, "checkpoints", ("name",), 5, procs_per_worker=4)
     monkeypatch.setattr(run_options, "_resumed", lambda *_: resumed)

@@ -49,7 +49,7 @@ from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
-from orch_runtime.local import code_archive
+from orch_runtime.local import code_archive, network_interfaces
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited
@@ -120,7 +120,7 @@ class Agent:
         self._whereabouts: Whereabouts = job.whereabouts
         shared = environment(os.environ, job, folder)
         if part.address:
-            shared["ORCH_WORKER_HOST"] = part.address
+            shared |= network_interfaces.worker_variables(job, part.host, part.address)
         leaders = {c.address: str(c.id) for c in job.coordinators}
         ids = [c.id for c in job.coordinators] if part.coordinators is None else part.coordinators
         self._spawner = Spawner(folder.path)

@@ -74,6 +74,16 @@ def processes(option: str, value: int) -> int:
     return from_1(option, value)
 
 
+def interface_names(option: str, value: str) -> str:
+    name = r"(?![0-9.]+(,|$))[A-Za-z0-9_.-]{1,15}"
+    if not re.fullmatch(rf"{name}(,{name})*", value):
+        refuse(
+            f"{option} is {value!r}: give the name of a network interface, such as ib0, and not an address, because "
+            "each host has another one; `ip -brief address` lists them"
+        )
+    return value
+
+
 def fits_sharding(spec: JobSpec) -> None:
     """Raise a usage error if a job with several processes per worker has an option that needs a single one."""
     if spec.sync != "allreduce" and spec.procs_per_worker > 1:

@@ -158,6 +158,13 @@ def declared() -> list[click.Parameter]:
             "depend on it.",
             type=click.Choice(["auto", "on", "off"]),
         ),
+        _stored(
+            "--interface",
+            "NAME[,NAME]",
+            "Network interface between the workers of several hosts, such as ib0. Each host takes the first of these "
+            "that it has.  [that of the route to the coordinators]",
+            checks.interface_names,
+        ),
         _option(
             "--checkpoint",
             "URL|off",

@@ -52,6 +52,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     frozen: str = ""  # a hexadecimal mask of parameters that may leave the buckets: see `trained_parameters.py`
     leftovers: str = ""  # what its script has done with the previous step's gradients: see `leftover_gradients.py`
     measured: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # for the guard
+    slow_exchange: tuple[float, ...] = ()  # its times in the previous step: see `slow_exchange.py`
 
 
 EMPTY_PART = BarrierPart()

@@ -73,6 +73,7 @@ class Overlap:
         self._pass: LastPass | None = None
         self.has_misled = False  # this member has sent a gradient that changed afterwards
         self.begun = 0  # the number of rounds started during backward passes
+        self.began_at: float | None = None  # when the open step's first one started, by time.perf_counter()
         self._layout = layout
         self._bucket_of: dict[int, int] = {}  # by position
         self._usual: Counter[int] = Counter()
@@ -80,6 +81,7 @@ class Overlap:
 
     def follow(self, layout: Layout) -> None:
         """Use the buckets of `layout` in the open step. If they are new, no guess has been right for them yet."""
+        self.began_at = None
         if layout is not self._layout or not self._bucket_of:
             self._layout, self._usual, self._was_right = layout, Counter(), False
             self._bucket_of = {position: bucket.index for bucket in layout.buckets for position in bucket.positions}
@@ -139,7 +141,7 @@ class Overlap:
             return
         if last.driver is None:
             last.step.begin(last.context, last.transport, {last.shard: weight})
-            group.callbacks.listens = True
+            self.began_at, group.callbacks.listens = time.perf_counter(), True
             last.driver = threading.Thread(target=self._drive, args=(last, group), name="orch-overlaps", daemon=True)
             last.driver.start()
         partials = bucket.partials.with_(last.shard, guess)

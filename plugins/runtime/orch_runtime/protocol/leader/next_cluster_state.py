@@ -56,6 +56,7 @@ from orch_runtime.protocol.leader import (
     host_failures,
     log_recovery,
     recutting,
+    slow_exchange,
 )
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
 from orch_runtime.protocol.leader.partitions import evict_hint, unheard_members, watch
@@ -185,6 +186,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = checkpoint_schedule.take_in(take_in(new, observed, wall), observed, wall)
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
     new = guard_events.take_in(new, observed, wall)
+    new = slow_exchange.take_in(new, observed, wall)
     new = code_updates.advance(new, observed, now, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:

@@ -601,8 +601,10 @@ class StepDriver:
         release = partial(self.gradients.release, grads)
         measured = self.guard.measure(grads)
         self._state.reducer.contribute(shard, grads, buffers, logged, share, weight, carried, release, measured)
+        took_s = time.perf_counter() - self.work.began
+        self.work.passes_s += took_s
         with self._bridge as stepper:
-            stepper.passed(shard, int(1e6 * (time.perf_counter() - self.work.began)))
+            stepper.passed(shard, int(1e6 * took_s))
         failpoints.reach("contributed", self._state.reducer.step)
 
     def _contribute_zeros(self, task: Pass) -> None:

@@ -30,6 +30,7 @@ from orch_runtime.worker.step import state_transfers
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
+from orch_runtime.worker.step.slow_exchange import SlowExchange
 from orch_runtime.worker.step.state_comparison import StateComparison
 from orch_runtime.worker.step.step_guard import ORDINARY, Locate, OpenedStep, Ruling, StepGuard
 from orch_runtime.worker.step.training_state import TrainingState
@@ -59,6 +60,7 @@ class StepWork:
     passes: int = 0
     bytes_sent: int = 0
     waits: list[tuple[int, int]] = field(default_factory=list)  # waits for members, by time.perf_counter_ns()
+    passes_s: float = 0.0  # the time of those that have ended
 
     def count_traffic(self, group: PeerGroup | None, sent_before: int) -> None:
         """Add the group's waits, and the bytes that it has sent since its counter stood at `sent_before`."""
@@ -95,6 +97,7 @@ class StepEnd:
         self._links = links
         self._checkpoints = checkpoints
         self.comparison = StateComparison(spec, bridge, prepared, state, checkpoints)
+        self.slow_exchange = SlowExchange(state.reducer)
         self._guard = guard
         self._warned_of_buffers = False
 
@@ -112,11 +115,14 @@ class StepEnd:
         assert plan is not None
         kind, irregular = state.cursor.kind, state.history.irregular
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
+        if is_step:
+            self.slow_exchange.begin(work.passes_s)
         return BarrierPart(
             stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
             digests=self.comparison.digests(plan) if is_step else None,
             compares=is_step and self.comparison.requests,
             cursor=state.cursor,
+            slow_exchange=self.slow_exchange.report,
             resharding=stepper.ordered,
             pass_us=stepper.cost,
             data_checksum=work.data_checksum,
@@ -149,6 +155,9 @@ class StepEnd:
 
     def apply_reduced(self, results: Decision, work: StepWork, *, keep: bool) -> None:
         """Apply the results of this view's own reduction. `keep`: a joiner needs them afterwards."""
+        advice = self.slow_exchange.end(results.parts) if self._state.cursor.kind is ExchangeKind.STEP else ""
+        if advice and self._links.is_first:
+            self._bridge.tell_now(slow_exchange=advice)
         if keep and self._state.cursor.kind is ExchangeKind.UPDATE:
             results = self._with_values(results)
         self._apply(results, work, keep=keep)

@@ -101,6 +101,7 @@ class Told(Struct, frozen=True):
     held: Hold | None = None  # this and `held_digest`: see `WorkerStatus`
     held_digest: str = ""
     findings: tuple[Finding, ...] = ()  # the guard's newest ones
+    slow_exchange: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -620,7 +620,7 @@ class ControlThread:
         position, told = reading.position, reading.told
         last = told.evaluated if told.done is not None else None  # the process may end soon
         stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
-        warnings = told.warnings, told.findings
+        warnings = told.warnings, told.findings, told.slow_exchange
         saving = told.is_saving, told.held
         news = (told.doing, told.done, told.stops, told.saved, saving, told.unsaved, warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
@@ -666,6 +666,7 @@ class ControlThread:
             saved=told.saved,
             unsaved=told.unsaved,
             warnings=told.warnings,
+            slow_exchange=told.slow_exchange,
             findings=tuple(finding for finding in told.findings if finding.step >= self._findings_from),
             starts_anew=told.starts_anew,
             unread=told.unread,

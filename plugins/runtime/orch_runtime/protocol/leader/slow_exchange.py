@@ -1,0 +1,15 @@
+"""The leader's rule that turns a worker's report of a slow gradient exchange into one event for the whole run."""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+
+def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Add the event `slow-exchange`, unless the job has had it."""
+    statuses = () if cluster_state.has_slow_exchange else (heard.status for heard in observed.workers.values())
+    if (status := next((status for status in statuses if status.slow_exchange), None)) is None:
+        return cluster_state
+    told = cluster_state.told(wall, "slow-exchange", status.slow_exchange, step=status.global_step)
+    return replace(told, has_slow_exchange=True)

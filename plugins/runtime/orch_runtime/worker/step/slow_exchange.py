@@ -1,0 +1,79 @@
+"""The detection of a gradient exchange between hosts that takes longer than the passes, and the advice for it.
+
+A member that waits for a slower one cannot tell that from a slow network. The slowest member can, because it waits for
+nobody. So each member measures a few steps, and sends the result in the next barrier. The exchange counts as slow only
+if all of them have found that in several steps in a row.
+"""
+
+import time
+from collections.abc import Iterator, Sequence
+
+import torch
+
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.side_stream import current_stream
+
+MEASURED, PERIOD = range(8, 20), 1000  # the barriers of a view after which a step is measured, modulo the period
+SLOW_STEPS = 5
+LEAST_WAIT_S = 0.05  # below this it is the latency that counts, which no option changes
+LEAST_WAIT_SHARE = (
+    0.25  # of the passes; with overlap even a fast exchange lasts as long as the backward pass
+)
+
+
+class SlowExchange:
+    """One worker's measurements of its gradient exchange. Call the methods in their order, in training steps only."""
+
+    def __init__(self, reducer: GradientReducer) -> None:
+        self._reducer = reducer
+        self._times: tuple[float, float] | None = None  # of the open step: its passes, and when they ended
+        self._slow_steps = 0
+        #: For the next barrier: the seconds of the last step's exchange and passes, if the exchange was slow.
+        self.report: tuple[float, ...] = ()
+
+    def begin(self, passes_s: float) -> None:
+        """Start to measure the rounds, if this step is one of the few. `passes_s` is the time of its passes here."""
+        reducer, transport, self._times = self._reducer, self._reducer.transport, None
+        if len(transport.hosts) == 1 or transport.is_forming or transport.barriers % PERIOD not in MEASURED:
+            return
+        began = time.perf_counter()
+        if reducer.overlap.began_at is None and (stream := current_stream(reducer.layout.device)) is not None:
+            stream.synchronize()  # the passes may only be queued; with overlap their end has waited for the device
+        now = time.perf_counter()
+        self._times = passes_s + now - began, now
+
+    def end(self, parts: Sequence[BarrierPart]) -> str:
+        """Finish the measurement after the barrier with `parts`. Return the advice if it is due now, and else ""."""
+        self.report, now = (), time.perf_counter()
+        if self._times is not None:
+            passes_s, ended_at = self._times
+            exchange_s = now - (self._reducer.overlap.began_at or ended_at)
+            if exchange_s > passes_s and now - ended_at > max(LEAST_WAIT_S, LEAST_WAIT_SHARE * passes_s):
+                self.report = exchange_s, passes_s
+        self._slow_steps = self._slow_steps + 1 if all(part.slow_exchange for part in parts) else 0
+        if self._slow_steps != SLOW_STEPS:
+            return ""
+        exchanges_s, passes = zip(*(part.slow_exchange for part in parts), strict=True)
+        return (
+            f"the exchange of gradients between hosts takes {min(exchanges_s):.2f} s, and the passes only "
+            f"{max(passes):.2f} s; these would help: {', '.join(remedies(self._reducer))}"
+        )
+
+
+def remedies(reducer: GradientReducer) -> Iterator[str]:
+    """Yield the options that would shorten the exchange of `reducer`, or hide it."""
+    options, strategy, is_cpu = reducer.transport.options, reducer.strategy, reducer.layout.device.type == "cpu"
+    if options.overlap == "off" and strategy.is_mean:
+        yield "--overlap on"
+    if options.transport == "links" and strategy.is_mean and not is_cpu:
+        yield "--transport auto"
+    if not options.insecure:
+        yield f"--insecure on a trusted network ({'no TLS' if is_cpu else 'NCCL in place of TLS'})"
+    yield "--interface with a faster network"
+    is_wide = any(bucket.narrow is None and bucket.dtype == torch.float32 for bucket in reducer.layout.buckets)
+    if strategy.is_mean and is_wide and not strategy.adds_bfloat16 and reducer.name == "allreduce":
+        yield "--sync-opt dtype=bfloat16 (half the bytes)"
+    if strategy.is_mean and not options.shares_device:
+        yield "--sync powersgd (compression)"
+    yield "a larger batch with more --shards (fewer exchanges)"

@@ -1,0 +1,20 @@
+"""The leader's event for a gradient exchange that takes longer than the passes."""
+
+from types import SimpleNamespace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.job import JobSpec
+from orch_runtime.protocol.leader.slow_exchange import take_in
+
+
+def observed(*texts):
+    heard = [SimpleNamespace(status=SimpleNamespace(slow_exchange=text, global_step=14)) for text in texts]
+    return SimpleNamespace(workers=dict(enumerate(heard)))
+
+
+def test_a_job_gets_one_event_however_often_its_workers_report_a_slow_exchange():
+    state = ClusterState(JobSpec("job"), 0.0)
+    assert take_in(state, observed("", ""), 1.0) is state
+    state = take_in(state, observed("", "it takes 4 s"), 2.0)
+    assert take_in(state, observed("it takes 5 s"), 9000.0) is state
+    assert [(event.kind, event.text, event.step) for event in state.events] == [("slow-exchange", "it takes 4 s", 14)]

@@ -1,0 +1,67 @@
+"""The advice for an exchange between hosts that takes longer than the passes, with a clock that the tests move."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from orch_runtime.dataplane.device.transport import TransportOptions
+from orch_runtime.dataplane.step import barrier
+from orch_runtime.dataplane.step.barrier import BarrierPart
+from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
+from orch_runtime.dataplane.tensors.bucket_layout import Layout
+from orch_runtime.worker.step import slow_exchange
+from orch_runtime.worker.step.slow_exchange import SlowExchange, remedies
+from orch_sync_allreduce.strategy import AllReduce
+
+
+def reducer_with(dtype=torch.float32, **options):
+    layout = Layout.of([("weight", torch.zeros(4, dtype=dtype))], 100, aligned=True)
+    return GradientReducer(AllReduce(), "allreduce", layout, seed=0, shards=2, options=TransportOptions(**options))
+
+
+def advice(monkeypatch, members, hosts=((0,), (1,))):
+    """Return what 40 steps say. A member is the seconds of its passes, of its overlap, and of its wait after both."""
+    clock, said = SimpleNamespace(now=100.0, perf_counter=lambda: clock.now), []
+    monkeypatch.setattr(slow_exchange, "time", clock)
+    reducers = [reducer_with() for _ in members]
+    watches = [*map(SlowExchange, reducers)]
+    for step in range(40):
+        parts = [barrier.unpack(barrier.pack(BarrierPart(slow_exchange=watch.report))) for watch in watches]
+        for reducer, watch, (passes_s, overlap_s, wait_s) in zip(reducers, watches, members, strict=True):
+            reducer.transport.hosts, reducer.transport.barriers = hosts, step
+            reducer.overlap.began_at = clock.now - overlap_s if overlap_s else None
+            watch.begin(passes_s)
+            clock.now += wait_s
+            said.append(watch.end(parts))
+    return [text for text in said[:: len(members)] if text]
+
+
+@pytest.mark.parametrize("members", [[(2.5, 0, 4), (2, 0, 4.5)], [(2.5, 1.5, 2.5), (2.5, 2, 2.5)]])
+def test_a_slow_exchange_is_named_once_with_its_times_and_the_options(monkeypatch, members):
+    [text] = advice(monkeypatch, members)
+    assert "takes 4.00 s, and the passes only 2.50 s" in text
+    assert all(option in text for option in ("--insecure", "--interface", "dtype=bfloat16", "--shards"))
+    assert "\n" not in text
+
+
+@pytest.mark.parametrize(
+    "members",
+    [
+        pytest.param([(2.5, 0, 2)] * 2, id="shorter than the passes"),
+        pytest.param([(1, 0, 5), (6, 0, 0.1)], id="a slow worker"),
+        pytest.param([(2.5, 2.4, 0.2)] * 2, id="hidden by the backward pass"),
+        pytest.param([(0.001, 0, 0.01)] * 2, id="a tiny model"),
+    ],
+)
+def test_other_waits_get_no_advice(monkeypatch, members):
+    assert not advice(monkeypatch, members)
+
+
+def test_a_job_on_one_host_gets_no_advice(monkeypatch):
+    assert not advice(monkeypatch, [(1, 0, 5)] * 2, hosts=((0, 1),))
+
+
+def test_only_options_that_would_change_something_are_named():
+    named = [*remedies(reducer_with(torch.bfloat16, insecure=True, overlap="off", shares_device=True))]
+    assert [option.split(" with ")[0] for option in named] == ["--overlap on", "--interface", "a larger batch"]
