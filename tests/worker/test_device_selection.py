@@ -7,8 +7,10 @@ import pytest
 import torch
 
 from orch_core.contracts.device_messages import Device, DeviceBrief
-from orch_runtime.worker import accelerator, device_selection
+from orch_core.contracts.job import JobSpec
+from orch_runtime.worker import accelerator, device_selection, main, script_errors
 from orch_runtime.worker.device_guard import DeviceGuard
+from orch_runtime.worker.settings import WorkerSettings
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
@@ -18,7 +20,7 @@ def selected(monkeypatch, tmp_path):
     """Return CUDA_VISIBLE_DEVICES after a worker has selected its GPU."""
     monkeypatch.setattr(torch.version, "cuda", "13.0")
     monkeypatch.setattr(accelerator, "kind", lambda: "cuda")
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: pytest.fail("this starts the driver before the script"))
     monkeypatch.setattr(torch.cuda, "get_device_properties", lambda index: SimpleNamespace(uuid=f"u{index}"))
     monkeypatch.setattr(device_selection, "DEVICE_FILES", tmp_path)
     worker = os.getpid()
@@ -51,6 +53,22 @@ def selected(monkeypatch, tmp_path):
 )
 def test_each_worker_of_a_host_sees_a_gpu_of_its_own(selected, slot, visible, count, expected):
     assert selected(slot, visible, count) == expected
+
+
+@pytest.mark.usefixtures("selected")
+@pytest.mark.parametrize(("count", "expected"), [(0, "3"), (1, "0"), (4, "0")])
+def test_the_driver_does_not_start_before_the_script(monkeypatch, count, expected):
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: count)
+    monkeypatch.setattr(os, "environ", {})
+    (guard := DeviceGuard(3, DeviceBrief(), os.environ)).select()
+    main._set_rank_variables(WorkerSettings(JobSpec("test"), "w3.1"), guard)
+    assert os.environ["LOCAL_RANK"] == expected
+
+
+def test_the_error_of_symmetric_memory_gets_an_explanation():
+    error = RuntimeError("CUDASymmetricMemoryAllocator::rendezvous: detected allocations from overlapping devices")
+    script_errors.add_hints(error, script_errors.ScriptPosition())
+    assert "orch torchrun" in error.__notes__[0]
 
 
 def test_a_worker_keeps_to_the_first_list_of_gpus_when_one_has_disappeared(selected):

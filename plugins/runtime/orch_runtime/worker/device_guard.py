@@ -53,10 +53,17 @@ class DeviceGuard:
         """This process's device, whether or not it has passed its check."""
         return accelerator.own(0 if self._is_hidden else self._slot)
 
+    @property
+    def index(self) -> int | None:
+        """The index that `device` has, or None if the host has no accelerators. Unlike that, it starts no driver."""
+        devices = self._report.devices
+        return None if not devices else 0 if self._is_hidden else self._slot % len(devices)
+
     def select(self, *, forks: bool = True) -> None:
         """Select this worker's device and hide the others, if the backend is known by now.
 
         With `forks`, devices are listed in a child process, so that the driver does not start before they are hidden.
+        It then starts only in the script, unless a backend that cannot hide devices has to switch to another one.
         """
         if (kind := accelerator.kind()) is None or kind == self._kind:
             return
@@ -74,7 +81,8 @@ class DeviceGuard:
                 forks and devices and self._brief.troubled
             ):  # the script may use a hung device before it calls orch.init()
                 device_selection.in_child(lambda: self._examine().encode())
-            accelerator.own(0 if self._is_hidden else self._slot)
+            if self.index:
+                accelerator.own(self._slot)
 
     def check(self) -> None:
         """Check the device once. Exit if it is missing, unless the job is known to train on the CPU.

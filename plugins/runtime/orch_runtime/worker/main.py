@@ -161,8 +161,7 @@ def _set_rank_variables(setting: WorkerSettings, guard: DeviceGuard) -> None:
     process group."""
     rank = setting.place * setting.spec.procs_per_worker + setting.local_rank
     os.environ["RANK"] = str(rank)
-    device = guard.device
-    os.environ["LOCAL_RANK"] = str(rank if device.type == "cpu" else device.index)
+    os.environ["LOCAL_RANK"] = str(rank if guard.index is None else guard.index)
 
 
 def _hold_lifeline() -> None:

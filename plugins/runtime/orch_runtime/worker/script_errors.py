@@ -73,6 +73,11 @@ def _hints(error: BaseException, where: ScriptPosition) -> Iterator[str]:
             "orch: a worker sees only its own GPU: choose the device by run.device, LOCAL_RANK, accelerator.device or "
             "local_process_index, and not by RANK or process_index"
         )
+    if "overlapping devices" in text:
+        yield (
+            "orch: every process of a worker calls its own GPU cuda:0, which PyTorch's symmetric memory refuses: turn "
+            "off asynchronous tensor parallelism, or run the script under `orch torchrun`"
+        )
     if _wants_process_group(error):
         yield (
             "orch: `orch run` provides no process group: docs/guide/from-ddp.md shows how to port a script that "
