@@ -1,11 +1,16 @@
 """Tests of checkpoints that a difference between the workers' states has put in doubt."""
 
+import json
+
 import pytest
 
 from orch_checkpoint_local.store import LocalStore
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.checkpoints import doubts, manifests
-from orch_runtime.cli.resume import auto_resume
+from orch_runtime.cli.resume import auto_resume, missing_marks
 from orch_runtime.cli.resume.checkpoint_choice import choose, listed
 from orch_runtime.cli.resume.find_checkpoints import find_in
 from orch_runtime.protocol.checkpoint.retention import Rule
@@ -45,6 +50,35 @@ def test_a_job_whose_only_checkpoint_is_in_doubt_neither_resumes_nor_silently_be
         find_in(str(tmp_path), "job", "train.py")
     with pytest.raises(ConfigurationError, match="may be damaged"):
         auto_resume.find(tmp_path / "home", str(tmp_path), "job", "train.py", ())
+
+
+@pytest.fixture
+def home(tmp_path):
+    """Return the folder of jobs. The event log of its one job has a difference after step 2, but the store no mark."""
+    (path := tmp_path / "home" / "job").mkdir(parents=True)
+    spec = JobSpec("job", script="train.py", checkpoint=str(tmp_path))
+    (path / "job.json").write_bytes(codec.encode(JobFile("job", 0, (), "", spec, STARTED_AT)))
+    event = codec.to_json(Event(0.0, "difference", "", view=1, step=2))
+    (path / "events.jsonl").write_text(f'{json.dumps(event)}\n{{"kind": "difference", "te')
+    return path.parent
+
+
+@pytest.mark.parametrize("job", ["job", None])
+def test_a_resume_writes_the_mark_that_the_store_has_refused(store, home, job):
+    good, bad = (write_empty(store, STARTED_AT, step) for step in (2, 4))
+    missing_marks.write(home, None, job, "train.py")
+    assert manifests.in_doubt(store) == {bad}
+    assert find_in(str(home.parent), "job", "train.py").names == (good,)
+
+
+def test_a_resume_fails_if_the_store_still_refuses_the_mark(store, home, monkeypatch):
+    def refuse(*_):
+        raise OSError("Read-only file system")
+
+    bad = write_empty(store, STARTED_AT, 4)
+    monkeypatch.setattr(LocalStore, "put_if_absent", refuse)
+    with pytest.raises(ConfigurationError, match=f"{bad} may be damaged.*Read-only"):
+        auto_resume.find(home, None, "job", "train.py", ())
 
 
 def test_the_newest_agreed_checkpoint_stays_until_a_later_one_is_agreed(store):

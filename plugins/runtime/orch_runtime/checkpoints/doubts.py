@@ -20,7 +20,12 @@ _MARK = re.compile(r"([0-9a-f]+)-in-doubt-after-(\d+)-(\d+)")
 
 def mark(store: CheckpointStore, run: str, after_step: int, last_view: int) -> None:
     """Put the checkpoints of `run` in doubt that have more than `after_step` steps and are of `last_view` or before."""
-    store.put_if_absent(f"{run}-in-doubt-after-{after_step:09d}-{last_view}", b"")
+    store.put_if_absent(key_of(run, after_step, last_view), b"")
+
+
+def key_of(run: str, after_step: int, last_view: int) -> str:
+    """Return the key of the object that :func:`mark` writes."""
+    return f"{run}-in-doubt-after-{after_step:09d}-{last_view}"
 
 
 def is_mark(key: str) -> bool:

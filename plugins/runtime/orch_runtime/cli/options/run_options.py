@@ -328,11 +328,12 @@ def _resumed(
         checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
     if not location:
         checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
-    from orch_runtime.cli.resume import auto_resume, find_checkpoints
+    from orch_runtime.cli.resume import auto_resume, find_checkpoints, missing_marks
 
     where = location if given["checkpoint"] else None
     if given["auto_resume"]:
         return auto_resume.find(home(), where, job, script, args)
+    missing_marks.write(home(), where, job, script)
     if where is None:
         return find_checkpoints.find(home(), job, script, given["resume_from"])
     return find_checkpoints.find_in(where, job, script, given["resume_from"])

@@ -16,7 +16,7 @@ from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.cli.resume import find_checkpoints, missing_marks
 from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
 
 BACK_S = 300.0  # how long to wait for a store; after a power cut the network may return later than this host
@@ -45,6 +45,7 @@ def _find(root: Path, location: str | None, job: str | None, script: str, args: 
         paths = [path for path in folder.newest_first(root) if find_checkpoints.is_of(path, script, args)]
     if living := next(filter(folder.is_living, paths), None):
         raise ConfigurationError(f"job {living.name} is running already: orch status --job {living.name} shows it")
+    missing_marks.write(root, location, job, script)
     choose = find_checkpoints.first if job is not None else find_checkpoints.best
     if resumed := choose(_everything(location, job, script, args, paths)):
         return _in_its_location(resumed, location)

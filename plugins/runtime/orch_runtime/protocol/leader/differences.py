@@ -94,7 +94,8 @@ def _heal(
     where = f" in {difference.entry}" if difference.entry else ""
     most, others = _listed(difference.groups[0]), _listed(tuple(chain(*difference.groups[1:])))
     text = f"the state of {others} differs from that of {most}{where} at step {step}; they agreed at step {agreed_at}"
-    cluster_state = cluster_state.told(wall, "difference", text, step=agreed_at)
+    assert cluster_state.view is not None
+    cluster_state = cluster_state.told(wall, "difference", text, view=cluster_state.view.number, step=agreed_at)
     previous = cluster_state.rollbacks[-1] if cluster_state.rollbacks else None
     before = None if previous is None else previous.damage
     is_unhealed = before is not None and agreed_at < before.step

@@ -1,0 +1,60 @@
+"""The repair, before a resume, of the marks that put checkpoints in doubt (:mod:`orch_runtime.checkpoints.doubts`).
+
+A store may have refused a worker's mark. The job's event log has the same facts, in its `difference` events.
+"""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile
+from orch_runtime.agent import folder
+from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS
+from orch_runtime.checkpoints import doubts, manifests
+from orch_runtime.cli.resume import find_checkpoints
+
+KIND = "difference"
+
+
+def write(root: Path, location: str | None, job: str | None, script: str) -> None:
+    """Write the missing marks of the job `job` in `root`, or of the newest jobs of `script`.
+
+    With a `location`, only checkpoints there are considered. Raises ConfigurationError if a store refuses a mark again.
+    """
+    of_script = (path for path in folder.newest_first(root) if find_checkpoints.is_of(path, script))
+    for path in islice(of_script, find_checkpoints.JOBS_COMPARED) if job is None else [root / job]:
+        for run in (path, *path.glob(f"{PREVIOUS}*")):
+            for step, view in _differences(run / EVENTS):
+                described = folder.read_description(run)
+                url = described.spec.checkpoint_url(str(root)) if described.spec.checkpoint else ""
+                if url and url.startswith((location or "").rstrip("/")):
+                    _mark(path, described, step, view)
+
+
+def _differences(events: Path) -> Iterator[tuple[int, int]]:
+    """Yield the last step of agreement and the view of each difference in an event log."""
+    with suppress(FileNotFoundError, NotADirectoryError), events.open(encoding="utf-8", errors="replace") as lines:
+        for line in lines:
+            with suppress(ValueError):  # a line that was cut off
+                event = json.loads(line) if f'"{KIND}"' in line else {}
+                if event.get("kind") == KIND and event.get("view") is not None:  # older releases name no view
+                    yield event["step"], event["view"]
+
+
+def _mark(path: Path, described: JobFile, step: int, view: int) -> None:
+    run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
+    with find_checkpoints.readable(described.spec.checkpoint):
+        store = find_checkpoints.store_of(path, described.spec)
+        unmarked = doubts.among(manifests.found(store), [doubts.key_of(run, step, view)]) - manifests.in_doubt(store)
+    if not unmarked:
+        return
+    try:
+        doubts.mark(store, run, step, view)
+    except Exception as error:  # whatever a store plugin raises
+        raise ConfigurationError(
+            f"checkpoint {max(unmarked)} may be damaged: {doubts.WHY}. Its store does not record that ({error}): "
+            f"make the store writable, or delete the checkpoints after step {step}"
+        ) from error
