@@ -416,6 +416,7 @@ class ClusterState:
     bad_hosts: tuple[BadHost, ...] = ()
     full_disks: tuple[str, ...] = ()  # the hosts whose agents report a full disk
     has_slow_exchange: bool = False  # the event `slow-exchange` has been added
+    hardware: tuple[str, ...] = ()  # each `WorkerStatus.hardware` of a member so far, if there are several
 
     @property
     def is_large(self) -> bool:

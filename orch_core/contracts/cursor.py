@@ -19,6 +19,7 @@ class ExchangeKind(IntEnum):
     UPDATE = -2  # the owners of parameters send the values that their optimizer has computed
     GATHERING = -3  # every member sends a string to all others, for run.sum() or run.gather()
     SURVEY = -4  # the members read ahead in the lanes of a stream and share what they find
+    ALIGNMENT = -5  # members on different hardware copy the state of one of them
 
 
 _KINDS: dict[int, ExchangeKind] = {kind.value: kind for kind in ExchangeKind}
@@ -105,6 +106,8 @@ class Cursor:
             return f"run.sum() or run.gather() in epoch {self.epoch}"
         if self.kind is ExchangeKind.SURVEY:
             return f"a read-ahead in the stream before batch {self.batch} of epoch {self.epoch}"
+        if self.kind is ExchangeKind.ALIGNMENT:
+            return f"a copy of the state after batch {self.batch} of epoch {self.epoch}"
         prefix = f"iteration {self.trip} over " if self.trip else ""
         return f"{prefix}batch {self.batch} of epoch {self.epoch}"
 

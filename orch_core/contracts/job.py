@@ -142,6 +142,7 @@ class JobSpec:
     skip_steps: str = ""  # steps that change nothing, such as "7,248-300"
     health_check: str = ""  # a shell command that must succeed on a host before it gets workers
     interface: str = ""  # names of the network interface between workers; "": that of the route to the coordinators
+    mixed_hardware: bool = False  # members may have different CPUs and accelerators, and the result is not bit-exact
 
     @property
     def coordinators_move(self) -> bool:

@@ -91,7 +91,7 @@ class WorkerStatus:
     version: Literal[1] = 1
     device_wait_s: float = 0.0  # how long its device has had work and completed none; see `stall_clock`
     in_collective: bool = False  # that time is spent in a collective, for which its own work is complete
-    fingerprint: str = ""  # the versions and hardware that determine its results; empty until it is ready
+    fingerprint: str = ""  # the versions and hardware that all members must share; empty until it is ready
     fallback: Fallback | None = None  # its script cannot finish the open step, so it only serves its state
     generation: int = 0  # in which its agent has started it: see `ClusterState.generation`
     comparisons: Comparisons = field(default_factory=Comparisons)
@@ -99,6 +99,7 @@ class WorkerStatus:
     held_digest: str = ""  # of its state, if it is held at a checkpoint
     findings: tuple[Finding, ...] = ()  # of its guard, until the cluster state has them
     slow_exchange: str = ""  # the advice for a gradient exchange that takes longer than the passes
+    hardware: str = ""  # its CPU's instruction set and the model of its accelerators
 
     @property
     def global_step(self) -> GlobalStep:

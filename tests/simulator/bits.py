@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from orch_core.contracts.cursor import NO_RESHARDING, ExchangeKind, Resharding
 from orch_core.contracts.ids import Shard, Step, ViewNumber
+from orch_runtime.protocol.worker.lineage import Stamp
 from tests.simulator.course import STEP, Course
 from tests.simulator.weights import Digest, Weights
 
@@ -45,6 +46,7 @@ class Results:
     logged: tuple[Contribution, ...] = ()  # of an exchange without rounds: everything comes with the barrier
     values: tuple[Digest, ...] = ()  # of parameters with owners, after an update; only with the sums
     shards: int = 0  # the shard count, which real members send in their cursors
+    stamps: tuple[Stamp, ...] = ()
 
     @property
     def decided(self) -> "Results":
@@ -65,6 +67,7 @@ class Snapshot(NamedTuple):
     trip: int = STEP  # where the script is
     values: tuple[Digest, ...] = ()  # of parameters with owners
     kept: tuple[tuple[int, Digest], ...] = ()  # their optimizer state, by parameter: in checkpoints only
+    replica: tuple[Stamp, int] = (Stamp(), 0)  # see `replicas.py`
 
     @property
     def ended_in(self) -> ViewNumber:

@@ -10,9 +10,9 @@ STEP = 0  # as trips through a batch are counted
 
 
 class Course:
-    """`evaluate_every`: so many steps; 0: never. `updates`: one after each step."""
+    """`evaluate_every` and `align_every`: so many steps; 0: never. `updates`: one after each step."""
 
-    def __init__(self, steps: int, shards: int, *, evaluate_every: int, updates: bool) -> None:
+    def __init__(self, steps: int, shards: int, *, evaluate_every: int, updates: bool, align_every: int = 0) -> None:
         self._shards = shards
         self.trips: list[int] = []
         for step in range(1, steps + 1):
@@ -21,6 +21,8 @@ class Course:
                 self.trips.append(ExchangeKind.UPDATE)
             if evaluate_every and step % evaluate_every == 0:
                 self.trips.append(ExchangeKind.EVALUATION)
+            if align_every and (step % align_every == 0 or step == steps):
+                self.trips.append(ExchangeKind.ALIGNMENT)
 
     @cached_property
     def _cursors(self) -> list[Cursor]:
@@ -29,7 +31,7 @@ class Course:
         return [Cursor(self._shards, evaluations=count) for count in evaluations]
 
     def trip(self, step: int) -> int:
-        """STEP, UPDATE or EVALUATION."""
+        """STEP, UPDATE, EVALUATION or ALIGNMENT."""
         return self.trips[step] if step < len(self.trips) else STEP
 
     def is_over(self, step: int) -> bool:

@@ -410,6 +410,20 @@ last-checkpoint-dies-with-the-first: if the first member is dead, the next one c
     checkpoint.part_writers.left_to: if any(index not in gone for index in range(writers.index)): => if writers.index:
 last-state-has-no-heir: a worker that joined after the last step writes the final state if no other can
     checkpoint.part_writers.SaveAgreement.heir: if not ended_in or => if True or
+heir-needs-a-view: a joiner that has finished before its first view writes the final state if no other can
+    checkpoint.part_writers.SaveAgreement.heir: if self._has_applied and => if False and
+
+# mixed hardware
+lineage-is-the-hardware: a joiner with a state from other hardware is not compared with the members of its own kind
+    worker.lineage.Lineage.receive: self._derive(theirs.lineage, hardware, step) => theirs.lineage
+half-a-copy-keeps-its-lineage: a member whose state is partly overwritten has a lineage of its own
+    worker.lineage.Lineage.begin_copy: if self.stamp.lineage != source: => if False:
+one-lineage-after-a-copy: after an alignment each kind of hardware has its own lineage again
+    worker.lineage.Lineage.apply: if aligns and not self.is_stray: => if False:
+stray-ends: a joiner that has missed the last alignment does not end training with its own state
+    worker.lineage.Lineage.apply: self.is_stray = all( => self.is_stray = False and all(
+foreign-initial-state: a member with other hardware receives the initial state
+    worker.hello_exchange.foreign_builders: for hello in builders if => for hello in () if
 
 # parameters with owners
 state-before-the-first-step: before the first step is applied, no optimizer state can be lost

@@ -4,10 +4,11 @@ workers."""
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
-from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, are_gone, left_to, why_given_up
+from orch_core.contracts.ids import Shard, Step, ViewNumber
+from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, left_to, why_given_up
 from orch_runtime.protocol.leader.abandoned_checkpoints import is_abandoned
 from tests.simulator.bits import Snapshot
+from tests.simulator.checks import hold
 
 if TYPE_CHECKING:
     from tests.simulator.worker import Worker
@@ -62,16 +63,14 @@ class Saves:
         """Training is over."""
         if (writers := self.saver.last(ended_in)) is not None:
             self._write(writers, step, snapshot, last=True)
-        elif (heir := self.saver.heir(ended_in)) is not None and not snapshot.values:
+        elif (heir := self.saver.heir(ended_in, self.worker.id)) is not None and not snapshot.values:
             self._open += 1
-            self._inherit(*heir, step, snapshot, ended_in)
+            self._inherit(heir, step, snapshot, ended_in)
 
-    def _inherit(
-        self, writers: Writers, before: tuple[WorkerId, ...], step: Step, snapshot: Snapshot, ended_in: ViewNumber
-    ) -> None:
+    def _inherit(self, writers: Writers, step: Step, snapshot: Snapshot, ended_in: ViewNumber) -> None:
         if not self.has_newer(Step(step - 1), ended_in):
-            if not are_gone(before, self.news):
-                self.worker.later(LOOK_S, self._inherit, writers, before, step, snapshot, ended_in)
+            if not self.saver.inherits(self.worker.id, self.news):
+                self.worker.later(LOOK_S, self._inherit, writers, step, snapshot, ended_in)
                 return
             self._write(writers, step, snapshot, last=True)
         self._is_through()
@@ -111,6 +110,7 @@ class Saves:
 
     def _complete(self, part: Part) -> None:
         there = self.store.parts[part.name].values()
+        hold(len({one.snapshot.replica[1] for one in there}) == 1, f"the parts of {part.name} are of one replica")
         kept = {index: digest for one in there for index, digest in one.snapshot.kept}
         if len(kept) < len(part.snapshot.values):
             self.unsaved = part.order, "nobody that writes to this store has the optimizer state of some parameter"

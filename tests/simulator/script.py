@@ -13,12 +13,14 @@ from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_core.contracts.status import Phase
 from orch_runtime.protocol.worker import stepper
+from orch_runtime.protocol.worker.lineage import copy_routes, source_of
 from orch_runtime.protocol.worker.optimizer_ownership import OptimizerOwnership
 from orch_runtime.protocol.worker.stepper import Stepper, Task
 from orch_runtime.protocol.worker.tree_gather import TreeGather
 from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.bits import Contribution, Losses, Results, Snapshot, Sum
 from tests.simulator.course import STEP
+from tests.simulator.replicas import Replica, Said
 from tests.simulator.weights import SIZES, Digest, choose
 from tests.simulator.world import Violation
 
@@ -52,6 +54,7 @@ class Part(NamedTuple):
     cut: Resharding
     saves: int
     logged: tuple[Contribution, ...]  # in an exchange
+    replica: Said
 
 
 class Script:
@@ -66,6 +69,7 @@ class Script:
         self.weights = self.bits.weights(len(sizes))  # of parameters that have owners
         self.ownership = OptimizerOwnership(sizes)
         self.steps.own(self.ownership.all)
+        self.replica = Replica(worker)
         self.phase = Phase.STARTING
         self.paused = False  # it waits for more members
         self.stops: Step | None = None  # it wants no step after this one
@@ -103,6 +107,7 @@ class Script:
         yield from self.worker.code.wait(self._copied)
         yield from self._serve()
         self.checks.rest(self.worker)
+        self.replica.end()
         yield self.swarm.time(self.swarm.rest_s)
         self.worker.point("rest")
         while self.worker.saves.busy:
@@ -164,7 +169,8 @@ class Script:
                     self._contributions, self._sum = {}, None
                     if self.worker.feeds.feeds_somebody:
                         self.worker.feeds.begin(step, self._snapshot())
-                    if self.swarm.save_every_s:
+                    is_aligned = not self.swarm.align_every or self.course.trip(step - 1) == ExchangeKind.ALIGNMENT
+                    if self.swarm.save_every_s and is_aligned:
                         self.worker.saves.begin(step, self._snapshot(to_write=self.ownership.to_write()))
                     self._copied = self.worker.saves.saver.followed
                     yield from self.worker.code.wait(self._copied)
@@ -217,6 +223,7 @@ class Script:
         assert self.kept is not None
         assert self.kept.digest is not None
         self.state = self.bits.next(self.state, self.kept.digest)
+        self.replica.change(self.kept.step)
         if self.swarm.owners:
             self.checks.updates(self.worker, self.steps.next_step)
             self.weights.step(self.ownership.held, self.kept.digest)
@@ -238,6 +245,9 @@ class Script:
         self._trip = STEP
 
     def _serve(self) -> Incarnation:
+        if self.replica.lineage.is_stray:
+            self.worker.point("stray")
+            self.worker.give_way("it has caught up to the end on other hardware")
         self.steps.leave_loops("steps")
         if self.swarm.save_every_s:
             snapshot = self._snapshot(to_write=self.ownership.to_write())
@@ -338,6 +348,7 @@ class Script:
 
     def _enter(self, task: stepper.EnterView) -> None:
         self._group = task.links
+        self.replica.lineage.start(self.replica.hardware)
         self.worker.saves.saver.enter(task.plan)
         self.phase = Phase.TRAINING if self.phase is Phase.READY else self.phase
         if self.swarm.owners:
@@ -410,7 +421,7 @@ class Script:
         kept = tuple((index, self.weights.kept[index]) for index in to_write if index in self.weights.kept)
         return Snapshot(
             *(self.state, decided, self.steps.over, cut, self.steps.stateful, self.losses, saves),
-            *(self._trip, values, kept),
+            *(self._trip, values, kept, self.replica.said),
         )
 
     def _read(self, snapshot: Snapshot, *, whole: bool = False) -> None:
@@ -420,6 +431,7 @@ class Script:
         self.state, self.kept, self._keeps_sums = snapshot.state, snapshot.decided, False
         self.shard_state = set(self.steps.position.shard_state)
         self.losses = snapshot.losses
+        self.replica.receive(snapshot.replica, self.steps.next_step, () if self.kept is None else self.kept.stamps)
         self.worker.saves.saver.followed = snapshot.saves
 
     def _exchange(self, task: stepper.MoveState) -> Incarnation:
@@ -436,7 +448,7 @@ class Script:
         self.steps.exchanged(task.step, tuple(sorted(self.shard_state)))
 
     def _pass(self, shard: Shard, *, rehearsal: bool) -> Incarnation:
-        took = 0.0 if self._trip == ExchangeKind.UPDATE else self._pass_s()
+        took = 0.0 if self._trip in (ExchangeKind.UPDATE, ExchangeKind.ALIGNMENT) else self._pass_s()
         ready, self._ready = self._ready, None
         if rehearsal:
             yield took
@@ -467,6 +479,8 @@ class Script:
         self.worker.point("contributed")
         if self._trip == ExchangeKind.UPDATE:
             yield from self._exchange_values(group, step)
+        elif self._trip == ExchangeKind.ALIGNMENT:
+            yield from self._align(group, step)
         elif not self._trip:
             parts, others = tuple(self._contributions.values()), self._others(group)
             carriers = [member for member in others if task.deal[member]]  # the others take part in the barrier only
@@ -498,7 +512,7 @@ class Script:
         ends, saves = self.steps.ends(wanted=wanted), self.worker.saves
         willing = saves.saver.willing(self.steps.save, free=not (saves.busy or saves.news.is_on_trial))
         logged = tuple(self._contributions.values()) if self._trip else ()
-        mine = Part(ends, self.steps.cost, self.steps.ordered, willing, logged)
+        mine = Part(ends, self.steps.cost, self.steps.ordered, willing, logged, self.replica.said)
         parts = yield from self._gather("barrier", step, mine, point="barrier part sent")
         costs = tuple(parts[member].cost for member in sorted(parts))
         cut = min((part.cut for part in parts.values()), key=lambda cut: cut.number)
@@ -506,8 +520,30 @@ class Script:
         order = min(part.saves for part in parts.values())
         logged = tuple(contribution for part in parts.values() for contribution in part.logged)
         total = total or self.bits.sum(logged)
-        rest = (logged, self._new_values, self.steps.shards)
+        said = [parts[member].replica for member in sorted(parts)]
+        self.replica.compare(said)
+        rest = (logged, self._new_values, self.steps.shards, tuple(stamp for stamp, _ in said))
         return Results(step, total.digest, stop, costs, total.anew, cut, view, order, *rest)
+
+    def _align(self, group: Group, step: Step) -> Incarnation:
+        """Copy the source's last bits in two portions, as `Alignment` does."""
+        replica, plan = self.replica, group.plan
+        said = [one for _, one in sorted((yield from self._gather("summary", step, replica.said)).items())]
+        replica.compare(said)
+        source = source_of([stamp for stamp, _ in said])
+        wanted = next(rounding for stamp, rounding in said if stamp.lineage == source)
+        routes = copy_routes(plan.view.hosts, [rounding == wanted for _, rounding in said])
+        replica.lineage.begin_copy(source, plan.me, step)
+        for is_last in (False, True):
+            if plan.index in routes:
+                replica.rounding = yield from self._receive(routes[plan.index], "portion", step)
+                if not is_last:
+                    replica.change(plan.me)
+                self.worker.point("portion received")
+            for member in (member for member, sender in routes.items() if sender == plan.index):
+                self._send(member, "portion", step, replica.rounding)
+            yield self.swarm.time(self.swarm.pass_s)
+        replica.lineage.end_copy(source)
 
     # parameters with owners
 
@@ -563,6 +599,7 @@ class Script:
         if self._trip == ExchangeKind.UPDATE:
             self.weights.values = list(results.values)
             self.state = self.bits.next(self.state, self.weights.digest)
+        self.replica.lineage.apply(results.stamps, results.step, aligns=self._trip == ExchangeKind.ALIGNMENT)
         self.kept, self._keeps_sums = results, keeps
         reshard = self.steps.shards != shards  # then no shard has a state
         self.shard_state = set(self.steps.position.shard_state) if reshard else set(carried)

@@ -116,6 +116,8 @@ class Swarm:
     owners: int = 0  # members that have the optimizer state of each parameter; 0: all of them
     servers: int = 0  # which own all parameters
     ordinary: bool = False  # the script loops over `run.loader`: see `Script._begin_trip`
+    hardware: str = ""  # a letter for each place's kind, repeated as often as needed; "": all have the same
+    align_every: int = 0  # so many steps, with `--mixed-hardware`; 0: without that option
     radix: int = RADIX  # of the member tree
     machines: tuple[int, ...] = (0,)  # of the places, repeated as often as needed
     small_model: bool = False  # its round follows the member tree, and needs no links on demand
@@ -145,7 +147,13 @@ class Swarm:
         return f"m{self.machines[int(place[1:]) % len(self.machines)]}"
 
     def course(self) -> Course:
-        return Course(self.steps, self.shards, evaluate_every=self.evaluate_every, updates=bool(self.owners))
+        return Course(
+            self.steps,
+            self.shards,
+            evaluate_every=self.evaluate_every,
+            align_every=self.align_every,
+            updates=bool(self.owners),
+        )
 
     def described(self) -> str:
         return ", ".join(f"{f.name}={getattr(self, f.name)}" for f in fields(self) if f.name != "rng")

@@ -47,6 +47,7 @@ class Worker(Client):
         self.member = Member(worker, simulation.swarm.shards, simulation.swarm.min_workers)
         swarm = simulation.swarm
         self.member.radix = swarm.radix
+        self.member.hardware = swarm.hardware and swarm.hardware[int(self.place[1:]) % len(swarm.hardware)]
         self.address = f"{swarm.machine_of(self.place)}:{pid}"
         self.saves = Saves(self, int(self.place[1:]) % swarm.stores + 1 if swarm.save_every_s else 0)
         self.member.store = self.saves.number

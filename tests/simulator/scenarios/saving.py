@@ -91,6 +91,20 @@ def who_joins_after_the_last_step_is_the_only_one_left(play: Play) -> None:
     play.at_point("w0.2", "done", play.are_in_view("w1.1", "w0.2"), play.kill("w1.1"), play.reached)
 
 
+@_saves_at_the_end(steps=40, start_up_s=0.1, write_s=1.0, follow=True, coordinators=1)
+def a_joiner_finishes_before_its_first_view_and_is_the_only_one_left(play: Play) -> None:
+    """The leader is away while the next life of A catches up to the end. B dies before it has written that state,
+    and so does its next life."""
+
+    def has_no_view() -> bool:
+        return play.worker("w0.2").member.view is None
+
+    play.when(play.applies("w0.1", 3), play.kill("w0.1"))
+    play.at_point("w0.2", "applied beside", has_no_view, play.lose_leader(1.5))
+    play.at_point("w0.2", "done", has_no_view, play.kill("w1.1"), play.reached)
+    play.at_point("w1.2", "done", lambda: True, play.later(0.1, play.kill("w1.2")))
+
+
 @scenario(workers=3, steps=150, pass_s=0.005, outer_s=0.01, save_every_s=1.5, write_s=0.2)
 def after_a_death_the_next_checkpoint_follows_at_once(play: Play) -> None:
     """B dies before its part is durable. A must not wait for it, nor for the next interval."""

@@ -59,7 +59,7 @@ class Member:
         self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
         job = RetentionPolicy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
         self.polls, self.on_poll = 0, lambda: None
-        self.checkpoints = CheckpointWriter(lambda: store, job, self.tell, self.poll)
+        self.checkpoints = CheckpointWriter(lambda: store, job, self.tell, self.poll, worker=workers[place])
         self.number = self.checkpoints.open()
         self.checkpoints.start(["weight", "bias"])
         self.me = workers[place]
@@ -393,6 +393,43 @@ def test_an_earlier_save_of_the_last_step_is_not_taken_for_the_final_one(job, is
     survivor.hear(living=WORKERS[1:2])
     survivor.checkpoints.close()
     assert_holds(store, changed(4))
+
+
+@pytest.mark.parametrize("ends", ["end", "stop"])
+def test_a_joiner_that_has_entered_no_view_writes_the_final_checkpoint_if_the_last_member_dies(job, ends):
+    _, store = job(1)
+    joiner = Member(1, WORKERS[:2], store)
+    joiner.hear(living=WORKERS[:1])
+    joiner.checkpoints.decide(0, ViewNumber(1), 4)
+    getattr(joiner.checkpoints, ends)(ViewNumber(1), lambda: changed(4))
+    await_polls(joiner)
+    assert manifests.found(store) == []
+    joiner.hear(living=WORKERS[1:2])
+    joiner.checkpoints.close()
+    assert_holds(store, changed(4))
+
+
+@pytest.mark.parametrize("deletes", [True, False])
+def test_a_refused_mark_of_doubt_is_reported_and_the_checkpoints_are_withdrawn(job, deletes):
+    class Refusing(MemoryStore):
+        def put_if_absent(self, key, data):
+            if "in-doubt" in key:
+                raise OSError("No space left on device")
+            return super().put_if_absent(key, data)
+
+        def delete(self, key):
+            if not deletes:
+                raise PermissionError(key)
+            super().delete(key)
+
+    (member,), store = job(1, Refusing())
+    names = [write_empty(store, FACTS["started_at"], step) for step in (2, 4)]
+    member.checkpoints.put_in_doubt(2, ViewNumber(1))
+    assert manifests.found(store) == (names[:1] if deletes else names)
+    (warning,) = member.warnings
+    assert "No space left on device" in warning
+    assert warning.endswith("--resume-from and a step up to 2")
+    assert ("have been deleted" in warning) == deletes
 
 
 def test_a_member_that_wakes_late_does_not_replace_the_final_checkpoint(job):

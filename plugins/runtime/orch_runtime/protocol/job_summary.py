@@ -10,6 +10,8 @@ from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
 from orch_runtime.protocol.leader.differences import healed
 
+MIXED_HARDWARE = "the job runs with --mixed-hardware"
+OTHER_HARDWARE = "more than one kind of CPU or accelerator has worked on the weights, also counting earlier runs"
 INTERRUPTED = 130  # also the exit code of a process that was interrupted before its job ended
 
 
@@ -35,6 +37,7 @@ def summarize(
     last_at = next((e.at for e in reversed(cluster_state.events) if e.kind == "finished"), ended_at)
     trained_s = last_at - first_at if first_at is not None else 0.0
     has_drifted = failure is not None and failure.kind == "drift"
+    inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""
     return Summary(
         job=spec.name,
         status=status,
@@ -46,8 +49,8 @@ def summarize(
         cuts=shown(finished.cuts) if finished and finished.cuts else str(spec.shards),
         seed=spec.seed,
         procs_per_worker=spec.procs_per_worker,
-        bit_exact=finished.bit_exact if finished else not (spec.mode or has_drifted),
-        inexact=finished.inexact if finished else "the workers' states differed" if has_drifted else "",
+        bit_exact=finished.bit_exact if finished else not (spec.mode or inexact or cluster_state.hardware),
+        inexact=finished.inexact if finished else inexact or (OTHER_HARDWARE if cluster_state.hardware else ""),
         weights_sha256=(finished.weights_sha256 or None) if finished else None,
         final=finished.final if finished else progress.means,
         wall_s=round(ended_at - started_at, 3),

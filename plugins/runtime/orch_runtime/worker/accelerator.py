@@ -108,12 +108,18 @@ def is_exact(parameters: Iterable[Tensor]) -> bool:
     return torch.are_deterministic_algorithms_enabled() and not (warns_only or torch.backends.cudnn.benchmark)
 
 
+def model(device: torch.device) -> str:
+    """Return the name of an accelerator's model, or "" for the CPU and if the backend has no names."""
+    name_of = None if device.type == "cpu" else getattr(getattr(torch, device.type), "get_device_name", None)
+    return "" if name_of is None else str(name_of(device)).replace(",", "")
+
+
 def kernels(device: torch.device) -> list[str]:
-    """Return the device, library and precision settings that determine the exact results of the device's kernels."""
+    """Return the backend, libraries and precision settings that determine the exact results of the device's kernels."""
     if device.type != "cuda":
         return [] if device.type == "cpu" else [device.type]
     platform = f"cuda {torch.version.cuda}" if torch.version.hip is None else f"hip {torch.version.hip}"
-    return [f"{torch.cuda.get_device_name(device)} {platform}", f"cudnn {torch.backends.cudnn.version()}", _precision()]
+    return [platform, f"cudnn {torch.backends.cudnn.version()}", _precision()]
 
 
 def _precision() -> str:

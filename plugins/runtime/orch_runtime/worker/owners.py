@@ -35,7 +35,8 @@ KINDS = (  # optimizers that update each parameter independently, and keep their
 class Owners:
     """A worker's manager of sharded optimizer state, which hooks the optimizers and moves state between members.
 
-    `name` is the sync strategy's name. `update` is called after each step of a sharded optimizer.
+    `name` is the sync strategy's name. `update` is called after each step of a sharded optimizer. `may_differ` returns
+    whether two owners of a parameter may compute different bits, and is equal on all members.
     """
 
     def __init__(
@@ -45,7 +46,10 @@ class Owners:
         prepared: Prepared,
         bridge: ControlBridge,
         update: Callable[[], None],
+        may_differ: Callable[[], bool],
     ) -> None:
+        self._may_differ = may_differ
+        self._foreign: set[int] = set()  # their optimizer state may come from other hardware, and is not compared
         self._strategy, self._name = strategy, name
         self._prepared, self._bridge, self._update = prepared, bridge, update
         self._optimizer_of = {} if _owns_everything(strategy) else _shared(prepared)
@@ -141,6 +145,8 @@ class Owners:
             sends, receives = routes
             packed = {member: Blob.joined([self.export(index) for index in which]) for member, which in sends.items()}
             received = group.exchange_blobs(Kind.OWNED, step, packed, receives).values()
+            if self._may_differ():
+                self._foreign.update(*receives.values())
         self._ownership.moved(step)
         self._keep()
         for blob in received:
@@ -171,7 +177,7 @@ class Owners:
             return
         sends, receives = (
             {member: {index: self._parameter(index) for index in which} for member, which in routes.items()}
-            for routes in self._ownership.routes(self.touched)
+            for routes in self._ownership.routes(self.touched, to_holders=self._may_differ())
         )
         parameter_transfer.exchange(group, step, mark, sends, receives)
 
@@ -196,8 +202,8 @@ class Owners:
         return owned_optimizer_state.export(self._prepared, self._optimizer_of[at], at)
 
     def digests(self) -> list[int]:
-        """Return a checksum of each sharded parameter's optimizer state, or `NOT_HERE` if this worker lacks it."""
-        held = self._ownership.held
+        """Return a checksum of each sharded parameter's optimizer state, or `NOT_HERE` if there is none to compare."""
+        held = self._ownership.held - self._foreign
         return [
             owned_optimizer_state.digest(self.export(index)) if index in held else NOT_HERE
             for index in range(len(self._sizes))

@@ -11,18 +11,22 @@ from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Note
 from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import NoteWriter
+from orch_runtime.protocol.worker.fingerprints import SEPARATOR
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.internals import pinned_imports
-from orch_runtime.worker.seeds import fingerprint
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.standalone import SummaryFile
+from orch_runtime.worker.state import hardware
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
 
 
 class Reporter:
-    """The sender of a script's progress to the leader and the agent. `device` returns the device that trains."""
+    """The sender of a script's progress to the leader and the agent.
+
+    `device` returns the device that trains, and `is_mean` whether the sync strategy computes a plain mean.
+    """
 
     def __init__(
         self,
@@ -32,7 +36,9 @@ class Reporter:
         prepared: Prepared,
         checkpoints: CheckpointWriter,
         device: Callable[[], torch.device],
+        is_mean: Callable[[], bool],
     ) -> None:
+        self._any_hardware, self._is_mean = setting.spec.mixed_hardware, is_mean
         self._bridge, self._guard, self._device = bridge, guard, device
         self._prepared, self._checkpoints = prepared, checkpoints
         self._notes = NoteWriter(setting.folder / "notes" / setting.process) if setting.folder is not None else None
@@ -58,7 +64,10 @@ class Reporter:
         if training is not None:
             numbers = f"loops {training.epochs} epochs, {training.samples} samples, batch size {training.batch_size}"
             model = (numbers, *self._prepared.describe())
-        announcement = Announcement(fingerprint(self._device()), model, training, self._checkpoints.open())
+        device = self._device()
+        parts, any_cpu = hardware.describe(device), hardware.takes_any_cpu(self._prepared, is_mean=self._is_mean())
+        fingerprint = hardware.fingerprint(device, parts, any_cpu=any_cpu, any_hardware=self._any_hardware)
+        announcement = Announcement(fingerprint, model, training, self._checkpoints.open(), SEPARATOR.join(parts))
         self._bridge.tell_now(announcement=announcement, training=training, doing="")
         failpoints.reach("before-first-view", 0)
 

@@ -10,7 +10,6 @@ generator takes only 32 bits, and gets the upper half.
 
 import hashlib
 import random
-import sys
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -109,14 +108,3 @@ class Generators(NamedTuple):
         torch.default_generator.set_state(self.torch)
         np.random.set_state(self.numpy)
         random.setstate(self.python)
-
-
-def fingerprint(device: torch.device) -> str:
-    """Describe the versions and hardware that determine this process's exact results. A job's members must agree."""
-    parts = [
-        f"torch {torch.__version__}",
-        f"numpy {np.__version__}",
-        f"python {sys.version_info[0]}.{sys.version_info[1]}",
-    ]
-    parts.append(f"cpu {torch.backends.cpu.get_cpu_capability()}")
-    return ", ".join([*parts, *accelerator.kernels(device)])

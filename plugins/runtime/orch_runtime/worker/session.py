@@ -84,11 +84,14 @@ class Session:
             lambda: bridge.news,
             curves.flush,
             lambda: bridge.read().told.unwritten,
+            setting.worker,
         )
         self.carried = CarriedValues(lambda: self.device)
         self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
         self.failure_save = FailureSave(bridge, self.steps, self._checkpoints, FAILING_S)
-        self.reporter = Reporter(setting, bridge, guard, self.prepared, self._checkpoints, self._training_device)
+        self.reporter = Reporter(
+            setting, bridge, guard, self.prepared, self._checkpoints, self._training_device, lambda: self.steps.is_mean
+        )
         self.loops = loops = LoopSetup(setting, self.steps, self.prepared, self.reporter, lambda: self.device)
         self.mesh, self.generator, self.variables = loops.context.mesh, loops.context.generator, loops.variables
         self.gathering = Gathering(loops, setting.worker, is_main=setting.place == 0)

@@ -67,6 +67,12 @@ def declared() -> list[click.Parameter]:
             help="For scripts with the Trainer, Accelerate or Lightning: give each worker a whole batch, as torchrun "
             "does. The global batch stays as it is at the job's first start. Default: all workers share one batch.",
         ),
+        click.Option(
+            ["--mixed-hardware"],
+            is_flag=True,
+            help="Admit workers with other GPU models or CPU generations. Their states drift apart, so one is copied "
+            "to the others at every check and checkpoint, and the result is not bit-exact.",
+        ),
         _stored("--seed", "S", "Seed of all random numbers.", checks.seed, type=int, envvar="ORCH_SEED"),
         _stored("--sync", "NAME", "Plugin that exchanges gradients."),
         click.Option(

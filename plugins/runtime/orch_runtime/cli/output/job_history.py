@@ -27,7 +27,7 @@ SHOWN_KINDS: Final = frozenset(
         "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected", "recut",
         "updated", "update-failed",
         "excused", "host-set-aside", "host-in-service", "host-silent", "host-back", "disk-full", "disk-freed",
-        "difference", "rollback", "spike", "non-finite", "skipped",
+        "mixed-hardware", "difference", "rollback", "spike", "non-finite", "skipped",
     }
 )  # fmt: skip
 LIMIT = 50  # maximum number of entries; the oldest are dropped

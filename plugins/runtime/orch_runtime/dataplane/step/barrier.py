@@ -16,6 +16,7 @@ from msgspec import field
 from orch_core.contracts.cursor import NO_RESHARDING, Cursor, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Shard
+from orch_runtime.protocol.worker.lineage import Stamp
 
 NOT_HERE = -1  # the digest of a tensor that this member does not hold
 STATE_LOST = "the sync strategy lost some of its state"
@@ -53,6 +54,7 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     leftovers: str = ""  # what its script has done with the previous step's gradients: see `leftover_gradients.py`
     measured: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # for the guard
     slow_exchange: tuple[float, ...] = ()  # its times in the previous step: see `slow_exchange.py`
+    stamp: Stamp = Stamp()  # its hardware, and the lineage of its state
 
 
 EMPTY_PART = BarrierPart()
@@ -110,6 +112,7 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         "learnt": part.gradient_checksum,
         "inexact": part.inexact,
         "cursor": None if part.cursor is None else part.cursor.row,
+        "stamp": list(part.stamp),
         **({"said": part.payload} if part.payload else {}),
         **({"measured": [[shard, dict(values)] for shard, values in part.measured.items()]} if part.measured else {}),
         **({"forms": part.forms} if part.forms else {}),
@@ -148,6 +151,7 @@ def decode(raw: Any) -> BarrierPart:
             leftovers=str(raw.get("leftovers", "")),
             measured={Shard(int(shard)): _floats(values) for shard, values in raw.get("measured", ())},
             forms=str(raw.get("forms", "")),
+            stamp=Stamp(*raw.get("stamp", ())),
             payload=str(raw.get("said", "")),
             cursor=None if raw["cursor"] is None else Cursor.of(raw["cursor"]),
         )

@@ -426,7 +426,9 @@ class GradientReducer:
 
     def _explain(self, error: UnexpectedFrame) -> CursorMismatch | StrategyError:
         """Return the error that names the cause of an unexpected frame."""
-        if not {Kind.EVALUATION, Kind.UPDATE}.isdisjoint((error.got.kind, *(key.kind for key in error.expected))):
+        if not {Kind.EVALUATION, Kind.UPDATE, Kind.ALIGNMENT}.isdisjoint(
+            key.kind for key in (error.got, *error.expected)
+        ):
             return CursorMismatch(error.peer)
         return StrategyError(
             f"strategy {self.name}: members do not issue the same rounds in step {self._open.global_step}: {error}; "

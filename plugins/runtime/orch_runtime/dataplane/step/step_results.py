@@ -23,6 +23,7 @@ from orch_runtime.dataplane.step.barrier import NOT_HERE, STATE_LOST, BarrierPar
 from orch_runtime.dataplane.strategy.comm import Result
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.protocol.sharding.summation_tree import Subtree, combine, leaf
+from orch_runtime.protocol.worker.lineage import Stamp
 
 VERSION = 3
 
@@ -93,18 +94,21 @@ class Decision:
     def difference(self) -> Difference | None:
         """The first difference between the members' state digests; None if they agree or this step was not checked.
 
-        A digest of `NOT_HERE` agrees with every other one.
+        A digest of `NOT_HERE` agrees with every other one. Members of different lineages may differ in their values.
         """
         reported = {part.member: part.digests for part in self.parts if part.digests is not None}
         if len({*reported.values()}) <= 1:
             return None
         if len({len(digests) for digests in reported.values()}) > 1:
             return Difference(None, _grouped({member: len(digests) for member, digests in reported.items()}))
-        for index, column in enumerate(zip(*reported.values(), strict=True)):
-            here = {member: digest for member, digest in zip(reported, column, strict=True) if digest != NOT_HERE}
-            if len({*here.values()}) > 1:
-                return Difference(index, _grouped(here))
-        return None
+        lineages = {part.member: part.stamp.lineage for part in self.parts if part.member in reported}
+        found = (_difference({member: reported[member] for member in group}) for group in _grouped(lineages))
+        return next(filter(None, found), None)
+
+    @property
+    def stamps(self) -> tuple[Stamp, ...]:
+        """Each member's facts about its hardware and the lineage of its state."""
+        return tuple(part.stamp for part in self.parts)
 
     @property
     def costs(self) -> tuple[int, ...]:
@@ -220,6 +224,14 @@ class Results(Decision):
 def means_of(totals: Mapping[str, tuple[float, float]]) -> dict[str, float]:
     """Divide each weighted sum by its total weight; NaN if that weight is zero."""
     return {name: total * (1.0 / count) if count else math.nan for name, (total, count) in totals.items()}
+
+
+def _difference(digests: Mapping[int, tuple[int, ...]]) -> Difference | None:
+    for index, column in enumerate(zip(*digests.values(), strict=True)):
+        here = {member: digest for member, digest in zip(digests, column, strict=True) if digest != NOT_HERE}
+        if len({*here.values()}) > 1:
+            return Difference(index, _grouped(here))
+    return None
 
 
 def _grouped(values: Mapping[int, int]) -> tuple[tuple[int, ...], ...]:

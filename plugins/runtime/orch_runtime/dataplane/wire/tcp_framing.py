@@ -52,6 +52,7 @@ class Kind(enum.IntEnum):
     OWNED = 12  # optimizer state, to a new owner
     ROLL_CALL = 13  # the sender is about to call its collective
     GATHERED = 14  # a member's values in a gather round, if they are too large to be relayed
+    ALIGNMENT = 15  # a member's digests, before a state is copied between different kinds of hardware
     WEIGHTS = 20  # the weights of shards, before rounds over 16-bit gradients
 
 

@@ -72,7 +72,7 @@ class News:
     """The latest checkpoint request and membership from the leader, updated independently of the script."""
 
     order: int = 0  # the number of the newest checkpoint request
-    living: Collection[WorkerId] | None = None  # the live members; None: unknown
+    living: Collection[WorkerId] | None = None  # the live members, oldest first; None: unknown
     awaits: bool = False  # the job wants more members: a worker may be about to join
     rollbacks: Sequence[Rollback] = ()
     is_on_trial: bool = False  # the job may yet return to its old code, so nothing is saved
@@ -84,11 +84,14 @@ class SaveAgreement:
 
     followed: int = 0  # the newest request that all members accepted; sent to joiners with the state
     _due: Writers | None = None
+    _has_applied: bool = False  # a step, so its state is not just that of an earlier run's checkpoint
+    _has_entered: bool = False  # a view
     #: The writers in each view, from the view that ended the last applied step onwards.
     _writers: dict[ViewNumber, Writers] = field(default_factory=dict)
 
     def enter(self, plan: Plan) -> None:
         """Record which members share this worker's checkpoint store in a view that it has entered."""
+        self._has_entered = True
         if (writers := writers_in(plan)) is not None:
             self._writers[plan.view.number] = writers
 
@@ -108,6 +111,7 @@ class SaveAgreement:
         step behind may learn the result several views later.
         """
         self._writers = {view: writers for view, writers in self._writers.items() if view >= ended_in}
+        self._has_applied = True
         if order > self.followed:
             self.followed, self._due = order, self._writers.get(ended_in)
 
@@ -124,16 +128,29 @@ class SaveAgreement:
         self._due = None
         return self._writers.get(ended_in)
 
-    def heir(self, ended_in: ViewNumber) -> tuple[Writers, tuple[WorkerId, ...]] | None:
-        """Return the fallback role in the final checkpoint of a worker that joined after the last barrier.
+    def heir(self, ended_in: ViewNumber, me: WorkerId) -> Writers | None:
+        """Return the `Writers` with which a worker that was not in the last barrier may write the final state alone.
 
-        The result is the `Writers` for writing a whole checkpoint alone, and the workers that must all be gone, without
-        having saved the state, before this worker does so. Returns None for other workers.
+        It does so once :meth:`inherits` is true, unless that state has been saved. Returns None for other workers.
         """
-        if not ended_in or ended_in in self._writers or not self._writers:
+        if not ended_in or ended_in in self._writers:
             return None
+        if not self._writers:  # a joiner may catch up to the end before it is admitted
+            return alone(me, ended_in) if self._has_applied and not self._has_entered else None
         newest = self._writers[max(self._writers)]
-        return alone(newest.workers[newest.index], newest.view), newest.workers[: newest.index]
+        return alone(newest.workers[newest.index], newest.view)
+
+    def inherits(self, me: WorkerId, news: News) -> bool:
+        """Return whether the members that take precedence over the heir `me` are gone. Any thread may call this.
+
+        Those are the older members with the same store. Before its first view an heir does not know their stores.
+        """
+        if news.living is None:
+            return False
+        if not (writers := {**self._writers}):
+            return next(iter(news.living), None) == me
+        newest = writers[max(writers)]
+        return {*newest.workers[: newest.index]}.isdisjoint(news.living)
 
 
 def left_to(writers: Writers, missing: Collection[int], news: News) -> tuple[int, ...] | None:
@@ -147,10 +164,6 @@ def left_to(writers: Writers, missing: Collection[int], news: News) -> tuple[int
     if any(index not in gone for index in range(writers.index)):
         return None
     return tuple(index for index in sorted(missing) if index in gone)
-
-
-def are_gone(workers: Collection[WorkerId], news: News) -> bool:
-    return news.living is not None and {*workers}.isdisjoint(news.living)
 
 
 def why_given_up(order: int, missing: Sequence[WorkerId], news: News, *, last: bool = False) -> str:

@@ -14,6 +14,7 @@ from orch_core.contracts.ids import MAIN, WorkerId
 from orch_runtime.protocol.leader.commands import with_slots
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Observed
 from orch_runtime.protocol.leader.slot_assignment import can_make_room, main_lacks_device
+from orch_runtime.protocol.worker import fingerprints
 
 MAIN_PATIENCE_S = 600.0  # after training, for a host to join and for the members to write the final checkpoint
 
@@ -86,15 +87,16 @@ def _reject(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if ours and status is not None and status.fingerprint not in ("", ours) and worker not in rejected:
             theirs = status.fingerprint
             why = f"{worker} has {_lacking(theirs, ours)}, but the job has {_lacking(ours, theirs)}"
-            rejected[worker] = Rejection(worker, why)
-            text = f"{why}: it would compute different results, so it does not join"
+            advice = f"; {fingerprints.OPTION}" if fingerprints.differ_in_hardware_only(ours, theirs) else ""
+            rejected[worker] = Rejection(worker, why + advice)
+            text = f"{why}: it would compute different results, so it does not join{advice}"
             cluster_state = cluster_state.told(wall, "rejected", text, worker)
     return amended(cluster_state, rejected=tuple(rejected.values()))
 
 
 def _lacking(fingerprint: str, other: str) -> str:
     """Return the parts of `fingerprint` that `other` lacks."""
-    return ", ".join(part for part in fingerprint.split(", ") if part not in other.split(", ")) or "no accelerator"
+    return fingerprints.SEPARATOR.join(fingerprints.lacking(fingerprint, other)) or "no accelerator"
 
 
 def _shrink(cluster_state: ClusterState, workers: int, wall: float) -> ClusterState:

@@ -38,7 +38,7 @@ from orch_core.contracts.cluster_state import (
     View,
     amended,
 )
-from orch_core.contracts.cursor import Resharding
+from orch_core.contracts.cursor import ExchangeKind, Resharding
 from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
@@ -55,6 +55,7 @@ from orch_runtime.protocol.leader import (
     hang_detector,
     host_failures,
     log_recovery,
+    mixed_hardware,
     recutting,
     slow_exchange,
 )
@@ -187,6 +188,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
     new = guard_events.take_in(new, observed, wall)
     new = slow_exchange.take_in(new, observed, wall)
+    new = mixed_hardware.take_in(new, observed, wall)
     new = code_updates.advance(new, observed, now, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
@@ -310,7 +312,9 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         )
     if cluster_state.finished is not None and _end_is_lost(cluster_state):
         steps, cursor = cluster_state.finished.steps, cluster_state.finished.cursor
-        again = replace(cluster_state, finished=None, end_at=steps if cursor is None else cursor.step(steps))
+        end_at = steps if cursor is None else cursor.step(steps)
+        is_known = not cluster_state.job.mixed_hardware  # alignments are protocol steps, and their number may vary
+        again = replace(cluster_state, finished=None, end_at=end_at if is_known else None)
         text = (
             f"all workers died before the script had ended, and the final state with them: {steps} steps are run again"
         )
@@ -395,7 +399,7 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """Set the step at which training ends after a member has called ``run.stop()``.
 
     If all members called it after the same step, training ends with that step. Otherwise a member is already in the
-    next step, and training ends with that one.
+    next step, and training ends with that one. An alignment does not count as that step.
 
     Only calls reported in the current view count. A joiner that is catching up calls it at a step that the members have
     already passed, and its script will continue too.
@@ -410,8 +414,9 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
         return cluster_state
     if all(s is not None and (s.stops == last or (s.phase is Phase.DONE and s.applied == last)) for s in statuses):
         return replace(cluster_state, end_at=last + 1)
-    continues = any(s is not None and s.entered is not None and s.entered > last for s in statuses)
-    return replace(cluster_state, end_at=last + 2) if continues else cluster_state
+    ahead = [s for s in statuses if s is not None and s.entered is not None and s.entered > last]
+    aligns = any(s.cursor is not None and s.cursor.kind is ExchangeKind.ALIGNMENT for s in ahead)
+    return replace(cluster_state, end_at=last + 2 + aligns) if ahead else cluster_state
 
 
 def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> WorkerId | None:

@@ -18,6 +18,7 @@ from orch_core.contracts.cluster_state import View
 from orch_core.contracts.ids import Shard, WorkerId
 from orch_runtime.protocol.sharding.member_tree import MemberTree
 from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker import fingerprints
 from orch_runtime.protocol.worker.tree_gather import TreeGather
 
 
@@ -27,7 +28,7 @@ class Introduction:
 
     view: View
     sender: WorkerId
-    fingerprint: str = ""  # the versions and hardware that determine its numerical results
+    fingerprint: str = ""  # the versions and hardware that all members must share
     model: tuple[str, ...] = ()  # "name dtype shape" per tensor, and the loops' numbers; equal on all members
     version: Literal[2] = 2
 
@@ -41,6 +42,8 @@ class Hello:
     store: int = 1  # identifies its checkpoint store; equal numbers mean a shared store, 0 means none
     first_shards: int = 0  # if not 0, `shard_state` is the shards below this number, as without per-shard state
     ports: tuple[int, ...] = ()  # on which its local ranks 1, 2, ... listen
+    hardware: int = 0  # on which its initial state was or would be built; 0 if it has received that state
+    builds: bool = False  # it has no state yet, and may take its script's own as the initial one
 
     @classmethod
     def of(cls, sender: WorkerId, position: Position, store: int = 1, ports: tuple[int, ...] = ()) -> "Hello":
@@ -103,13 +106,25 @@ class HelloExchange:
         return [*((to, Wave(tuple(hellos), last=False)) for to, hellos in first), *last]
 
 
+def foreign_builders(hellos: Sequence[Hello]) -> tuple[WorkerId, ...]:
+    """Return the members that must receive the initial state, because their hardware may have built another one.
+
+    Random numbers and functions such as `sin` depend on the kernels. The state of a member that has one counts first.
+    """
+    builders = [hello for hello in hellos if hello.builds]
+    holders = [hello for hello in hellos if not hello.builds and hello.short_position.applied is not None]
+    return tuple(hello.sender for hello in builders if hello.hardware != (holders or builders)[0].hardware)
+
+
 def disagreement(ours: Introduction, theirs: Introduction) -> str:
     """Return an error message if two workers would compute different results, and otherwise ""."""
     me, other = ours.sender, theirs.sender
     if ours.fingerprint != theirs.fingerprint:
+        is_hardware = fingerprints.differ_in_hardware_only(ours.fingerprint, theirs.fingerprint)
+        advice = fingerprints.OPTION if is_hardware else "use the same versions and settings for all workers"
         return (
             f"{me} and {other} would compute different results: {me} has {ours.fingerprint}, {other} "
-            f"has {theirs.fingerprint}; use the same versions and the same kind of processor for all workers"
+            f"has {theirs.fingerprint}; {advice}"
         )
     if ours.model and theirs.model and ours.model != theirs.model:
         return _difference(me, ours.model, other, theirs.model)

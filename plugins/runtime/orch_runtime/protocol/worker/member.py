@@ -36,7 +36,15 @@ from orch_core.contracts.ids import BEFORE_FIRST_STEP, Step, ViewNumber, WorkerI
 from orch_runtime.protocol.sharding.member_tree import RADIX
 from orch_runtime.protocol.sharding.optimizer_holders import lost
 from orch_runtime.protocol.sharding.shard_assignment import Position, start_of
-from orch_runtime.protocol.worker.hello_exchange import Hello, HelloExchange, Introduction, Wave, disagreement
+from orch_runtime.protocol.worker.hello_exchange import (
+    Hello,
+    HelloExchange,
+    Introduction,
+    Wave,
+    disagreement,
+    foreign_builders,
+)
+from orch_runtime.protocol.worker.lineage import number_of
 from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
 from orch_runtime.protocol.worker.member_events import (
     CloseGroup,
@@ -97,6 +105,7 @@ class Member:
     radix: int = RADIX
     ports: tuple[int, ...] = ()  # see Hello
     generation: int = 0  # see WorkerStatus
+    hardware: str = ""  # likewise
 
     view: View | None = None  # the newest one adopted
     hello: Hello | None = None  # the newest one that it has given
@@ -108,6 +117,7 @@ class Member:
     leaving: bool = False
     returns: bool = False  # it was taken back after leaving, and has held no view's state since
     has_caught_up: bool = False  # it caught up as a joiner, and has held no view's state since
+    was_given_state: bool = False  # a plan has had another member send it the state
     rests: bool = False  # training has ended, and the script runs the code after its loops
 
     _state: str = "idle"  # idle | catching | closing | greeting | open | broken | parting | over
@@ -306,11 +316,14 @@ class Member:
         if self._state != "closing" or self.view is None or self._hellos is None:
             return []
         view = self.view
-        if position.applied is None and not view.fresh and self.me in view.origin:
+        builds = position.applied is None and (view.fresh or self.me in view.origin)
+        hardware = number_of(self.hardware) if builds or not (self.was_given_state or self.has_caught_up) else 0
+        if builds and not view.fresh:
             position = replace(
                 position, applied=BEFORE_FIRST_STEP
             )  # a member of view 1 holds State(0) if it skipped that
-        self._state, self.hello = "greeting", Hello.of(self.me, position, self.store, self.ports)
+        hello = Hello.of(self.me, position, self.store, self.ports)
+        self._state, self.hello = "greeting", replace(hello, hardware=hardware, builds=builds and bool(hardware))
         self._hellos.give(self.hello)
         return self._dial_neighbours(now) + self._relay() + self._open_if_complete()
 
@@ -439,11 +452,13 @@ class Member:
         ):
             why = f"no worker has the optimizer state of {gone} parameters: new workers start from a checkpoint"
             return self._exit_for_replacement(why)
-        plan = make_plan(view, self.me, positions, self.shards, self.min_workers, self.radix)
+        ordered = [hellos[worker] for worker in view.workers]
+        foreign = foreign_builders(ordered)
+        plan = make_plan(view, self.me, positions, self.shards, self.min_workers, self.radix, foreign)
         if plan is None:
             return []  # no member holds state, so only another view can help
         plan = replace(plan, returns=self.returns or (self.has_caught_up and view.fresh))
-        ordered = [hellos[worker] for worker in view.workers]
+        self.was_given_state = self.was_given_state or self.me in plan.without_state
         plan = replace(plan, stores=tuple(one.store for one in ordered), ports=tuple(one.ports for one in ordered))
         self._state, self._begins = "open", plan.step
         self._links, self._witnesses_at = LinkDeadlines(ON_DEMAND_DEADLINE_S), None

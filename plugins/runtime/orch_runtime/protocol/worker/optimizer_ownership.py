@@ -116,18 +116,22 @@ class OptimizerOwnership:
 
     # ---------------------------------------------------------------- what this member sends
 
-    def routes(self, touched: Iterable[int]) -> tuple[Routes, Routes]:
-        """Return the updated parameters among `touched` that this member sends and receives, each grouped by peer."""
+    def routes(self, touched: Iterable[int], *, to_holders: bool = False) -> tuple[Routes, Routes]:
+        """Return the updated parameters among `touched` that this member sends and receives, each grouped by peer.
+
+        With `to_holders` the sender's value also replaces those of the other holders, whose hardware may differ.
+        """
         assert self._plan is not None
         assert self._holdings is not None
         me, holders = self._plan.index, self._holdings.holders
         sends: Routes = {}
         receives: Routes = {}
         for index, sender in value_senders(holders, self._sizes, touched).items():
+            have = {sender} if to_holders else holders[index]
             if sender == me:
-                for member in {*range(len(self._plan.view.members))} - holders[index]:
+                for member in {*range(len(self._plan.view.members))} - have:
                     sends.setdefault(member, []).append(index)
-            elif me not in holders[index]:
+            elif me not in have:
                 receives.setdefault(sender, []).append(index)
         return sends, receives
 

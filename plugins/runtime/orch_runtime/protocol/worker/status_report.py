@@ -80,6 +80,7 @@ def status_of(
         has_shard_state=script.has_shard_state,
         settled=script.settled,
         fingerprint=member.fingerprint,
+        hardware=member.hardware,
         fallback=position.fallback,
         generation=member.generation,
     )

@@ -1,6 +1,6 @@
 """The plan with which a view starts, which every member computes from the view and all hellos."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
@@ -142,18 +142,26 @@ class Plan:
 
 
 def make_plan(
-    view: View, me: WorkerId, positions: dict[WorkerId, Position], shards: int, min_workers: int = 1, radix: int = RADIX
+    view: View,
+    me: WorkerId,
+    positions: dict[WorkerId, Position],
+    shards: int,
+    min_workers: int = 1,
+    radix: int = RADIX,
+    foreign: Collection[WorkerId] = (),
 ) -> Plan | None:
     """Compute the plan for a view from its members' positions. Every member arrives at the same decisions.
 
     Returns None if no member holds state and the view is not fresh. `shards` is the job's shard count, used if neither
-    a hello nor the view gives one.
+    a hello nor the view gives one. The members `foreign` do not start with their own State(0).
     """
     applied = start_of(positions, fresh=view.fresh)
     if applied is None:
         return None
     if applied == BEFORE_FIRST_STEP and view.fresh:
         positions = _with_first_state(positions)
+    if applied == BEFORE_FIRST_STEP and foreign:
+        positions = positions | {worker: replace(positions[worker], applied=None) for worker in foreign}
     step, standing = Step(applied + 1), stand(positions)
     holders = [w for w in view.workers if positions[w].applied == applied]
     shards = max(_shards_of(positions[w]) for w in holders) or view.shards or shards

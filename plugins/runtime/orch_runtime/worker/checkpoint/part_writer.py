@@ -14,7 +14,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.checkpoints import manifests, tensor_pool
 from orch_runtime.local.priority import carry_data
-from orch_runtime.protocol.checkpoint.part_writers import News, are_gone, left_to, why_given_up
+from orch_runtime.protocol.checkpoint.part_writers import News, left_to, why_given_up
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter, TensorChanged
@@ -189,8 +189,8 @@ class PartWriter:
         self._keys = [*earlier, *part.all_keys]
         return earlier
 
-    def _inherits(self, store: CheckpointStore, part: Part, name: str, before: Sequence[WorkerId]) -> bool:
-        """Wait to see whether this late joiner must write the final checkpoint because the members `before` are gone.
+    def _inherits(self, store: CheckpointStore, part: Part, name: str, is_due: Callable[[News], bool]) -> bool:
+        """Wait to see whether this late joiner must write the final checkpoint because older members are gone.
 
         Returns False if the final state is already saved, or if one of those members is still alive after `PATIENCE_S`.
         """
@@ -200,7 +200,7 @@ class PartWriter:
             if manifests.at_least_as_new(store, name, last=True):
                 return False
             self._check(part, news)
-            if are_gone(before, news):
+            if is_due(news):
                 return True
             time.sleep(POLL_S)
         return False

@@ -97,6 +97,7 @@ class Part:
     state_digest: int | None = None  # of all of this process's tensors, in a final checkpoint with several parts
     others_digest: int | None = None  # with `state_digest`: of the rest of its state, unless the job is being stopped
     agreed_at: int | None = None  # with `state_digest`: the global step at which the members' states were last equal
+    alignment: int | None = None  # see `Snapshot.alignment`
 
     @property
     def is_first(self) -> bool:
@@ -233,6 +234,7 @@ def part_of(
     part = part if layout is None else _of_process(part, layout, like_of)
     chosen = sorted(pooled_tensors.choose(snapshot.state.header, names, sizes, len(snapshot.state.tensors)))
     pooled = [keys[index] for index in chosen if keys[index] in part.tensors and blob.tensors[index].numel()]
+    part = replace(part, alignment=snapshot.alignment)
     return replace(part, ready=ready, pooled=pooled, pooled_size=sum(sizes[index] for index in chosen)), sum(sizes)
 
 
@@ -310,6 +312,8 @@ def write(store: CheckpointStore, part: Part, check: Callable[[], None], pooled:
         row["state_digest"] = part.state_digest
     if part.others_digest is not None:
         row["others_digest"] = part.others_digest
+    if part.alignment is not None:
+        row["alignment"] = part.alignment
     if pooled.references is not None:
         row["references"] = pooled.references
     if part.ranks > 1:
@@ -343,12 +347,15 @@ def complete(store: CheckpointStore, part: Part) -> Mapping[str, Any]:
 
     If the writers' states differ, the checkpoint is put in doubt before it exists.
 
-    Raises MalformedMessage if a part was declined or deleted, or if the parts lack some of the sharded optimizer state.
+    Raises MalformedMessage if a part was declined or deleted, if the parts are of different replicas, or if they lack
+    some of the sharded optimizer state.
     """
     keys = [part.key(index, "json", rank) for index in range(part.writers.count) for rank in range(part.ranks)]
     rows = for_each(lambda key: json.loads(store.get(key)), keys)
     if declined := [row["declined"] for row in rows if "declined" in row]:
         raise MalformedMessage(declined[0])
+    if len({row.get("alignment") for row in rows}) > 1:  # a member that had to exit has finished that step alone
+        raise MalformedMessage("its parts are of replicas on different hardware, which had not been made equal")
     written = {header[1] for row in rows for header, _ in row["apart"]}
     if lost := [name for name in part.manifest["owned"] if name not in written]:
         raise MalformedMessage(

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from orch_core.contracts.ids import WorkerId
+from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
 from orch_runtime.worker.checkpoint.storage_format import Part
 
@@ -47,9 +47,9 @@ class WriteQueue:
         self.joining_s = 0.0  # how long a working store may be silent at the end of the newest part
         #: Builds any member's part of the final checkpoint. None once the script may have changed that state.
         self.make_final_part: Callable[[int], Part] | None = None
-        #: Set if this worker joined after the last barrier: the name of the final checkpoint, and the members that
-        #: take precedence in writing it.
-        self.heir_of: tuple[str, tuple[WorkerId, ...]] | None = None
+        #: Set if this worker joined after the last barrier: the name of the final checkpoint, and whether the
+        #: members that take precedence in writing it are gone.
+        self.heir_of: tuple[str, Callable[[News], bool]] | None = None
         self.has_ended = False  # the loops are over, so an earlier save of the last step may be out of date
         self.alone: Part | None = None  # the whole state, while the script waits in :meth:`write_and_wait`
         self._saved_as = ""  # the checkpoint that contains `alone`

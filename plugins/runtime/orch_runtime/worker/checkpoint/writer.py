@@ -21,16 +21,18 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_runtime.checkpoints import doubts, manifests
+from orch_runtime.checkpoints import manifests
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint import doubt_marks
 from orch_runtime.worker.checkpoint.copy_memory import CopyMemory
 from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
 from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics
@@ -49,7 +51,6 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 
 ANOTHER_S = 10.0  # the wait for another worker that fails at the same time and writes the same state
-MARK_S = 3.0  # the wait for the store to record that checkpoints are in doubt
 CLAIM = "claim"  # the key that decides which of those workers writes
 
 logger = logging.getLogger(__name__)
@@ -67,6 +68,7 @@ class CheckpointWriter:
         news: Returns the latest information from the leader.
         before_part: Called by the writer thread before it writes a part.
         read_unwritten: Returns the newest save that another local rank has failed to write, and the reason.
+        worker: The id of this worker.
     """
 
     wants_results = False
@@ -79,8 +81,9 @@ class CheckpointWriter:
         news: Callable[[], News] = News,
         before_part: Callable[[], None] = lambda: None,
         read_unwritten: ReadUnwritten = lambda: None,
+        worker: WorkerId = WorkerId(""),
     ) -> None:
-        self._ranks, self._news = local_ranks.current(), news
+        self._ranks, self._news, self._worker = local_ranks.current(), news, worker
         self._layout: LocalLayout | None = None  # None with one process
         self._policy = policy = policy or RetentionPolicy({}, Rule())
         self.measures = LoggedMetrics(policy.keep.best)
@@ -119,6 +122,7 @@ class CheckpointWriter:
         self._is_mean = False
         self.begun = 0  # saves during training for which this process has queued its part, if it has one
         self.copied = 0  # `followed` at the last point at which the state could be saved
+        self.is_pending = False  # a checkpoint has been agreed on since that point
         self.times_alone = 0  # calls of `save_alone` that have built a part
 
     def open(self) -> int:
@@ -148,19 +152,11 @@ class CheckpointWriter:
     def put_in_doubt(self, after_step: int, last_view: ViewNumber) -> None:
         """Mark this run's checkpoints after `after_step`, up to `last_view`, so that no job resumes from them.
 
-        Errors are only logged, and a store that hangs is not awaited, because the leader must learn of the difference.
+        This takes a few seconds at most, because the leader must learn of the difference. A failure causes a warning.
         """
-
-        def mark(store: CheckpointStore) -> None:
-            try:
-                doubts.mark(store, self._policy.run_id, after_step, last_view)
-            except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
-                logger.warning("event=checkpoints-not-marked why=%r", str(error) or type(error).__name__)
-
-        if self._connection.store is not None and not self._ranks.rank:
-            thread = threading.Thread(target=mark, args=(self._connection.store,), name="orch-marks", daemon=True)
-            thread.start()
-            thread.join(MARK_S)
+        store = self._connection.store
+        if store is not None and not self._ranks.rank:
+            doubt_marks.put(store, self._policy.run_id, after_step, last_view, self._reporter.warn)
 
     # ---------------------------------------------------------------- agreeing on a checkpoint
 
@@ -228,6 +224,7 @@ class CheckpointWriter:
         if evaluated is not None and self._policy.keep.best is not None and not self.measures.decides(evaluated):
             order = self.followed  # all members offered to save, but the evaluation lacks the --keep-best metric
         if order > self.followed:
+            self.is_pending = True
             self._schedule.accepted(steps, ended_in)
             if self._connection.is_configured and not self._connection.store_id:
                 self._reporter.unsaved(order, self._connection.error)
@@ -240,7 +237,7 @@ class CheckpointWriter:
         if snapshot is None:
             return
         self._schedule.clear_pending()
-        self.copied = self.followed
+        self.copied, self.is_pending = self.followed, False
         if (writers := self._agreement.take()) is not None:
             self._copy_and_queue(writers, snapshot())
             self.begun += 1
@@ -400,10 +397,11 @@ class CheckpointWriter:
 
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
         """Queue the whole final state as a fallback, if this worker joined after the last barrier and has all of it."""
-        if (heir := self._agreement.heir(ended_in)) is None or (state := snapshot()).owned:
+        writers = self._agreement.heir(ended_in, self._worker) if self._connection.store_id else None
+        if writers is None or (state := snapshot()).owned:
             return
-        writers, before = heir
-        self._queue.heir_of = manifests.name_of(self._policy.started_at, state.global_step, ended_in), before
+        name = manifests.name_of(self._policy.started_at, state.global_step, ended_in)
+        self._queue.heir_of = name, partial(self._agreement.inherits, self._worker)
         self._queue.add(self._queued(*self._final_part_of(writers, state)))
 
     def _final_part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:

@@ -27,6 +27,7 @@ from orch_runtime.worker.state.packing import Frozen, Packer, copied, sharded_in
 from orch_runtime.worker.state.prepared import Prepared, state_dicts
 
 VERSION = 1
+OPTIONS = "an optimizer's options, such as a learning rate"  # the entry for whatever has no digest of its own
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,11 +54,15 @@ class Captured:
         return _without_positions(others) if mine else others
 
     @property
-    def _shared(self) -> list[tuple[str, Tensor]]:
-        """The tensors that must be equal on all members, with their names."""
+    def shared_indices(self) -> list[int]:
+        """The indices of the tensors that must be equal on all members."""
         mine = tuple(self.header.get("mine", ()))
-        named = zip(self.names or [""] * len(self.tensors), self.tensors, strict=True)
-        return [(name, tensor) for name, tensor in named if not name.startswith(mine)]
+        return [index for index, name in enumerate(self.names or [""] * len(self.tensors)) if not name.startswith(mine)]
+
+    @property
+    def _shared(self) -> list[tuple[str, Tensor]]:
+        """Those tensors with their names."""
+        return [(self.names[index] if self.names else "", self.tensors[index]) for index in self.shared_indices]
 
     @property
     def _compared(self) -> dict[str, Any]:
@@ -83,7 +88,7 @@ class Captured:
 
     def entries(self) -> list[str]:
         """Return a label for each checksum in :meth:`digests`, for messages."""
-        return [*(name for name, _ in self._shared), *self._others, "an optimizer's options, such as a learning rate"]
+        return [*(name for name, _ in self._shared), *self._others, OPTIONS]
 
     def sha256(self) -> str:
         digest = hashlib.sha256(json.dumps(self._compared, sort_keys=True).encode())
@@ -222,19 +227,13 @@ def install(prepared: Prepared, blob: Blob) -> None:
                 module.training = name not in resting
         for optimizer, raw in zip(prepared.optimizers, header["optimizers"], strict=True):
             _install_optimizer(prepared, optimizer, raw, tensors)
-        own = prepared.named_others()
-        kept = {f"keep({name})": obj for name, obj in prepared.kept.items()}
-        if sorted(header["others"]) != sorted([*own, *kept]):
+        names = sorted([*prepared.named_others(), *_kept(prepared)])
+        if sorted(header["others"]) != names:
             raise ConfigurationError(
-                f"this worker has prepared and keeps {sorted([*own, *kept])}, the others {sorted(header['others'])}: "
+                f"this worker has prepared and keeps {names}, the others {sorted(header['others'])}: "
                 f"call run.prepare() and run.keep() in the same way on every worker, before run.epochs()"
             )
-        arrived = tensors[header["others_from"] :]
-        in_place = {name for name, obj in kept.items() if _copies_in_place(obj)}
-        others = {
-            name: unpack(raw, arrived, there=None if name in in_place else present())
-            for name, raw in header["others"].items()
-        }
+        _install_others(prepared, header["others"], tensors[header["others_from"] :])
     except (KeyError, IndexError, TypeError) as error:
         raise MalformedMessage(f"a state cannot be read: {error!r}") from error
     except ValueError as error:
@@ -242,6 +241,45 @@ def install(prepared: Prepared, blob: Blob) -> None:
             f"the state of the other workers does not fit this worker's objects ({error}): prepare the same ones "
             f"everywhere"
         ) from error
+
+
+def reload(prepared: Prepared, header: Mapping[str, Any], tensors: list[Tensor], changed: Collection[str]) -> None:
+    """Finish restoring another member's state, whose values were written into the tensors of this member's capture.
+
+    Parameters and the tensors of plain optimizers are restored by that alone, without the second copy that
+    :func:`install` makes. `header` is the other member's, `tensors` are in its order, and `changed` names the
+    :meth:`Captured.entries` that have differed.
+    """
+    for buffer, value in zip(prepared.buffers, tensors[len(prepared.parameters) :], strict=False):
+        if buffer.name in changed:
+            buffer.put(value)
+    others = {name: theirs for name, theirs in header["others"].items() if _has_entry(changed, name)}
+    if prepared.is_sharded:
+        _restore_sharding(prepared, {**header, "others": others}, tensors)
+    by_name = dict(zip(prepared.names, prepared.parameters, strict=True))
+    for optimizer, theirs in zip(prepared.optimizers, header["optimizers"], strict=True):
+        if "own" in theirs and (OPTIONS in changed or _has_entry(changed, type(optimizer).__name__)):
+            _install_optimizer(prepared, optimizer, theirs, tensors)  # its state_dict() may have returned copies
+        elif OPTIONS in changed:
+            groups = zip(optimizer.param_groups, (options for _, options in theirs["groups"]), strict=True)
+            for target, packed in (*groups, *((optimizer.state[by_name[name]], one) for name, one in theirs["state"])):
+                target.update({key: one for key, one in unpack(packed, tensors).items() if not tensors_in([one])})
+    _install_others(prepared, others, tensors[header["others_from"] :])
+
+
+def _has_entry(entries: Collection[str], name: str) -> bool:
+    return any(entry == name or entry.startswith(f"{name}.") for entry in entries)
+
+
+def _kept(prepared: Prepared) -> dict[str, Any]:
+    return {f"keep({name})": obj for name, obj in prepared.kept.items()}
+
+
+def _install_others(prepared: Prepared, packed: Mapping[str, Any], tensors: list[Tensor]) -> None:
+    """Restore the objects in `packed`, which are neither models nor optimizers."""
+    own, kept = prepared.named_others(), _kept(prepared)
+    in_place = {name for name, obj in kept.items() if _copies_in_place(obj)}
+    others = {name: unpack(raw, tensors, there=None if name in in_place else present()) for name, raw in packed.items()}
     for name, value in others.items():
         try:
             if name in own:

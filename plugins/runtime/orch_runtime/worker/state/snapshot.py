@@ -12,12 +12,13 @@ from typing import Any, Protocol
 import msgspec
 
 from orch_core.contracts.cluster_state import Training
-from orch_core.contracts.cursor import Cursor, Resharding
+from orch_core.contracts.cursor import Cursor, ExchangeKind, Resharding
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, Shard, Step, ViewNumber
 from orch_runtime.dataplane.step.barrier import STATE_LOST
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.protocol.worker.lineage import NO_STAMP, Stamp
 from orch_runtime.worker.state.history import GuardRecord, History, Progress
 from orch_runtime.worker.state.live_tensors import NONE, LiveTensors
 
@@ -49,6 +50,7 @@ class Snapshot:
     #: checkpoints the run may delete.
     origins: tuple[str, ...] = ()
     live: LiveTensors = NONE  # on a joiner: the tensors of `state` that are its script's own; not packed
+    stamp: Stamp = NO_STAMP  # of the worker that had the state
 
     @property
     def global_step(self) -> GlobalStep:
@@ -63,6 +65,13 @@ class Snapshot:
     def ended_in(self) -> ViewNumber:
         """The view in which the previous step's barrier completed, or 0 if there was none."""
         return ViewNumber(0 if self.decision is None else self.decision.ended_in)
+
+    @property
+    def alignment(self) -> int | None:
+        """The lineage that the previous step has copied to all members, or None if that was no alignment."""
+        part = None if self.decision is None else self.decision.parts[0]
+        is_aligned = part is not None and part.cursor is not None and part.cursor.kind is ExchangeKind.ALIGNMENT
+        return part.stamp.lineage if part is not None and is_aligned else None
 
     @property
     def stateful(self) -> bool:
@@ -97,6 +106,7 @@ class Snapshot:
             "state": self.state.header,
             "strategy": self.strategy.header,
             "own": len(self.state.tensors),
+            "stamp": list(self.stamp),
         }
         if guard := msgspec.to_builtins(history.guard):
             header["guard"] = guard
@@ -139,6 +149,7 @@ class Snapshot:
                 Blob(raw["state"], tensors[:own]),
                 Blob(raw["strategy"], tensors[own:]),
                 origins=tuple(map(str, raw.get("origins", ()))),
+                stamp=msgspec.convert(raw.get("stamp", ()), Stamp),
             )
         except (KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             raise MalformedMessage(f"a state cannot be read: {error!r}") from error

@@ -9,6 +9,8 @@ Digests read the whole state and wait for the device, so the members compare onl
 
 Only one member knows of the last two, so it requests a comparison in the barrier, which all make in the next step.
 :mod:`orch_runtime.protocol.leader.differences` decides what follows from a difference.
+
+While the members have different hardware, their comparisons are part of alignments (:mod:`.alignment`) instead.
 """
 
 import logging
@@ -25,6 +27,7 @@ from orch_runtime.dataplane.step.step_results import Decision
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, what_differs
+from orch_runtime.worker.state.capture import Captured
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge
@@ -35,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 
 class StateComparison:
-    """A worker's side of the comparison of states. Call its methods in training steps only, on all local ranks."""
+    """A worker's side of the comparison of states. Call its methods on all local ranks."""
 
     def __init__(
         self,
@@ -61,7 +64,11 @@ class StateComparison:
         is_due = self._is_requested or self._checkpoints.begun != self._saves
         if len(plan.view.members) == 1 or not (is_due or state.global_step % self._spec.check_every == 0):
             return None
-        began, captured = time.perf_counter(), state.comparable()
+        return None if state.lineage.drifts else self.measure(plan, state.comparable())
+
+    def measure(self, plan: Plan, captured: Captured) -> tuple[int, ...]:
+        """Return the digests of `captured`, followed by those of the optimizer state that has owners."""
+        began, state, self._members[plan.view.number] = time.perf_counter(), self._state, plan.view.workers
         digests = (*captured.digests(), *state.owners.digests())
         self._entries = [*captured.entries(), *state.owners.entries()]
         took = time.perf_counter() - began
@@ -72,10 +79,12 @@ class StateComparison:
     @property
     def requests(self) -> bool:
         """Whether this member requests a comparison in the next step, unless there is one in the open step."""
+        if self._is_requested and self._state.lineage.drifts:
+            return True  # only the newest barrier shows whether an alignment is due
         return not self._has_agreed or (self._bridge.feeds.has_joiners and not self._has_announced_joiner)
 
     def apply(self, results: Decision, step: GlobalStep, plan: Plan | None) -> None:
-        """Take in the barrier of the training step `step`, which has been applied. `plan` is None on a joiner.
+        """Take in the barrier of an applied step or alignment at global step `step`. `plan` is None on a joiner.
 
         If the states differ, this does not return. It raises StatesDiffer if the job can have no checkpoint to roll
         back to.
@@ -90,7 +99,7 @@ class StateComparison:
                 self._state.note_comparisons(agreed_at=step)
             return
         compared = sum(part.digests is not None for part in results.parts)
-        is_complete = compared == len(results.parts)
+        is_complete = compared == len(results.parts) and len({stamp.lineage for stamp in results.stamps}) == 1
         self._is_requested = not is_complete and (compared > 0 or is_wanted)
         if compared and results.difference is not None:
             self._respond(results, step, plan, members.get(results.ended_in, ()))
@@ -121,7 +130,9 @@ class StateComparison:
         since = max(0, step - self._spec.check_every) if agreed_at is None else agreed_at
         message = what_differs(results, self._entries, workers, step, since)
         groups = tuple(tuple(workers[member] for member in group) for group in found.groups)
-        columns = zip(*(part.digests for part in results.parts if part.digests is not None), strict=False)
+        lineage = results.stamps[found.groups[0][0]].lineage
+        alike = [part.digests for part in results.parts if part.digests is not None and part.stamp.lineage == lineage]
+        columns = zip(*alike, strict=False)
         differing = [name for name, one in zip(self._entries, columns, strict=False) if len({*one} - {NOT_HERE}) > 1]
         if found.index is None or not differing:
             return StateDifference(step, "", groups, message)

@@ -8,6 +8,7 @@
     ...                     the post-backward code: `.grad` holds the mean
     begin_evaluation()      opens a protocol step without gradients: run_step(), with end_evaluated() for each shard
     update()                runs such a step when an optimizer has updated parameters that have owners
+    _align()                runs such a step where members on different hardware must have the same state
     end()                   the loops are over: serves the state until the end of the job is committed
 
 :meth:`StepDriver.run_step` shows a step from top to bottom. Which task comes next is decided in
@@ -41,6 +42,7 @@ from orch_runtime.dataplane.tensors.buffer_pool import release_free_memory
 from orch_runtime.dataplane.wire.peer_group import WAIT_NS, WAITS_LIMIT
 from orch_runtime.local import local_ranks
 from orch_runtime.protocol.checkpoint.part_writers import Writers, alone
+from orch_runtime.protocol.job_summary import MIXED_HARDWARE, OTHER_HARDWARE
 from orch_runtime.protocol.worker.stepper import (
     ApplyBeside,
     EnterView,
@@ -73,6 +75,7 @@ from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.step import recut_checks
+from orch_runtime.worker.step.alignment import Place
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
@@ -177,6 +180,11 @@ class StepDriver:
         return self._end.comparison.spent_s
 
     @property
+    def is_mean(self) -> bool:
+        """Whether the sync strategy computes a plain mean."""
+        return self._state.reducer.strategy.is_mean
+
+    @property
     def members(self) -> int:
         """The number of members in the current view; 1 before there is a view."""
         return 1 if self._stepper.plan is None else len(self._stepper.plan.view.members)
@@ -204,7 +212,14 @@ class StepDriver:
         self.started = True
         self.carried.cut(reducer.shards)
         self.gradients = GradientCollection(prepared, remember_error)
-        state.owners = Owners(reducer.strategy, reducer.name, prepared, bridge, self.update)
+        state.owners = Owners(
+            reducer.strategy,
+            reducer.name,
+            prepared,
+            bridge,
+            self.update,
+            lambda: state.lineage.may_drift and state.lineage.stamp.was_mixed,
+        )
         if self._ranks.size > 1 and (not reducer.strategy.is_mean or state.owners.names):
             raise ConfigurationError(
                 f"--sync {reducer.name} does not work with --procs-per-worker yet: use the default strategy, or run a "
@@ -313,6 +328,7 @@ class StepDriver:
         """
         state, self.is_in_pass = self._state, False
         self.guard.end_step()
+        cursor = self._align(Place.BEFORE_STEP, cursor)
         state.move_to(cursor)
         with self._bridge as stepper:
             stepper.begin(entrance=state.is_joinable, may_end=not cursor.trip, starts_epoch=cursor.is_epoch_start)
@@ -356,6 +372,7 @@ class StepDriver:
             return
         self.guard.end_step()
         self._update_hold.wait()
+        cursor = self._align(Place.AFTER_BATCHES, cursor)
         self.epoch.leave_batches()
         self._state.leave_batches()  # a resumed job may continue here, without another batch
         if whole and self.history.irregular:
@@ -423,6 +440,16 @@ class StepDriver:
         self._run_without_passes(look)
         return self.work.gathered
 
+    def _align(self, place: Place, cursor: Cursor) -> Cursor:
+        """Run an alignment if one is due at `place`, and return the script's next `cursor` with that step counted."""
+        if not self._end.alignment.is_due(place, cursor):
+            return cursor
+        self._state.leave_step()
+        self._state.install()
+        self._begin_exchange(ExchangeKind.ALIGNMENT, place.value)
+        self._run_without_passes()
+        return replace(cursor, shards=self.cursor.shards, evaluations=self.cursor.evaluations)
+
     def _run_without_passes(self, look: Callable[[Shard], None] = lambda shard: None) -> None:
         """Run an entered protocol step that has nothing to compute, calling `look` for each of this worker's shards."""
         for shard in self.run_step():
@@ -433,7 +460,10 @@ class StepDriver:
     def _begin_exchange(self, kind: ExchangeKind, reads: int, size: int = 0) -> None:
         """Open and enter a protocol step without gradients. The cursor returns to its position when that is applied."""
         before = self.cursor
-        self.history.cursor = replace(before, epoch=self.epoch.number, trip=kind.value, reads=reads, size=size)
+        epoch = before.epoch if kind is ExchangeKind.ALIGNMENT else self.epoch.number  # the script may have begun none
+        self.history.cursor = replace(before, epoch=epoch, trip=kind.value, reads=reads, size=size)
+        if kind is ExchangeKind.ALIGNMENT:
+            self._bridge.tell(cursor=self.cursor)  # after run.stop() on another member, a training step still follows
         with self._bridge as stepper:
             stepper.begin(entrance=False, may_end=False)
         task = self._run_between_steps()
@@ -749,8 +779,10 @@ class StepDriver:
         """
         self.guard.end_training()
         self._update_hold.wait()
-        self.history.cursor = self._final_cursor = cursor
         self.is_in_pass = False
+        self.history.cursor = self._final_cursor = self._align(Place.END, cursor)
+        if self._state.lineage.is_stray:  # its successor receives the members' final state
+            self.give_way("it has caught up to the end of training on other hardware than the members")
         with self._bridge as stepper:
             stepper.leave_loops(why)
         self._state.leave_batches()
@@ -772,6 +804,8 @@ class StepDriver:
         inexact = self.exactness.why or ("" if self._state.reducer.strategy.deterministic else NOT_DETERMINISTIC)
         if not inexact and not accelerator.is_exact(self._prepared.parameters):
             inexact = KERNELS_VARY
+        if not inexact and (self._spec.mixed_hardware or self._state.lineage.stamp.was_mixed):
+            inexact = MIXED_HARDWARE if self._spec.mixed_hardware else OTHER_HARDWARE
         digests = self._ranks.gather("the end of training", self._state.comparable().sha256())
         return Finished(
             steps=self.global_step,

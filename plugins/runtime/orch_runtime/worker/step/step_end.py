@@ -27,6 +27,7 @@ from orch_runtime.worker.sharded.local_agreement import combined_checksum
 from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step import state_transfers
+from orch_runtime.worker.step.alignment import Alignment
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
@@ -98,6 +99,7 @@ class StepEnd:
         self._checkpoints = checkpoints
         self.comparison = StateComparison(spec, bridge, prepared, state, checkpoints)
         self.slow_exchange = SlowExchange(state.reducer)
+        self.alignment = Alignment(spec.check_every, prepared, state, links, checkpoints, self.comparison)
         self._guard = guard
         self._warned_of_buffers = False
 
@@ -110,17 +112,25 @@ class StepEnd:
         return self._stepper.plan.view.number
 
     def barrier_report(self, work: StepWork, *, stop: bool) -> BarrierPart:
-        """Collect the values that this member sends in the barrier. `stop`: the script has called ``run.stop()``."""
+        """Collect the values that this member sends in the barrier. `stop`: the script has called ``run.stop()``.
+
+        In an alignment the state is copied first, which raises ViewBroken if the view ends.
+        """
         stepper, state, plan = self._stepper, self._state, self._stepper.plan
         assert plan is not None
         kind, irregular = state.cursor.kind, state.history.irregular
+        if kind is ExchangeKind.ALIGNMENT:  # it decides nothing about stopping, resharding or saving
+            digests, saves = self.alignment.copy(plan, stepper.next_step), self._checkpoints.followed
+            stamp = state.lineage.stamp
+            return BarrierPart(digests=digests, cursor=state.cursor, pass_us=stepper.cost, saves=saves, stamp=stamp)
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
         if is_step:
             self.slow_exchange.begin(work.passes_s)
         return BarrierPart(
             stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
             digests=self.comparison.digests(plan) if is_step else None,
-            compares=is_step and self.comparison.requests,
+            compares=(is_step or state.lineage.drifts) and self.comparison.requests,
+            stamp=state.lineage.stamp,
             cursor=state.cursor,
             slow_exchange=self.slow_exchange.report,
             resharding=stepper.ordered,
@@ -200,7 +210,7 @@ class StepEnd:
             logger.info("event=held-back step=%d why='reads other data than the members'", self._stepper.next_step)
             with self._bridge as stepper:
                 stepper.read_other_data()
-        else:
+        elif not self._spec.mixed_hardware:
             self._state.exactness.compare(results)
 
     def _with_values(self, results: Decision) -> Results:
@@ -235,13 +245,14 @@ class StepEnd:
         ):
             return
         self._links.agree()
-        is_step = state.cursor.kind is ExchangeKind.STEP
+        is_step, aligns = state.cursor.kind is ExchangeKind.STEP, state.cursor.kind is ExchangeKind.ALIGNMENT
+        state.lineage.apply(results.stamps, step, aligns=aligns)
         evaluated, work.gathered = None, [part.payload for part in results.parts]
         if state.cursor.kind is ExchangeKind.EVALUATION:
             evaluated = work.evaluated = LoggedMeans(results.totals).means
             self._end_exchange(work)
             state.remember(evaluated)
-        elif state.cursor.kind in (ExchangeKind.GATHERING, ExchangeKind.SURVEY):
+        elif state.cursor.kind in (ExchangeKind.GATHERING, ExchangeKind.SURVEY, ExchangeKind.ALIGNMENT):
             self._end_exchange(work)
         elif state.cursor.kind is ExchangeKind.UPDATE:
             if isinstance(results, Results) and isinstance(values := results.rounds.get(VALUES), tuple):
@@ -260,7 +271,7 @@ class StepEnd:
         self._report_reassignment(results)
         state.push_results()
         failpoints.reach("applied", step)
-        if is_step:
+        if is_step or aligns:
             self.comparison.apply(results, global_step, plan)
 
     def _judge(self, results: Decision, work: StepWork) -> Ruling:

@@ -28,6 +28,7 @@ from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.tensors.buffer_pool import empty, release_free_memory
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.lineage import Lineage, number_of
 from orch_runtime.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
@@ -146,6 +147,7 @@ class TrainingState:
         self.carried = carried
         self.exactness = Reproducibility(prepared, lambda: bridge.news)
         self.history = History.first(spec.shards)
+        self.lineage = Lineage(spec.mixed_hardware)
         self.epoch = EpochLog()
         self.arrival = IncomingState()
         self.resumed_at = GlobalStep(0)  # the global step of the checkpoint that this worker has restored
@@ -176,7 +178,15 @@ class TrainingState:
         Between two steps on the same batch it would lack what the script has computed since the first one, and within
         an irregular epoch its own counters would be wrong.
         """
-        return self.cursor.is_epoch_start or not (self.cursor.trip or self.history.irregular)
+        return self.is_joinable_at(self.cursor)
+
+    def is_joinable_at(self, cursor: Cursor) -> bool:
+        return cursor.is_epoch_start or not (cursor.trip or self.history.irregular)
+
+    @property
+    def _hardware(self) -> int:
+        announcement = self._bridge.read().told.announcement
+        return number_of("" if announcement is None else announcement.hardware)
 
     @property
     def has_changed_parameters(self) -> bool:
@@ -202,11 +212,15 @@ class TrainingState:
         self.install()
         self._prepared.leftovers.watch()
 
+    def leave_step(self) -> None:
+        """Forget how the last step began, so that the state is whatever the script's objects hold now."""
+        self._start = None
+        self.owners.put_back()
+
     def move_to(self, cursor: Cursor) -> None:
         """Move to `cursor`, the position at which the script wants to begin its next step."""
-        self._start = None
+        self.leave_step()
         self.epoch.begin_step()
-        self.owners.put_back()
         self._prepared.leftovers.watch()
         self.history.cursor = cursor
         if cursor.is_epoch_start and self._newcomer:
@@ -287,6 +301,7 @@ class TrainingState:
 
     def enter_view(self, plan: Plan, lost: Sequence[Shard]) -> None:
         """Adapt the state to a new view. `lost` lists the shards whose strategy state was lost with a dead worker."""
+        self.lineage.start(self._hardware)
         before, self._members = self._members, {*plan.view.workers}
         if before and self._members - before:  # the others had more shards meanwhile, and buffers of other sizes
             self._release_in = RELEASE_AFTER
@@ -381,6 +396,7 @@ class TrainingState:
             self.owners.names,
             self.owners.to_write(),
             self._checkpoints.origins,
+            stamp=self.lineage.stamp,
         )
 
     def give(self, task: Give, links: MemberLinks) -> None:
@@ -494,6 +510,8 @@ class TrainingState:
         self.reducer.import_state(snapshot.strategy)
         self._checkpoints.learn(snapshot.saves, snapshot.origins, snapshot.global_step)
         self.reducer.decision, self.reducer.results = snapshot.decision, None
+        barrier = () if snapshot.decision is None else snapshot.decision.stamps
+        self.lineage.receive(snapshot.stamp, self._hardware, snapshot.step, barrier)
         self.exactness.why = self.exactness.why or snapshot.inexact
         self.epoch.take(snapshot.totals, snapshot.heads)
         self._set_newcomer(newcomer=not history.cursor.is_epoch_start)

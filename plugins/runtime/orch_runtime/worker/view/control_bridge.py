@@ -52,6 +52,7 @@ class Announcement:
     model: tuple[str, ...]
     training: Training | None  # None: it joins a running job, and gets the loop settings with the state
     store: int = 1  # the id of its checkpoint store: see Hello
+    hardware: str = ""  # its CPU and its accelerators, whether or not `fingerprint` has them
 
 
 @dataclass(frozen=True, slots=True)

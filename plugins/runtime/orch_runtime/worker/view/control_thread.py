@@ -264,6 +264,7 @@ class ControlThread:
         if told.announcement is not None and not self._announced:
             self._announced = self._status_due = True
             self._member.fingerprint = told.announcement.fingerprint
+            self._member.hardware = told.announcement.hardware
             self._member.model = told.announcement.model
             self._member.store = told.announcement.store
         if told.device is not None and self._device_watch is None:

@@ -1,0 +1,23 @@
+"""The event by which the leader reports, once for each kind, that a job's members have different hardware."""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+KINDS_KEPT = 16  # further kinds are not reported
+
+
+def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Add an event for each member of a forming view whose hardware differs from all that the job has had."""
+    view = cluster_state.view
+    if view is None or cluster_state.formed == view.number:
+        return cluster_state
+    statuses = [status for status in map(observed.status, view.workers) if status is not None and status.hardware]
+    for status in statuses:
+        known = cluster_state.hardware or (statuses[0].hardware,)
+        if status.hardware not in known and len(known) < KINDS_KEPT:
+            text = f"{status.worker} has {status.hardware}, and the job began with {known[0]}: it is not bit-exact"
+            cluster_state = replace(cluster_state, hardware=(*known, status.hardware))
+            cluster_state = cluster_state.told(wall, "mixed-hardware", text, status.worker)
+    return cluster_state

@@ -1,0 +1,18 @@
+"""The format of a worker's fingerprint: the versions and hardware on which all members of a job must agree.
+
+A fingerprint is a list of parts, such as ``torch 2.13, cpu AVX2``. It leaves out the hardware that may differ.
+"""
+
+SEPARATOR = ", "
+CPU, DEVICE = "cpu ", "device "  # the beginnings of the parts that `--mixed-hardware` leaves out
+OPTION = "start the job with --mixed-hardware to admit such workers, at the cost of bit-exact results"
+
+
+def lacking(fingerprint: str, other: str) -> list[str]:
+    """Return the parts of `fingerprint` that `other` lacks."""
+    return [part for part in fingerprint.split(SEPARATOR) if part not in other.split(SEPARATOR)]
+
+
+def differ_in_hardware_only(one: str, other: str) -> bool:
+    """Return whether `--mixed-hardware` would make two different fingerprints equal."""
+    return all(part.startswith((CPU, DEVICE)) for part in (*lacking(one, other), *lacking(other, one)))

@@ -1,0 +1,119 @@
+"""The rules for replicas on different kinds of hardware. They perform no I/O.
+
+Every member applies the same gradient, but an optimizer's last bits depend on its kernels. So with
+``--mixed-hardware`` replicas *drift*, and a difference between two of them need not be a fault.
+
+A member's *lineage* is a number that stands for the history of its state: where it came from, and which hardware has
+changed it since. The invariant is: **members with the same lineage have the same state, unless one is damaged.** The
+kind of hardware alone would not do, because a joiner may get its state from a member of another kind.
+
+An *alignment* is a protocol step in which all members copy the state of the most common lineage, the *source*. It
+changes the state in place, so a member has a lineage of its own until its copy is complete. If the view ends meanwhile,
+the next one chooses a source again. Should only incomplete copies be left, one of those becomes the source: each of its
+tensors is that of some replica.
+
+Without the option all lineages are 0, so every difference counts.
+"""
+
+import zlib
+from collections import Counter, deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from orch_core.contracts.ids import Step, WorkerId
+
+
+class Stamp(NamedTuple):
+    """A member's facts about its hardware and its state, which it sends in every barrier and with that state."""
+
+    hardware: int = 0  # see `number_of`; 0 if unknown
+    lineage: int = 0
+    was_mixed: bool = False  # more than one kind of hardware has worked on the state, in this run or an earlier one
+
+
+NO_STAMP = Stamp()
+
+
+@dataclass(slots=True)
+class Lineage:
+    """One worker's stamp, and what follows from the stamps of the others. `may_drift` is ``--mixed-hardware``."""
+
+    may_drift: bool = False
+    stamp: Stamp = NO_STAMP
+    drifts: bool = False  # the members of the last barrier need alignments; equal on all workers
+    is_stray: bool = False  # as a joiner, it has not kept the lineage of any member of the last barrier
+    has_copied: bool = False  # in the open alignment, it has left its own lineage
+
+    def start(self, hardware: int) -> None:
+        """Record that this worker's script has built the initial state, unless the worker has a stamp already."""
+        if not self.stamp.hardware:
+            self.stamp = Stamp(hardware, self._derive(hardware))
+
+    def receive(self, theirs: Stamp, hardware: int, step: Step, barrier: Sequence[Stamp]) -> None:
+        """Continue on `hardware` with State(`step`), whose stamp is `theirs`. `barrier` is of the step before."""
+        if theirs.hardware == hardware:
+            self.stamp = theirs if self.may_drift else theirs._replace(lineage=0)
+        else:
+            was_mixed = theirs.was_mixed or bool(theirs.hardware)
+            self.stamp = Stamp(hardware, self._derive(theirs.lineage, hardware, step), was_mixed)
+        self.drifts, self.is_stray = self._are_mixed(barrier), False
+
+    def begin_copy(self, source: int, me: WorkerId, step: Step) -> None:
+        """Record that this member may now overwrite parts of its state with that of the lineage `source`."""
+        if self.stamp.lineage != source:
+            self.stamp, self.has_copied = self.stamp._replace(lineage=self._derive(me, step)), True
+
+    def end_copy(self, source: int) -> None:
+        """Record that this member has the whole state of the lineage `source`."""
+        self.stamp = self.stamp._replace(lineage=source)
+
+    def apply(self, barrier: Sequence[Stamp], step: Step, *, aligns: bool) -> None:
+        """Take in the members' stamps from the barrier of `step`, which has been applied and may be an alignment."""
+        own, different = self.stamp, {*barrier}
+        if not own.was_mixed and any(one.was_mixed or one.hardware != own.hardware for one in different):
+            self.stamp = own._replace(was_mixed=True)
+        if not self.may_drift:
+            return
+        self.drifts, self.has_copied = self._are_mixed(barrier), False
+        self.is_stray = all(one.lineage != own.lineage for one in different)
+        if aligns and not self.is_stray:  # from here on each kind of hardware goes its own way again
+            self.stamp = self.stamp._replace(lineage=self._derive(own.lineage, own.hardware, step))
+
+    def _are_mixed(self, barrier: Sequence[Stamp]) -> bool:
+        return self.may_drift and len({(one.hardware, one.lineage) for one in barrier}) > 1
+
+    def _derive(self, *history: object) -> int:
+        return number_of(repr(history)) if self.may_drift else 0
+
+
+def number_of(text: str) -> int:
+    """Return a number that stands for `text`, such as a description of hardware. It is 0 only for no text."""
+    return zlib.crc32(text.encode())
+
+
+def source_of(stamps: Sequence[Stamp]) -> int:
+    """Return the lineage that an alignment copies: the most common one, because its copies have been compared."""
+    return Counter(stamp.lineage for stamp in stamps).most_common(1)[0][0]
+
+
+def copy_routes(hosts: Sequence[str], has_state: Sequence[bool]) -> dict[int, int]:
+    """Return the member from which each one without the source's state receives it, by their indices in the view.
+
+    The state enters each host at most once, and a member forwards it to at most two others.
+    """
+    last: dict[str, int] = {}  # of each host's chain
+    for member, host in enumerate(hosts):
+        if has_state[member]:
+            last.setdefault(host, member)
+    routes, senders = {}, deque(last.values())
+    for member, host in enumerate(hosts):
+        if has_state[member]:
+            continue
+        if host in last:
+            routes[member] = last[host]
+        else:
+            routes[member] = senders.popleft()
+            senders.append(member)
+        last[host] = member
+    return routes

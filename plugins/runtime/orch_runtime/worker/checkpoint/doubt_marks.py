@@ -1,0 +1,58 @@
+"""A worker's attempts to keep later jobs away from checkpoints that a difference has put in doubt.
+
+If the store refuses the mark (:mod:`orch_runtime.checkpoints.doubts`), as a full disk does, the worker deletes the
+manifests of those checkpoints instead. Either way the user gets a warning, and a resume that finds the job's folder
+writes the mark (:mod:`orch_runtime.cli.resume.missing_marks`).
+"""
+
+import logging
+import threading
+from collections.abc import Callable
+
+from tenacity import Retrying, stop_after_attempt, wait_fixed
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_runtime.checkpoints import doubts, manifests
+
+PATIENCE_S = 3.0  # for a store that hangs
+ATTEMPTS, AGAIN_S = 3, 0.2
+
+logger = logging.getLogger(__name__)
+
+
+def put(store: CheckpointStore, run: str, after_step: int, last_view: int, warn: Callable[[str], None]) -> None:
+    """Put checkpoints in doubt as `doubts.mark` does, within PATIENCE_S. Call `warn` if that has not succeeded."""
+    errors, deleted = ["it does not answer"], threading.Event()
+
+    def attempt() -> None:
+        try:
+            patiently = Retrying(stop=stop_after_attempt(ATTEMPTS), wait=wait_fixed(AGAIN_S), reraise=True)
+            patiently(doubts.mark, store, run, after_step, last_view)
+            errors.clear()
+        except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
+            errors.append(str(error) or type(error).__name__)
+            if _delete_manifests(store, doubts.key_of(run, after_step, last_view)):
+                deleted.set()
+
+    thread = threading.Thread(target=attempt, name="orch-marks", daemon=True)
+    thread.start()
+    thread.join(PATIENCE_S)
+    for why in errors[-1:]:
+        logger.warning("event=checkpoints-not-marked after_step=%d why=%r", after_step, why)
+        outcome = ", so the complete ones have been deleted" if deleted.is_set() else ""
+        warn(
+            f"the checkpoints after step {after_step} may be damaged, and the store has not recorded that ({why})"
+            f"{outcome}: if this job ends before it has written a new one, resume it with --resume-from and a step up "
+            f"to {after_step}"
+        )
+
+
+def _delete_manifests(store: CheckpointStore, mark: str) -> bool:
+    """Make the checkpoints that the key `mark` covers incomplete, and return whether that has succeeded."""
+    try:
+        for name in doubts.among(manifests.found(store), [mark]):
+            store.delete(f"{name}/{manifests.MANIFEST}")
+    except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
+        logger.warning("event=checkpoints-not-deleted why=%r", str(error) or type(error).__name__)
+        return False
+    return True

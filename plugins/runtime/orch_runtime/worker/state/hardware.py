@@ -1,0 +1,42 @@
+"""The description of a worker's versions and hardware, and the rule for which of them may differ between members.
+
+Another CPU can change a result even if the model is on an accelerator, because CPU kernels build the initial weights
+and prepare the data. So a job that is bit-exact admits none without ``--mixed-hardware``.
+"""
+
+import sys
+
+import numpy as np
+import torch
+
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.fingerprints import CPU, DEVICE, SEPARATOR
+from orch_runtime.worker import accelerator
+from orch_runtime.worker.state.capture import Start, capture
+from orch_runtime.worker.state.prepared import Prepared
+
+
+def describe(device: torch.device) -> list[str]:
+    """Return the CPU's instruction set, followed by the model of the accelerators. All local ranks must call this."""
+    cpu = f"{CPU}{torch.backends.cpu.get_cpu_capability()}"
+    models = local_ranks.current().gather("describing the devices", accelerator.model(device))
+    return [cpu, DEVICE + " + ".join(models if len({*models}) > 1 else models[:1])] if any(models) else [cpu]
+
+
+def fingerprint(device: torch.device, hardware: list[str], *, any_cpu: bool, any_hardware: bool) -> str:
+    """Return what all members must have in common: the versions, and what may not differ of the `hardware`."""
+    python = f"python {sys.version_info[0]}.{sys.version_info[1]}"
+    required = [part for part in hardware if not (any_hardware or (any_cpu and part.startswith(CPU)))]
+    versions = [f"torch {torch.__version__}", f"numpy {np.__version__}", python]
+    return SEPARATOR.join([*versions, *required, *accelerator.kernels(device)])
+
+
+def takes_any_cpu(prepared: Prepared, *, is_mean: bool) -> bool:
+    """Return whether replicas stay equal on different CPUs, and their results are not bit-exact anyway.
+
+    `is_mean` is false for a sync strategy that computes on the CPU. Scalars there are counters, such as Adam's step.
+    """
+    if not is_mean or accelerator.is_exact(prepared.parameters) or any(one.is_cpu for one in prepared.parameters):
+        return False
+    tensors = capture(prepared, Start.of(prepared)).tensors
+    return not any(one.is_cpu and one.dim() and (one.is_floating_point() or one.is_complex()) for one in tensors)

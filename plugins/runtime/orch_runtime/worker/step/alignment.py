@@ -1,0 +1,245 @@
+"""The copy of one replica's state to the others in a job whose members have different hardware.
+
+:mod:`orch_runtime.protocol.worker.lineage` has the rules. An alignment is a protocol step without gradients:
+
+1. The members exchange digests. If two of one lineage differ, nothing is copied, and the barrier reports that.
+2. The tensors that differ travel along chains of members, in portions, and are overwritten in place. So frozen weights
+   stay where they are, the device needs no memory, and the host holds two portions.
+3. The barrier compares the states again, as that of any other comparison does.
+
+It takes the place of every comparison, and precedes every checkpoint, the code after a loop over batches, and the end
+of training. So all parts of a checkpoint are of one state, and all members end with the same weights. A joiner that
+catches up gets no copy: it requests an alignment once it is a member.
+"""
+
+import logging
+import time
+import zlib
+from collections.abc import Iterator, Sequence
+from enum import IntEnum
+from functools import partial
+
+import msgspec
+import torch
+from torch import Tensor
+
+from orch_core.contracts.cursor import Cursor, ExchangeKind
+from orch_core.contracts.ids import Step
+from orch_runtime.dataplane.reduce.rounds import CursorMismatch
+from orch_runtime.dataplane.step.barrier import NOT_HERE, BarrierPart
+from orch_runtime.dataplane.step.step_results import Decision
+from orch_runtime.dataplane.wire.peer_group import Blob, PeerGroup
+from orch_runtime.dataplane.wire.tcp_framing import Header, Kind, UnexpectedFrame
+from orch_runtime.dataplane.wire.tree_exchange import AllGather
+from orch_runtime.local import local_ranks
+from orch_runtime.protocol.worker.lineage import Stamp, copy_routes, source_of
+from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer
+from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state.capture import Captured, reload
+from orch_runtime.worker.state.digests import digests_of
+from orch_runtime.worker.state.leftover_gradients import CLEARED, unwatched
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.member_links import MemberLinks
+from orch_runtime.worker.step.state_comparison import StateComparison
+from orch_runtime.worker.step.training_state import TrainingState
+
+PORTION_BYTES = 64 << 20
+
+logger = logging.getLogger(__name__)
+
+
+class Place(IntEnum):
+    """The point of a script at which an alignment takes place, which its cursor has in `reads`."""
+
+    BEFORE_STEP = 0
+    AFTER_BATCHES = 1
+    END = 2
+
+
+class Summary(msgspec.Struct, frozen=True, array_like=True):
+    """One process's description of its state, before anything is copied."""
+
+    member: int
+    stamp: Stamp
+    compared: tuple[int, ...]  # as in a barrier
+    tensors: tuple[int, ...]  # a digest for each of those that may be copied, or NOT_HERE
+    objects: tuple[int, ...]  # one for everything else that may be copied
+    shapes: int  # a checksum
+
+
+class Alignment:
+    """A worker's side of alignments. Call its methods on all local ranks."""
+
+    def __init__(
+        self,
+        check_every: int,
+        prepared: Prepared,
+        state: TrainingState,
+        links: MemberLinks,
+        checkpoints: CheckpointWriter,
+        comparison: StateComparison,
+    ) -> None:
+        self._check_every, self._prepared, self._state = check_every, prepared, state
+        self._links, self._checkpoints, self._comparison = links, checkpoints, comparison
+
+    def is_due(self, place: Place, cursor: Cursor) -> bool:
+        """Return whether the members align their states at `place`, from where the script continues at `cursor`.
+
+        The answer depends only on what a joiner receives or applies, too, so it is the same on all workers.
+        """
+        state, decision = self._state, self._state.reducer.decision
+        if decision is None or not state.lineage.drifts:
+            return False
+        last = decision.parts[0].cursor
+        aligned_at = last.reads if last is not None and last.kind is ExchangeKind.ALIGNMENT else None
+        if place is Place.END:
+            return aligned_at != Place.END
+        if state.epoch.is_fast_forwarding:
+            return False  # the state that it has received is from after this place
+        if place is Place.AFTER_BATCHES or (self._checkpoints.is_pending and state.is_joinable_at(cursor)):
+            return True
+        is_requested = any(part.compares or part.digests is not None for part in decision.parts)
+        return aligned_at is None and (is_requested or state.global_step % self._check_every == 0)
+
+    def copy(self, plan: Plan, step: Step) -> tuple[int, ...] | None:
+        """Give all members the source's state, and return the digests for the barrier. Raises ViewBroken."""
+        if (group := self._links.group) is None:
+            return None
+        began, lineage, together = time.perf_counter(), self._state.lineage, self._links.agreement.together
+        self._prepared.reshard()
+        captured = self._state.comparable()
+        tensors = [*(captured.tensors[index] for index in captured.shared_indices), *self._uncompared()]
+        own = self._summary(plan, captured, tensors)
+        summaries = together("comparing states", partial(_gather, group, step, self._state.cursor.mark, own))
+        parts = tuple(BarrierPart(one.member, digests=one.compared, stamp=one.stamp) for one in summaries)
+        is_damaged = Decision(step, 0, parts, 0).difference is not None
+        if local_ranks.current().combined("looking for damage", is_damaged, any):
+            return own.compared
+        _check_shapes(summaries, plan)
+        source = source_of([one.stamp for one in summaries])
+        first = next(one for one in summaries if one.stamp.lineage == source)
+        lineage.begin_copy(source, plan.me, step)
+        size = together("copying a state", partial(self._transfer, plan, step, captured, tensors, summaries, first))
+        lineage.end_copy(source)
+        logger.info("event=state-aligned step=%d bytes=%d ms=%.1f", step, size, 1000 * (time.perf_counter() - began))
+        if (own.tensors, own.objects) == (first.tensors, first.objects):
+            return self._comparable(own.compared, captured)
+        captured = self._state.comparable()
+        return self._comparable(self._comparison.measure(plan, captured), captured)
+
+    def _uncompared(self) -> list[Tensor | None]:
+        """Return what else later steps depend on: the sync strategy's state, and gradients that the script keeps."""
+        is_cleared = self._prepared.leftovers.habit == CLEARED
+        gradients = (None if is_cleared else parameter.grad for parameter in self._prepared.parameters)
+        kept = (None if one is None else local_shards.local(unwatched(one)).detach() for one in gradients)
+        return [*self._state.reducer.export_state().tensors, *kept]
+
+    def _summary(self, plan: Plan, captured: Captured, tensors: Sequence[Tensor | None]) -> Summary:
+        compared, shared = self._comparison.measure(plan, captured), len(captured.shared_indices)
+        found = iter(digests_of([one for one in tensors[shared:] if one is not None]))
+        digests = (*compared[:shared], *(NOT_HERE if one is None else next(found) for one in tensors[shared:]))
+        without_gradients = tensors[: len(tensors) - len(self._prepared.parameters)]
+        shapes = zlib.crc32(str([(one.dtype, *one.shape) for one in without_gradients if one is not None]).encode())
+        objects, stamp = compared[shared : len(captured.entries())], self._state.lineage.stamp
+        return Summary(plan.index, stamp, self._comparable(compared, captured), digests, objects, shapes)
+
+    def _comparable(self, digests: tuple[int, ...], captured: Captured) -> tuple[int, ...]:
+        """Leave out the optimizer state with owners once the lineage is another one, because it is never copied."""
+        count = len(captured.entries()) if self._state.lineage.has_copied else len(digests)
+        return (*digests[:count], *[NOT_HERE] * (len(digests) - count))
+
+    @torch.no_grad()
+    def _transfer(
+        self,
+        plan: Plan,
+        step: Step,
+        captured: Captured,
+        tensors: Sequence[Tensor | None],
+        summaries: Sequence[Summary],
+        source: Summary,
+    ) -> int:
+        """Send, receive or forward whatever differs from `source` on any member, and return the bytes of that."""
+        columns = enumerate(zip(*(one.tensors for one in summaries), strict=True))
+        differing = [index for index, column in columns if len({*column}) > 1 and NOT_HERE not in column]
+        has_state = [
+            one.objects == source.objects and all(one.tensors[index] == source.tensors[index] for index in differing)
+            for one in summaries
+        ]
+        routes, group, own = copy_routes(plan.view.hosts, has_state), self._links.to_others, summaries[plan.index]
+        sender, receivers = routes.get(plan.index), [member for member, one in routes.items() if one == plan.index]
+        portions = [*_portions([one for index in differing if (one := tensors[index]) is not None])]
+        description = Blob([captured.header, captured.shared_indices, len(captured.tensors)])
+        if sender is None:
+            for blob in (description, *(Blob(None, portion) for portion in portions)) if receivers else ():
+                group.exchange_blobs(Kind.STATE, step, dict.fromkeys(receivers, blob), ())
+        else:
+            description = _receive(group, step, sender, receivers, portions)
+            self._reload(captured, description, own, source)
+        return sum(piece.nbytes for portion in portions for piece in portion)
+
+    def _reload(self, captured: Captured, description: Blob, own: Summary, source: Summary) -> None:
+        """Pass the copied values on to the objects whose captured tensors are not their own, and copy the rest."""
+        (header, indices, count), shared = description.header, len(captured.shared_indices)
+        tensors = [torch.empty(0)] * count  # objects that may differ have any number of tensors
+        for theirs, ours in zip(indices, captured.shared_indices, strict=True):
+            tensors[theirs] = captured.tensors[ours]
+        before, after = ((*one.tensors[:shared], *one.objects) for one in (own, source))
+        changed = {name for name, old, new in zip(captured.entries(), before, after, strict=True) if old != new}
+        reload(self._prepared, header, tensors, changed)
+
+
+def _gather(group: PeerGroup, step: Step, mark: int, own: Summary) -> list[Summary]:
+    """Return the summaries of all members, in the order of the view. `mark` is the checksum of the cursor."""
+
+    def check(member: int, header: Header) -> None:
+        if header.mark != mark:
+            raise CursorMismatch(member)
+
+    messages: list[bytearray] = []
+    gather = AllGather(group, Header(Kind.ALIGNMENT, step, mark=mark), messages.extend, check)
+    try:
+        gather.start(msgspec.msgpack.encode(own))
+        group.run()
+    except UnexpectedFrame as error:
+        raise CursorMismatch(error.peer) from error
+    return sorted((msgspec.msgpack.decode(one, type=Summary) for one in messages), key=lambda one: one.member)
+
+
+def _check_shapes(summaries: Sequence[Summary], plan: Plan) -> None:
+    if other := next((one for one in summaries if one.shapes != summaries[0].shapes), None):
+        raise StatesDiffer(
+            f"the states of {plan.view.workers[0]} and {plan.view.workers[other.member]} have tensors of different "
+            f"shapes: on mixed hardware, base such decisions on batch.means or run.evaluate(), which are equal on all "
+            f"workers"
+        )
+
+
+def _portions(tensors: Sequence[Tensor]) -> Iterator[list[Tensor]]:
+    """Yield views of `tensors` in groups of about PORTION_BYTES."""
+    portion: list[Tensor] = []
+    size = 0
+    for tensor in tensors:
+        is_large = tensor.dim() and tensor.nbytes > PORTION_BYTES
+        for piece in tensor.split(max(1, len(tensor) * PORTION_BYTES // tensor.nbytes)) if is_large else (tensor,):
+            if portion and size + piece.nbytes > PORTION_BYTES:
+                yield portion
+                portion, size = [], 0
+            portion.append(piece)
+            size += piece.nbytes
+    if portion:
+        yield portion
+
+
+def _receive(
+    group: PeerGroup, step: Step, sender: int, receivers: Sequence[int], portions: Sequence[Sequence[Tensor]]
+) -> Blob:
+    """Fill `portions` from `sender`, while the previous one goes on to `receivers`. Return the blob before them."""
+    description = blob = group.exchange_blobs(Kind.STATE, step, {}, [sender])[sender]
+    for portion in portions:
+        blob = group.exchange_blobs(Kind.STATE, step, dict.fromkeys(receivers, blob), [sender])[sender]
+        for piece, value in zip(portion, blob.tensors, strict=True):
+            piece.copy_(value)
+    group.exchange_blobs(Kind.STATE, step, dict.fromkeys(receivers, blob), ())
+    return description
