@@ -3,12 +3,14 @@
 import contextlib
 import os
 import subprocess
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
 
 @contextlib.contextmanager
-def small_disk(path, size="16m"):
+def small_disk(path: Path, size: str = "16m") -> Iterator[Path]:
     """Mount a tmpfs at `path` during the block, and yield it. Skip the test where that is not allowed."""
     path.mkdir(exist_ok=True)
     mount = ["mount", "-t", "tmpfs", "-o", f"size={size}", "orch-test", str(path)]
@@ -20,7 +22,7 @@ def small_disk(path, size="16m"):
         subprocess.run(["umount", "--lazy", str(path)], check=True)
 
 
-def fill(disk):
+def fill(disk: Path) -> None:
     """Take all free space of a small disk, also what has been freed since the last call."""
     with (disk / "filler").open("ab", buffering=0) as file:
         for size in (1 << 16, 1):
@@ -29,5 +31,5 @@ def fill(disk):
                     pass
 
 
-def make_room(disk):
+def make_room(disk: Path) -> None:
     (disk / "filler").unlink()

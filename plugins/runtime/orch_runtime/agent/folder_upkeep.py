@@ -62,8 +62,8 @@ def tidy(folder: Path) -> None:
                 path.unlink()
     for name in PROCESS_FOLDERS:
         with contextlib.suppress(OSError):
-            for path in _outdated(folder / name):
-                os.unlink(path)
+            for outdated in _outdated(folder / name):
+                os.unlink(outdated)
     for pattern in HELPER_LOGS:
         with contextlib.suppress(OSError):
             for log in folder.glob(pattern):
