@@ -88,8 +88,8 @@ def test_with_on_a_host_with_a_broken_gpu_is_replaced(tmp_path):
         script = [DDP, "--until", "end", "--interface", "eth0", "--broken", c]
         job.begin("--on", f"ssh:{b},{c},{d}", *options, "--nnodes", "2", "--max-restarts", "1", *script)
         status = job.wait_for(lambda status: status["step"])
-        assert (addresses(status), [host["machine"] for host in status["set_aside"]]) == ([b, d], [c])
-        job.until(lambda: not hosts["c"].pids()[1:])  # only its sshd is left
+        assert (addresses(status), [host["host"] for host in status["set_aside"]]) == ([b, d], [c])
+        job.until(lambda: f"{c} is handed back" in job.output())
         (tmp_path / "end").touch()
         assert job.end() == 0, job.output()
 
