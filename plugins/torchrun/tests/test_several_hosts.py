@@ -57,6 +57,30 @@ def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_an
         assert "WARNING" not in watcher.output()
 
 
+@THOROUGH
+def test_a_job_continues_when_the_commands_of_two_rebooted_hosts_with_coordinators_are_repeated(tmp_path):
+    with Hosts("abc") as hosts, contextlib.ExitStack() as stack:
+        flags = ["--nnodes", "3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
+        words = [*flags, "--rdzv-conf", "keep_alive_interval=1", DDP, "--until", "end"]
+        jobs = {name: stack.enter_context(Command(hosts[name], tmp_path, os.environ | IN_NAMESPACES)) for name in "abc"}
+        for job in jobs.values():
+            job.begin(*words)
+        jobs["c"].wait_for(lambda status: status["survives"] == 1)
+        before = jobs["c"].wait_for_steps(3)
+
+        hosts.isolate({"a", "b"})
+        for name in "ab":
+            lose(hosts, name)
+            jobs[name].end()
+        hosts.heal()
+        jobs["a"].begin(*words)
+        jobs["c"].wait_for(lambda status: status["term"] > before["term"] and not status["stale"])
+        jobs["b"].begin(*words)
+        assert jobs["c"].wait_for_steps(3, before["view"]["number"])["started_at"] == before["started_at"]
+        (tmp_path / "end").touch()
+        assert [job.end() for job in jobs.values()] == [0, 0, 0], jobs["c"].output()
+
+
 @pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)")
 @THOROUGH
 @pytest.mark.parametrize("rank", [0, 1])

@@ -113,7 +113,8 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
                 revive = partial(shared.revive, agent, wanted.name, ports, partial(make_launcher, shared.job))
                 waiting.callback(shared.close)
             try:
-                cluster_state = runner.run(_register(wanted, agent, shared, revive, earlier))
+                registering = _register(wanted, agent, shared, revive, earlier)
+                cluster_state = runner.run(registering if earlier is None else earlier.during(registering))
             except JobIsOver as over:
                 click.echo(f"orch: {over}", err=True)
                 return 0
@@ -182,7 +183,8 @@ async def _register(
     look = wanted.whereabouts if shared is None else partial(shared.addresses, wanted.addresses)
     async with LeaderStream(wanted.addresses, wanted.secret, agent, wanted.tls_token, look) as stream:
         states = cluster_states(stream, 0 if earlier is None else earlier.saved.revision)
-        first = await _first(states, wanted, revive, earlier)
+        may_wait = revive is not None or (earlier is not None and earlier.coordinators is not None)
+        first = await _first(states, wanted, revive, SUCCESSOR_S if may_wait else ANSWER_S)
         if wanted.offer.places:
             await _claim(stream, states, agent, wanted)
         return first
@@ -192,15 +194,12 @@ async def _first(
     states: AsyncIterator[ClusterState],
     wanted: Joining,
     revive: Revive | None = None,
-    earlier: EarlierAgent | None = None,
+    patience_s: float = ANSWER_S,
 ) -> ClusterState:
     first = asyncio.ensure_future(anext(states))
-    patience_s = SUCCESSOR_S if revive or (earlier and earlier.coordinators) else ANSWER_S
     try:
         async with asyncio.timeout(patience_s):
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:
-                if earlier is not None:
-                    earlier.look()
                 if revive is None:
                     await check_tls_mode(wanted.addresses, wanted.secret, wanted.tls_token, wanted.name)
                 elif (revived := await asyncio.to_thread(revive)) is not None:

@@ -9,7 +9,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
@@ -19,7 +19,7 @@ import click
 from orch_core.contracts.address import host_of, joined, split
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.dashboard_messages import DashboardPlacement
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import AgentId, CoordinatorId
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
@@ -41,8 +41,11 @@ from orch_runtime.cluster.join.endpoint_claim import EndpointClaim
 from orch_runtime.cluster.join.job_identity import JobIdentity, Traces
 from orch_runtime.cluster.join.join_job import LOOK_S, cluster_states, describe_host
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
+from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.cluster.launcher_factory import RECEIVER
+from orch_runtime.coordinator.status_document import FINAL
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
+from orch_runtime.rpc import client
 from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
@@ -51,6 +54,16 @@ FOUNDER = CoordinatorId("c0")
 REJOIN_S = 5.0  # how long the endpoint's host looks for a job that has continued without it
 
 IsForeign = Callable[[ClusterSpec | None], bool]  # whether the job that has answered is another one
+
+
+@dataclass(frozen=True, slots=True)
+class _Resumed:
+    """The folder, the host's name and the coordinator's ports that a command has taken over from an earlier one."""
+
+    earlier: EarlierAgent
+    claimed: folder.JobFolder
+    name: str
+    ports: tuple[str, str]
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,14 +95,20 @@ class PeerHost:
         with contextlib.ExitStack() as stack:
             runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into a closed one
             traces = self._identity.traces(folder.home(), self.spec.name, resume_command.as_typed())
-            claim, found = runner.run(self._meet(traces, patience_s, stack))
+            meeting, resumed = partial(self._meet, traces, patience_s, stack), self._resume(stack)
+            claim, found = runner.run(meeting() if resumed is None else resumed.earlier.during(meeting()))
             if found is not None:
                 check(found.job)
-            claimed, name = _claim_folder(self.spec)
-            stack.callback(claimed.close)
+            if resumed is None:
+                claimed, name = _claim_folder(self.spec)
+                stack.callback(claimed.close)
+            elif found is not None and found.started_at == resumed.earlier.job.started_at:
+                claimed, name = resumed.claimed, resumed.name
+            else:
+                raise ConfigurationError("the job that this host was part of has just ended: repeat the command")
             stack.enter_context(log_to(claimed.path / "agent.log"))
             agent, address = AgentId(f"{name}-{claimed.identity()}"), self._own_address(claim, found)
-            ports = self._reserve_ports(claimed, address, claim)
+            ports = self._reserve_ports(claimed, address, claim) if resumed is None else resumed.ports
             cluster = ClusterSpec(
                 "",
                 per_host=self.workers,
@@ -119,8 +138,42 @@ class PeerHost:
                 send_to_dashboard(claimed.path, self.secret)
             exports = None if state.dashboard is None else False  # the dashboard's host exports
             part = Part(agent, name, Offer(self.workers), address, state, exports=exports)
-            make_agent = partial(JoinedAgent, duties=Duties(ports, _no_launcher), is_launched=False)
+            duties = Duties(ports, _no_launcher, resumed=None if resumed is None else resumed.earlier.coordinators)
+            make_agent = partial(JoinedAgent, duties=duties, is_launched=False)
             return run_agent(claimed, job, options.summary, words, part=part, make_agent=make_agent, run=runner.run)
+
+    def _resume(self, stack: contextlib.ExitStack) -> _Resumed | None:
+        """Take over the coordinator that an earlier command has left on this host, if its job still runs.
+
+        Another coordinator of that job must answer. If all have ended, the user may mean to start a new job.
+        """
+        for name in _host_names():
+            if not (folder.home() / f"{self.spec.name}@{name}").exists():
+                break
+            earlier = EarlierAgent.find(name, self._is_own_job)
+            if earlier is None or not self._status([one.address for one in earlier.job.coordinators]):
+                continue
+            with contextlib.ExitStack() as attempt, contextlib.suppress(folder.InUse):
+                claimed = attempt.enter_context(contextlib.closing(earlier.claim()))
+                if ports := earlier.take_ports(claimed, AgentId(f"{name}-{claimed.identity()}"), is_launched=False):
+                    attempt.enter_context(earlier.resuming(claimed))
+                    stack.push(attempt.pop_all())
+                    return _Resumed(earlier, claimed, name, ports)
+        return None
+
+    def _is_own_job(self, job: JobFile) -> bool:
+        return (job.job, job.token) == (self.spec.name, self.secret) and not self._identity.contradicts(
+            job.spec.cluster
+        )
+
+    def _status(self, addresses: Sequence[str]) -> client.StatusJson | None:
+        """Return the status from the coordinators at `addresses`, unless none answers or their job is over. Blocks."""
+        try:
+            status = client.inspect(addresses, self.secret, "" if self.insecure else self.secret)
+        except OrchError:
+            return None
+        is_over = status["status"] in FINAL or status["finished"] or status["failure"]
+        return None if is_over or status["job"] != self.spec.name else status
 
     async def _meet(
         self, traces: Traces, patience_s: float, stack: contextlib.ExitStack
@@ -136,7 +189,7 @@ class PeerHost:
             claim = endpoint_claim.claim(self.endpoint, must=bool(self.is_first))
         if claim is not None:
             stack.enter_context(claim.lock)
-            return claim, await self._search(traces, REJOIN_S, asks_endpoint=False)
+            return claim, await self._search_before_founding(traces, patience_s)
         click.echo(f"orch: asking {self.endpoint} for the job", err=True)
         if (found := await self._search(traces, patience_s, asks_endpoint=True)) is None:
             raise ConfigurationError(
@@ -146,6 +199,25 @@ class PeerHost:
         if found.job.cluster is not None:
             self._identity.check_scheduler_job(found.job.cluster)
         return None, found
+
+    async def _search_before_founding(self, traces: Traces, patience_s: float) -> ClusterState | None:
+        """Return the job if it has continued without the endpoint's host, and wait while its majority could return."""
+        until, was_led = time.monotonic() + patience_s, False
+        for attempt in count():
+            found = await self._search(traces, REJOIN_S, asks_endpoint=False)
+            asked = () if found else traces.coordinators
+            statuses = [status for one in asked if (status := await asyncio.to_thread(self._status, one))]
+            is_led = all(status["quorum"] for status in statuses)
+            if not statuses or (is_led and was_led):  # the search has seen that leader, so its job is another one
+                break
+            was_led = is_led
+            what = "a part of this job still runs, without most of its coordinators"
+            then = "repeat the command on their hosts, or end it on all hosts to start a new job"
+            if time.monotonic() >= until:
+                raise ConfigurationError(f"{what}: {then}")
+            if not attempt and not is_led:
+                click.echo(f"orch: {what}, so this host waits up to {patience_s:g} s: {then}", err=True)
+        return found
 
     async def _await_name(self, traces: Traces, patience_s: float) -> ClusterState | None:
         """Wait until the endpoint's name resolves, or return the job if it has continued without that host."""
@@ -241,10 +313,15 @@ def _is_same_script(own: JobSpec, job: JobSpec) -> bool:
     return (own.module, os.path.basename(own.script)) == (job.module, os.path.basename(job.script))
 
 
+def _host_names() -> Iterator[str]:
+    """Yield this host's name, and then the numbered names of further commands on the same machine."""
+    yield socket.gethostname()
+    yield from (f"{socket.gethostname()}-{number}" for number in count(2))
+
+
 def _claim_folder(spec: JobSpec) -> tuple[folder.JobFolder, str]:
-    """Lock this host's folder, and return it with the host's name. Further commands on one machine get a number."""
-    for number in count(1):
-        name = socket.gethostname() + ("" if number == 1 else f"-{number}")
+    """Lock this host's folder, and return it with the host's name."""
+    for name in _host_names():
         try:
             return folder.claim_part(folder.home(), spec.name, name), name
         except ConfigurationError as error:

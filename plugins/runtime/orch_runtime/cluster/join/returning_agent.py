@@ -4,13 +4,15 @@ Most coordinators may have been lost with that agent. So its successor keeps the
 before there is a leader (:mod:`orch_runtime.protocol.agent.quorum_recovery`).
 """
 
+import asyncio
 import contextlib
 import glob
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any, TypeVar
 
 import click
 
@@ -27,6 +29,10 @@ from orch_runtime.agent.spawn.environment import environment
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.cluster.quorum_watch import QuorumWatch
 from orch_runtime.protocol.agent.quorum_recovery import own_coordinator
+
+LOOK_S = 0.5
+
+T = TypeVar("T")
 
 
 class EarlierAgent:
@@ -78,7 +84,7 @@ class EarlierAgent:
 
     @contextlib.contextmanager
     def resuming(self, claimed: JobFolder) -> Iterator[None]:
-        """Prepare the coordinator whose ports were taken, and end it after the `with` block. `look` starts it."""
+        """Prepare the coordinator whose ports were taken, and end it after the `with` block. `during` starts it."""
         claimed.write(self.job)
         with contextlib.closing(Spawner(claimed.path)) as spawner:
             if self._replica is not None:
@@ -87,10 +93,16 @@ class EarlierAgent:
                 self.coordinators = Coordinators(claimed, ids, spawner, coordinator_program, variables, lambda: None)
             yield
 
-    def look(self) -> None:
-        """Keep the coordinator running. Call this regularly on the event loop while no leader answers."""
-        if self.coordinators is not None:
-            self.coordinators.reconcile(time.monotonic())
+    async def during(self, search: Coroutine[Any, Any, T]) -> T:
+        """Return the result of a search for the leader. If that takes longer than LOOK_S, run the coordinator."""
+        task = asyncio.create_task(search, name="search-leader")
+        try:
+            while not (await asyncio.wait([task], timeout=LOOK_S))[0]:
+                if self.coordinators is not None:
+                    self.coordinators.reconcile(time.monotonic())
+        finally:
+            task.cancel()
+        return task.result()
 
     @contextlib.contextmanager
     def restarting_others(self, agent: AgentId, make_launcher: Callable[[], Launcher]) -> Iterator[None]:
