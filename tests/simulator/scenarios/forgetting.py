@@ -205,6 +205,9 @@ def others_train_where_only_the_dead_had_gone(play: Play) -> None:
         far = ({"a", "b", "c"} - near).pop()
         lost = [*near, play.worker("w1.1").host]
         play.nemesis.cut(*_ways(lost, ["c0"]))
+        peers = _ways([play.worker("w1.1").host], [play.worker("w0.1").host])  # otherwise it would train on unheard
+        play.nemesis.cut(*peers)
+        play.when(lambda: "w1.1" not in play.view(), play.mend_ways(*peers))
         play.when(lambda: has_moved(far), lambda: start_another([*lost, play.worker("w0.1").host], far))
 
     def has_moved(far: str) -> bool:
