@@ -76,6 +76,8 @@ def test_people_see_who_waits_for_a_host_and_which_hosts_have_room(folder, orch,
 def test_a_job_without_quorum_says_what_that_means(folder, orch, monkeypatch):
     monkeypatch.setattr(client, "inspect", lambda *_: {**LIVE, "quorum": False})
     assert "NO QUORUM: training continues" in orch("status")[1]
+    monkeypatch.setattr(client, "inspect", lambda *_: {**LIVE, "quorum": False, "stale": True, "survives": 0})
+    assert "if hosts have restarted: orch attach" in orch("status")[1]
 
 
 def test_a_job_that_has_only_just_begun_is_starting(folder):

@@ -31,6 +31,10 @@ OUTLIER_COLUMNS = ("problem", "host", "workers", "detail")
 HOST_COLUMNS = ("host", "slots", "members", "step", "longest pass", "problems")
 
 StatusJson = dict[str, Any]
+WITHOUT_QUORUM = (
+    "if hosts have restarted: orch attach on the submitting host, or without --on repeat their commands; if they are "
+    "gone for good: orch stop, and resume the job"
+)
 
 
 def render(status: StatusJson, host: str | None = None, *, everything: bool = False) -> str:
@@ -232,6 +236,8 @@ def _headlines(status: StatusJson) -> list[str]:
         lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}{quorum}")
         if (many := status.get("survives")) is not None and not status.get("stale"):
             lines.append(_survival(many, status.get("manager")))
+        elif many is not None and quorum:
+            lines.append(WITHOUT_QUORUM)
     if failure := status.get("failure"):
         lines.append(f"failed: {_cell(failure.get('message'))}")
     return lines
