@@ -84,6 +84,11 @@ def training_does_not_end_without_the_main_worker(play: Play) -> None:
     play.expect("it is a member at the end", lambda: any(worker.startswith("w0.") for worker in play.view()))
 
 
+def _reach_unless_ended(play: Play) -> None:
+    if not play.has_ended():
+        play.reached()
+
+
 def _undisturbed(play: Play) -> None:
     play.expect("no worker is removed or replaced", lambda: len(play.checks.views) == 1)
 
@@ -103,7 +108,7 @@ def an_agent_is_stopped_while_its_worker_trains(play: Play) -> None:
     def pause() -> None:
         agent = next(a for a in play.simulation.agents if a.name == _filled_by(play, "w1"))
         agent.freeze()
-        play.after(6.0, agent.thaw, lambda: play.has_ended() or play.reached())
+        play.after(6.0, agent.thaw, partial(_reach_unless_ended, play))
 
     play.when(play.applies("w1.1", 3), pause)
     _undisturbed(play)
@@ -115,7 +120,7 @@ def a_host_trains_on_without_reaching_the_coordinators(play: Play) -> None:
     play.when(
         play.applies("w1.1", 3),
         lambda: _cut_from_leader(play, "w1", 6.0),
-        play.later(6.0, lambda: play.has_ended() or play.reached()),
+        play.later(6.0, partial(_reach_unless_ended, play)),
     )
     _undisturbed(play)
 

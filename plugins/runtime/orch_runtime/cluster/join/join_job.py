@@ -82,8 +82,8 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
     if earlier is not None and earlier.saved.status.final:
         click.echo(f"orch: job {earlier.job.job} has ended", err=True)
         return 0
-    for source in filter(None, (earlier, shared)):
-        wanted = replace(wanted, addresses=source.addresses(wanted.addresses))
+    wanted = wanted if earlier is None else replace(wanted, addresses=earlier.addresses(wanted.addresses))
+    wanted = wanted if shared is None else replace(wanted, addresses=shared.addresses(wanted.addresses))
     click.echo(f"orch: asking {', '.join(wanted.addresses)} for the job", err=True)
     with ExitStack() as stack:
         runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into one that is closed
