@@ -35,7 +35,7 @@ class Scene:
     def __init__(self, job, bad, good=None, restarts=0):
         self.job = job
         (job.folder / "slow").touch()
-        options = ("--workers", "2", "--shards", "2", "--max-restarts", str(restarts))
+        options = ("--workers", "2", "--shards", "2", "--checkpoint", "off", "--max-restarts", str(restarts))
         self._join = job.start_coordinators("127.0.0.1", 1, *options)
         job.start("a", "agent", *self._join, "--name", "a", "--places", "w1", env=bad)
         job.start("b", "agent", *self._join, "--name", "b", "--places", "w0", "--summary", "b.json", env=good)

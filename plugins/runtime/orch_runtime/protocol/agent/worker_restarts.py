@@ -53,7 +53,7 @@ from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
 
-WINDOW_S = 600.0  # restarts are counted within this time
+WINDOW_S = bad_hosts.RESTARTS_WINDOW_S
 FORGIVING_STEPS = 100  # steps as a member after which the slot's earlier failures are forgotten
 FAST_S = 5.0  # repeated exits within this time of starting delay the next start
 FIRST_DELAY_S, LONGEST_DELAY_S = 0.5, 10.0

@@ -34,6 +34,7 @@ from orch_runtime.protocol.leader.failure_detector import SILENCE_S, Observed
 
 REPEATS, KILLS = 2, 4
 MEMORY_S = 3600.0  # long enough for several starts of a script that loads a large model
+RESTARTS_WINDOW_S = 600.0  # restarts are counted within this time
 TOGETHER_S = 10.0  # failures of different slots within this time are one incident
 MISSED_S = 20.0  # a launcher that has another host has requested it by then
 FAILED_CHECKS = 2  # a job whose check has failed on this many more hosts than it needs, and never passed, fails

@@ -20,7 +20,6 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Inca
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import ProcessReport
-from orch_runtime.protocol.agent.worker_restarts import WINDOW_S
 from orch_runtime.protocol.leader import bad_hosts
 from orch_runtime.protocol.leader.bad_hosts import Verdict
 from orch_runtime.protocol.leader.failure_detector import Observed, end_of
@@ -137,7 +136,7 @@ def _is_last(cluster_state: ClusterState, failure: HostFailure) -> bool:
     """Return whether the worker's slot has used up its restarts on this host."""
     assert failure.worker is not None
     slot = slot_and_incarnation(failure.worker)[0]
-    recent = (one for one in cluster_state.host_failures if failure.at - one.at < WINDOW_S)
+    recent = (one for one in cluster_state.host_failures if failure.at - one.at < bad_hosts.RESTARTS_WINDOW_S)
     workers = (one.worker for one in recent if one.machine == failure.machine and one.worker is not None)
     return sum(slot_and_incarnation(worker)[0] == slot for worker in workers) >= cluster_state.job.max_restarts
 
