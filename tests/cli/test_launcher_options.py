@@ -86,7 +86,7 @@ def test_a_launcher_counts_the_processes_of_a_worker(
     monkeypatch.setenv("PATH", str(tmp_path))
     typed = ["run", "--on", "slurm", "--workers", "4", "--procs-per-worker", "3", "--host", "10.0.0.1", "--dry-run"]
     code, shown, _ = orch(*typed, "--on-opt", "gpus-per-node=8", "train.py")
-    assert (code, shown.count("--cpus-per-task=6"), shown.count(" --workers 2 ")) == (0, 2, 2)
+    assert (code, shown.count("--cpus-per-task=32"), shown.count(" --workers 2 ")) == (0, 2, 2)
     code, _, told = orch(*typed, "--on-opt", "gpus-per-node=2", "train.py")
     assert code == 2
     assert "needs 3 GPUs on each host, but there are only 2" in told

@@ -10,6 +10,7 @@ import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
 from orch_core.contracts.launch import AgentState
@@ -41,7 +42,7 @@ class Commands:
             if name in OF_CLUSTER or not any(fnmatchcase(name, pattern) for pattern in dropped)
         }
 
-    def run(self, *command: str) -> str:
+    def run(self, *command: str, folder: Path | None = None) -> str:
         """Run a program and return its output. Raises ConfigurationError if it fails, and Unreachable on a timeout."""
         try:
             done = subprocess.run(
@@ -53,6 +54,7 @@ class Commands:
                 timeout=ANSWER_S,
                 check=False,
                 env=self.environment,
+                cwd=folder,
             )
         except subprocess.TimeoutExpired as error:
             raise Unreachable(f"{command[0]} does not answer") from error
@@ -74,10 +76,24 @@ class Commands:
         found = re.search(rf"^{name}\s*=\s*(\d+)", self._configuration, re.MULTILINE)
         return int(found[1]) if found else default
 
+    def has_job_default(self, name: str, partitions: Sequence[str]) -> bool:
+        """Return whether the site sets a default such as DefCpuPerGPU in all `partitions`, or in its default one."""
+        default = re.compile(rf"\bJobDefaults\s*=\s*\S*\b{name}=[1-9]")
+        words = {f"PartitionName={partition}" for partition in partitions} or {"Default=YES"}
+        chosen = [line for line in self._partitions.splitlines() if not words.isdisjoint(line.split())]
+        return bool(default.search(self._configuration) or (chosen and all(map(default.search, chosen))))
+
     @functools.cached_property
     def _configuration(self) -> str:
+        return self._show("config")
+
+    @functools.cached_property
+    def _partitions(self) -> str:
+        return self._show("partition", "--oneliner", "--all")
+
+    def _show(self, *words: str) -> str:
         try:
-            return self.run("scontrol", "show", "config")
+            return self.run("scontrol", "show", *words)
         except OrchError:
             return ""
 
@@ -94,6 +110,10 @@ class Job:
     @property
     def has_ended(self) -> bool:
         return self.state in ENDED
+
+    @property
+    def is_running(self) -> bool:
+        return self.agent_state is AgentState.RUNNING
 
     @property
     def agent_state(self) -> AgentState | None:

@@ -1,6 +1,8 @@
 """The Slurm launcher, which runs each agent as a separate single-node Slurm job.
 
 A lost node, a preemption or a time limit therefore affects one agent, and its replacement is scheduled independently.
+Only agents that must start together share a job (:mod:`orch_launch_slurm.groups`).
+
 A Slurm job refers only to files in the job's folder, which the nodes share, whichever host has submitted it. Slurm
 writes the agents' output there, so there is nothing to collect.
 """
@@ -16,17 +18,20 @@ import shlex
 import shutil
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
-from orch_launch_slurm.commands import OF_CLUSTER, Commands, Job, list_jobs
+from orch_core.contracts.launch import MACHINE, AgentCommand, AgentState, GroupLauncher
+from orch_launch_slurm import groups
+from orch_launch_slurm.commands import OF_CLUSTER, Commands
+from orch_launch_slurm.groups import job_of
+from orch_launch_slurm.job_list import PREFIX, JobList
 from orch_launch_slurm.options import MARGIN_S, WARNING_S, checked, gpus, warning_s
 from orch_launch_slurm.placement import Placement
 
-PREFIX = "slurm-"  # of an agent's name; the job's number follows
 KILL_WAIT_S = 30  # Slurm's default time from SIGTERM to SIGKILL
-ASK_S, NEVER = 3.0, float("-inf")  # polling more often would burden the Slurm controller
+ASK_S = 3.0  # polling more often would burden the Slurm controller
+QUIET_S, SLOWEST = 60.0, 10  # the interval grows by ASK_S for each QUIET_S without a change, up to so many times
 SPREAD_S = 10.0  # how long a job waits for a node of its own before it may take any
 NOT_FOR_NODES = ("Assoc", "BeginTime", "Dependency", "JobHeld", "PartitionDown", "PartitionInactive", "QOS")  # reasons
 UNLISTED_S = 20.0  # a submitted job that squeue has not shown for this long has failed
@@ -34,8 +39,8 @@ UNLISTED_S = 20.0  # a submitted job that squeue has not shown for this long has
 logger = logging.getLogger(__name__)
 
 
-class Slurm(Launcher):
-    """A launcher that submits each agent as its own Slurm job."""
+class Slurm(GroupLauncher):
+    """A launcher that submits each agent, or each group of agents, as its own Slurm job."""
 
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         if shutil.which("sbatch") is None:
@@ -46,12 +51,9 @@ class Slurm(Launcher):
         self._token_file = agent.job_folder / "token" if agent.job_folder else agent.token_file
         self._environment_file = self._outputs / "environment.json"
         self._is_prepared = False  # whether this launcher has saved or loaded that file
-        self._jobs: Mapping[str, Job] = {}  # all of the user's jobs, by number
-        self._asked_at = NEVER
-        self._submitted: set[str] = set()  # a site's submit filter may rename jobs
-        self._unlisted: dict[str, float] = {}  # when each job was submitted that squeue has not shown yet
         self._just_submitted: set[str] = set()  # the caller must see even a job that fails at once
         self._restricted: dict[str, float] = {}  # when each job's excluded nodes were chosen
+        self._set_aside: Collection[str] = ()
         self._dead: set[str] = set()
 
     def room(self, workers: int) -> int:
@@ -77,61 +79,89 @@ class Slurm(Launcher):
             ) from error
         own = {name: os.environ[name] for name in OF_CLUSTER if name in os.environ}
         self._commands, self._is_prepared = Commands({**saved, **own, **self._agent.environment}), True
-        self._commands.run(*self._sbatch(1, {"test-only": ""}))
-        self._refresh()
-        self._restricted = {number: time.monotonic() for number, job in self._ours().items() if job.state == "PD"}
+        self._commands.run(*self._sbatch(self._placement(), 1, {"test-only": ""}))
+        self._list = JobList(self._commands, self._job_name, self._outputs)
+        self._list.refresh()
+        self._restricted = dict.fromkeys(map(job_of, self._waiting()), time.monotonic())
+
+    def exclude(self, machines: Collection[str]) -> None:
+        self._set_aside = {*machines}
 
     def start(self, count: int, workers: int) -> None:
         self._prepare()
-        for excluded in self._deal_nodes(count, workers):
-            number = self._submit(workers, excluded)
-            self._unlisted[number] = time.monotonic()
-            self._submitted.add(number)
-            self._just_submitted.add(number)
-            self._asked_at = NEVER
+        placement = self._placement()
+        for excluded in self._deal_nodes(placement, count, workers):
+            try:
+                self._submit(placement, workers, excluded)
+            except ConfigurationError:  # no node of its share may fit
+                if {*excluded} == {*placement.unwanted()}:
+                    raise
+                self._submit(placement, workers, placement.unwanted())
+
+    def start_group(self, count: int, workers: int) -> None:
+        """Submit one job with `count` nodes, or one job for each agent if the cluster cannot run such a job."""
+        self._prepare()
+        placement = self._placement()
+        if self._can_group(placement, count):
+            self._list.refresh()
+            try:
+                self._submit(placement, workers, placement.lasting_exclusion(self._list.agents.values())[0], count)
+            except ConfigurationError as error:
+                logger.warning("event=group-refused why=%r", str(error))
+            else:
+                return
+        self.start(count, workers)
 
     def agents(self) -> Mapping[str, AgentState]:
-        self._refresh(older_than_s=ASK_S)
+        self._list.refresh(older_than_s=self._interval_s)
         self._cancel_unlisted()
         self._lift_exclusions()
-        states = dict.fromkeys([*self._unlisted, *self._just_submitted], AgentState.PENDING)
-        states |= {number: job.agent_state for number, job in self._ours().items() if job.agent_state}
+        self._list.tidy_groups()
+        states = dict.fromkeys([*self._list.unlisted, *self._just_submitted], AgentState.PENDING)
+        states |= {one: job.agent_state for one, job in self._list.agents.items() if job.agent_state}
         self._just_submitted.clear()
-        return {f"{PREFIX}{number}": state for number, state in states.items()}
+        return {f"{PREFIX}{one}": state for one, state in states.items()}
 
     def is_dead(self, name: str) -> bool:
-        """Return whether the agent's Slurm job has ended. A job that is completing may still run its agent."""
-        number = _number(name)
-        if not number or number in self._dead:
-            return bool(number)
+        """Return whether the agent's Slurm job or step has ended. A job that is completing may still run its agent."""
+        agent = _id(name)
+        if not agent or agent in self._dead:
+            return bool(agent)
         try:  # another launcher may have submitted a job that the last list lacks
-            self._refresh(older_than_s=ASK_S if number in self._jobs or number in self._unlisted else 0.0)
+            is_known = job_of(agent) in self._list.jobs or agent in self._list.unlisted
+            self._list.refresh(older_than_s=self._interval_s if is_known else 0.0)
         except OrchError:
             return False
-        if self._jobs[number].has_ended if number in self._jobs else number not in self._unlisted:
-            self._dead.add(number)
-        return number in self._dead
+        if self._list.has_ended(agent):
+            self._dead.add(agent)
+        return agent in self._dead
 
     def why_pending(self) -> str:
-        self._refresh()
-        reasons = ", ".join(sorted({job.reason for job in self._ours().values() if job.state == "PD"} - {"None"}))
+        self._list.refresh()
+        reasons = ", ".join(sorted({self._list.agents[one].reason for one in self._waiting()} - {"None"}))
         return reasons and f"its reason is {reasons}, which `man squeue` explains"
 
     def stop(self, name: str) -> None:
-        """Cancel an agent's Slurm job: SIGTERM, then SIGKILL after the cluster's KillWait (30 s by default)."""
-        if number := _number(name):
-            self._cancel([number])
+        """Send an agent SIGTERM, and SIGKILL after the cluster's KillWait (30 s by default)."""
+        if agent := _id(name):
+            self._list.stop(agent, self._kill_wait_s)
 
     def preview(self, count: int, workers: int) -> str:
-        lines = [shlex.join(self._sbatch(workers, {}))] * count
-        return "\n".join([*lines, f"# {warning}"] if (warning := self._grace_warning()) else lines)
+        return self._with_warning([shlex.join(self._sbatch(self._placement(), workers, {}))] * count)
+
+    def preview_group(self, count: int, workers: int) -> str:
+        placement = self._placement()
+        if not self._can_group(placement, count):
+            return self.preview(count, workers)
+        return self._with_warning([shlex.join(self._sbatch(placement, workers, {}, count))])
 
     def close(self) -> None:
         self._environment_file.unlink(missing_ok=True)
+        jobs = self._list
         try:
-            self._refresh()
+            jobs.refresh()
         finally:
-            self._cancel([*self._unlisted, *(number for number, job in self._ours().items() if job.agent_state)])
+            jobs.cancel([*jobs.unlisted, *(one for one in jobs.agents if jobs.jobs[job_of(one)].agent_state)])
 
     # ---------------------------------------------------------------- submitting
 
@@ -153,6 +183,9 @@ class Slurm(Launcher):
     def _kill_wait_s(self) -> int:
         return self._commands.setting("KillWait", KILL_WAIT_S)
 
+    def _with_warning(self, lines: Sequence[str]) -> str:
+        return "\n".join([*lines, f"# {warning}"] if (warning := self._grace_warning()) else lines)
+
     def _grace_warning(self) -> str:
         if self._agent.grace_s is None or self._agent.grace_s <= self._kill_wait_s:
             return ""
@@ -173,20 +206,32 @@ class Slurm(Launcher):
         os.replace(draft.name, self._environment_file)
         self._is_prepared = True
 
-    def _deal_nodes(self, count: int, workers: int) -> Sequence[Sequence[str]]:
+    def _placement(self) -> Placement:
+        return Placement(self._commands, self._options, self._set_aside)
+
+    def _can_group(self, placement: Placement, count: int) -> bool:
+        """Return whether a job with `count` nodes could start. Slurm may queue one for ever that could not."""
+        if any(name.startswith("container") for name in self._options):  # srun is not in the container
+            return False
+        try:
+            return placement.has_nodes(count)
+        except (OrchError, ValueError):
+            return True
+
+    def _deal_nodes(self, placement: Placement, count: int, workers: int) -> Sequence[Sequence[str]]:
         """Return the nodes to exclude for each of `count` new jobs.
 
         Jobs that still wait get new shares of the nodes, too. Otherwise one could start on the same node as a new job.
         """
         try:
-            cpus = int(self._options.get("cpus-per-task", workers * self._agent.procs_per_worker))
-            self._refresh()
-            jobs = self._ours()
-            waiting = [number for number, job in jobs.items() if job.state == "PD"]
-            exclusions = Placement(self._commands, self._options).exclusions(count + len(waiting), cpus, jobs.values())
+            processes = workers * self._agent.procs_per_worker
+            cpus = int(self._options.get("cpus-per-task") or placement.cpus_to_ask(processes) or processes)
+            self._list.refresh()
+            waiting = [one for one in self._waiting() if one == job_of(one)]
+            exclusions = placement.exclusions(count + len(waiting), cpus, self._list.agents.values())
         except (OrchError, ValueError) as error:
             logger.warning("event=agents-not-spread why=%r", str(error))
-            return [()] * count
+            return [placement.unwanted()] * count
         for number, excluded in zip(waiting, exclusions, strict=False):
             if excluded:
                 with contextlib.suppress(OrchError):  # the job has just started
@@ -194,89 +239,92 @@ class Slurm(Launcher):
                     self._restricted[number] = time.monotonic()
         return exclusions[len(waiting) :]
 
-    def _submit(self, workers: int, excluded: Sequence[str]) -> str:
-        """Submit one job and return its number. If Slurm refuses it with the `excluded` nodes, try without."""
-        try:
-            printed = self._commands.run(*self._sbatch(workers, {"exclude": ",".join(excluded)} if excluded else {}))
-        except ConfigurationError:
-            if not excluded:
-                raise
-            return self._submit(workers, ())
+    def _submit(self, placement: Placement, workers: int, excluded: Sequence[str], size: int = 0) -> None:
+        """Submit the job of one agent, or of a group of `size` agents."""
+        more = {"exclude": ",".join(excluded)} if excluded else {}
+        printed = self._commands.run(*self._sbatch(placement, workers, more, size))
         if not (found := re.search(r"^(\d+)(?:;\S+)?$", printed, re.MULTILINE)):
             raise ConfigurationError(f"sbatch --parsable printed no job number, but {printed.strip()!r}")
         if excluded:
             self._restricted[found[1]] = time.monotonic()
-        return found[1]
+        self._just_submitted.update(self._list.add(found[1], size))
 
-    def _sbatch(self, workers: int, more: Mapping[str, str]) -> Sequence[str]:
-        """Return the sbatch command for one agent, with `more` options."""
-        options = {
+    def _sbatch(self, placement: Placement, workers: int, more: Mapping[str, str], size: int = 0) -> Sequence[str]:
+        """Return the sbatch command for one agent, or for a group of `size` agents, with `more` options."""
+        cpus = placement.cpus_to_ask(workers * self._agent.procs_per_worker)
+        before_limit_s = warning_s(self._options, self._agent.grace_s)
+        options: Mapping[str, str] = {
             "job-name": self._job_name,
             "nodes": "1",
             "ntasks": "1",
-            "cpus-per-task": str(workers * self._agent.procs_per_worker),
-            "signal": f"B:TERM@{warning_s(self._options, self._agent.grace_s)}",
+            **({"cpus-per-task": str(cpus)} if cpus else {}),
+            "signal": f"B:TERM@{before_limit_s}",
             "chdir": str(self._outputs) if self._agent.sends_script else self._agent.directory,
             "output": f"{str(self._outputs).replace('%', '%%')}/{PREFIX}%j.out",
             **self._options,
             **more,
         }
+        if size:
+            options = groups.sbatch_options(options, size, before_limit_s)
         words = [f"--{name}={value}" if value else f"--{name}" for name, value in options.items()]
-        return ["sbatch", "--parsable", "--no-requeue", *words, f"--wrap={self._script(workers)}"]
+        return ["sbatch", "--parsable", "--no-requeue", *words, f"--wrap={self._script(workers, is_group=size > 0)}"]
 
-    def _script(self, workers: int) -> str:
-        """Return a job's script. It ends with `exec`, so that signals reach the agent."""
+    def _script(self, workers: int, *, is_group: bool) -> str:
+        """Return a job's script. That of a single agent ends with `exec`, so that signals reach the agent."""
         token_file, directory = shlex.quote(str(self._token_file)), shlex.quote(self._agent.directory)
         # A job that is still queued when the next run starts in this folder must not join that run.
-        steps = [f"printf %s $(cat {token_file}) | sha256sum | grep -q ^{self._run_id} || exit"]
+        check = f"printf %s $(cat {token_file}) | sha256sum | grep -q ^{self._run_id} || exit"
+        steps = [f"export {MACHINE}=$SLURMD_NODENAME"]
         if self._agent.sends_script:
             steps.append(f"mkdir -p {directory} 2>/dev/null && [ -w {directory} ] && cd {directory}")
-        argv = shlex.join(self._agent.argv("NAME", workers)).replace(" NAME ", f" {PREFIX}$SLURM_JOB_ID ", 1)
-        return "; ".join([*steps, f"exec {argv} --token-file {token_file}"])
+        name = f"{PREFIX}{'$0' if is_group else '$SLURM_JOB_ID'}"
+        argv = shlex.join(self._agent.argv("NAME", workers)).replace(" NAME ", f" {name} ", 1)
+        on_node = "; ".join([*steps, f"exec {argv} --token-file {token_file}"])
+        if is_group:
+            output = f"{shlex.quote(str(self._outputs))}/{PREFIX}$member.out"
+            return f"{check}; {groups.script(output, f'sh -c {shlex.quote(on_node)} $member')}"
+        return f"{check}; {on_node}"
 
     # ---------------------------------------------------------------- tracking
 
-    def _refresh(self, older_than_s: float = 0.0) -> None:
-        if time.monotonic() - self._asked_at < older_than_s:
-            return
-        self._jobs, self._asked_at = list_jobs(self._commands), time.monotonic()
-        self._unlisted = {number: at for number, at in self._unlisted.items() if number not in self._jobs}
+    @functools.cached_property
+    def _list(self) -> JobList:
+        return JobList(self._commands, self._job_name, self._outputs)
 
-    def _ours(self) -> Mapping[str, Job]:
-        name = self._job_name
-        return {number: job for number, job in self._jobs.items() if job.name == name or number in self._submitted}
+    @property
+    def _interval_s(self) -> float:
+        """The time between two calls of squeue. The loss of an agent leads to a submission, which resets it."""
+        return ASK_S * min(max((time.monotonic() - self._list.changed_at) / QUIET_S, 1), SLOWEST)
 
-    def _cancel(self, numbers: Sequence[str]) -> None:
-        self._asked_at = NEVER
-        if numbers:
-            self._commands.run("scancel", "--quiet", *numbers)  # a job that has ended is no error
+    def _waiting(self) -> Sequence[str]:
+        return [one for one, job in self._list.agents.items() if job.state == "PD"]
 
     def _cancel_unlisted(self) -> None:
         """Cancel the jobs that squeue has never shown, and leave the reason as their last output."""
-        for number in [number for number, at in self._unlisted.items() if self._asked_at - at >= UNLISTED_S]:
-            self._cancel([number])
-            with (self._agent.outputs / f"{PREFIX}{number}.out").open("a") as output:
+        for one in [one for one, at in self._list.unlisted.items() if self._list.asked_at - at >= UNLISTED_S]:
+            self._list.cancel([one])
+            with (self._agent.outputs / f"{PREFIX}{one}.out").open("a") as output:
                 print(
-                    f"sbatch accepted job {number}, but `squeue --me --all` does not list it, so it was cancelled: "
-                    f"check that both programs use the same cluster",
+                    f"sbatch accepted job {job_of(one)}, but `squeue --me --all` does not list it, so it was "
+                    f"cancelled: check that both programs use the same cluster",
                     file=output,
                 )
-            del self._unlisted[number]
+            del self._list.unlisted[one]
 
     def _lift_exclusions(self) -> None:
-        """Let the jobs that have waited SPREAD_S for a node of their own take any node that is not lost."""
-        now, jobs = time.monotonic(), self._ours()
-        waiting = {*self._unlisted, *(number for number, job in jobs.items() if job.state == "PD")}
+        """Let the jobs that have waited SPREAD_S for a node of their own take any node that is usable."""
+        now, jobs = time.monotonic(), self._list.jobs
+        waiting = {*map(job_of, (*self._list.unlisted, *self._waiting()))}
         self._restricted = {number: at for number, at in self._restricted.items() if number in waiting}
         if not (due := [number for number, at in self._restricted.items() if now - at >= SPREAD_S]):
             return
         self._restricted |= dict.fromkeys(due, now)
         try:
-            placement = Placement(self._commands, self._options)
+            placement = self._placement()
             due = [number for number in due if number not in jobs or not jobs[number].reason.startswith(NOT_FOR_NODES)]
             if not due or placement.is_full():
                 return  # jobs that start together after a long queue must still be apart
-            excluded, may_change = placement.lasting_exclusion(jobs.values())
+            excluded, may_change = placement.lasting_exclusion(self._list.agents.values())
             for number in due:
                 self._commands.run("scontrol", "update", f"JobId={number}", f"ExcNodeList={','.join(excluded)}")
                 if not may_change:
@@ -285,7 +333,7 @@ class Slurm(Launcher):
             logger.warning("event=exclusion-not-lifted why=%r", str(error))
 
 
-def _number(name: str) -> str:
-    """Return the number of an agent's Slurm job, or "" for an agent that was started in another way."""
-    found = re.fullmatch(rf"{PREFIX}(\d+)", name)
+def _id(name: str) -> str:
+    """Return an agent's ID in the :class:`JobList`, or "" for an agent that was started in another way."""
+    found = re.fullmatch(rf"{PREFIX}(\d+(?:-\d+)?)", name)
     return found[1] if found else ""

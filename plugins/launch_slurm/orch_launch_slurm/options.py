@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from orch_core.contracts.errors import ConfigurationError
 
@@ -11,7 +11,7 @@ EARLY_S = 60  # Slurm may send that signal this much earlier
 MARGIN_S = 5  # between the end of an agent's grace period and Slurm's next signal
 OTHER_CLUSTER = "orch would not find its jobs on another cluster, so run the command on a login node of that cluster"
 OURS = {  # options that orch sets itself or cannot work with, and why
-    **dict.fromkeys(("nodes", "array"), "each agent is a job with one node, and --workers says how many there are"),
+    **dict.fromkeys(("nodes", "array"), "each agent has one node, and --workers says how many there are"),
     **dict.fromkeys(("clusters", "cluster"), OTHER_CLUSTER),
     "job-name": "orch finds its jobs by their name, which has that of --job in it",
     "output": "orch reads what its jobs print, and `orch logs` shows it",
@@ -49,13 +49,27 @@ def warning_s(options: Mapping[str, str], grace_s: float | None) -> int:
 
 
 def gpus(options: Mapping[str, str]) -> int:
-    """Return the number of GPUs that each job asks for, or 0."""
-    resources = [entry.removeprefix("gres/").removeprefix("gres:") for entry in options.get("gres", "").split(",")]
-    entries = [entry for entry in resources if entry.partition(":")[0] == "gpu"]
-    for name in ("gpus-per-node", "gpus", "gpus-per-task"):  # a job has one node and one task
-        if not entries and name in options:
-            entries = options[name].split(",")
-    counts = (re.search(r"(?:^|:)(\d+)(?:\(.*)?$", entry) for entry in entries)  # 4, gpu:4 or gpu:a100:4(S:0-1)
+    """Return the number of GPUs that each agent asks for, or 0."""
+    names = ("gpus-per-node", "gpus", "gpus-per-task")  # an agent has one node and one task
+    given = next((options[name].split(",") for name in names if name in options), [])
+    return gpus_in(options.get("gres", "")) or _total(given)
+
+
+def gpus_in(gres: str) -> int:
+    """Return the number of GPUs in a list of generic resources, as sbatch takes it or sinfo prints it."""
+    entries = [entry.removeprefix("gres/").removeprefix("gres:") for entry in re.sub(r"\(.*?\)", "", gres).split(",")]
+    return _total([entry for entry in entries if entry.partition(":")[0] == "gpu"])
+
+
+def chooses_cpus(options: Mapping[str, str]) -> bool:
+    """Return whether the options decide how many processors an agent gets."""
+    is_whole_node = options.get("exclusive") in ("", "topo")
+    is_given = any(name in options for name in ("cpus-per-task", "cpus-per-gpu", "mincpus"))
+    return is_whole_node or is_given or "cpu" in options.get("tres-per-task", "")
+
+
+def _total(entries: Sequence[str]) -> int:
+    counts = (re.search(r"(?:^|:)(\d+)$", entry) for entry in entries)  # 4, gpu:4 or gpu:a100:4
     return sum(int(count[1]) if count else 1 for count in counts)
 
 

@@ -19,7 +19,6 @@ TaskPlugin=task/none
 JobAcctGatherType=jobacct_gather/none
 AccountingStorageType=accounting_storage/none
 SelectType=select/cons_tres
-SelectTypeParameters=CR_Core
 ReturnToService=2
 MailProg=/bin/true
 StateSaveLocation={folder}/state
@@ -31,21 +30,25 @@ SlurmdLogFile={folder}/%n.log
 {nodes}
 PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
-NODE = "NodeName={name} NodeAddr={address} CPUs=2 RealMemory=1000 State=UNKNOWN"
+NODE = "NodeName={name} NodeAddr={address} {size} State=UNKNOWN"
+SMALL, BY_CORES = "CPUs=2 RealMemory=1000", "SelectTypeParameters=CR_Core\n"
 START_S = 20.0
 
 
 class Cluster:
-    """A real Slurm cluster that ends with its hosts. `folder` must be a short path, because it holds a Unix socket."""
+    """A real Slurm cluster that ends with its hosts. `folder` must be a short path, because it holds a Unix socket.
 
-    def __init__(self, hosts: Iterable[Host], folder: Path) -> None:
+    `size` describes each node, and `settings` are more lines of slurm.conf.
+    """
+
+    def __init__(self, hosts: Iterable[Host], folder: Path, size: str = SMALL, settings: str = BY_CORES) -> None:
         self._folder = folder
         self.environment: Mapping[str, str] = {**os.environ, "SLURM_CONF": str(folder / "slurm.conf")}
         all_hosts = [*hosts]
-        nodes = [NODE.format(name=host.name, address=host.address) for host in all_hosts[1:]]
+        nodes = [NODE.format(name=host.name, address=host.address, size=size) for host in all_hosts[1:]]
         names, addresses = [host.name for host in all_hosts], [host.address for host in all_hosts]
         text = CONFIGURATION.format(names=names, addresses=addresses, folder=folder, nodes="\n".join(nodes))
-        (folder / "slurm.conf").write_text(text)
+        (folder / "slurm.conf").write_text(settings + text)
         (folder / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         for name in ("state", *(f"spool.{name}" for name in names)):
             (folder / name).mkdir()

@@ -7,12 +7,13 @@ import socket
 import subprocess
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.launch import AgentCommand, AgentState
-from orch_launch_slurm import launcher
+from orch_launch_slurm import job_list, launcher
 from orch_launch_slurm.placement import deal
 from orch_launch_slurm.plugin import orch_make_launcher
 
@@ -22,10 +23,10 @@ env >environment
 case "$*" in *partition=none*) echo "sbatch: error: invalid partition" >&2; exit 1;; esac
 if [ -e refused ] && echo "$*" | grep -qf refused; then echo "sbatch: error: refused" >&2; exit 1; fi
 echo x >>submitted; echo $((100 + $(wc -l <submitted)))""",
-    "squeue": 'case "$*" in *--all*) [ -n "$SQUEUE_PARTITION" ] || cat queue;; esac',
+    "squeue": 'case "$*" in *--steps*) cat steps;; *--all*) [ -n "$SQUEUE_PARTITION" ] || cat queue;; esac',
     "scancel": "",
-    "scontrol": 'case "$2" in config) cat config;; hostnames) echo "$3" | tr , "\\n";; esac',
-    "sinfo": """case "$*" in *%C) cat nodes;; *) printf '10.0.0.7|a\\n10.0.0.8|b\\n';; esac""",
+    "scontrol": 'case "$2" in config|partition) cat "$2";; hostnames) echo "$3" | tr , "\\n";; esac',
+    "sinfo": """case "$*" in *%C) cat nodes;; *GresUsed*) cat gres;; *) printf '10.0.0.7|a\\n10.0.0.8|b\\n';; esac""",
 }
 
 
@@ -38,7 +39,7 @@ class Site:
             program = folder / "bin" / name
             program.write_text(f'#!/bin/sh\ncd {folder}\necho "{name} $*" >>typed\n{text}\n')
             program.chmod(0o755)
-        self.write(token="first\n", queue="", nodes="", config="", typed="")
+        self.write(token="first\n", queue="", nodes="", config="", typed="", steps="", partition="", gres="")
         self.command = AgentCommand(
             "job", "python", ("--join", "a:1"), "/work", folder / "token", folder / "agents", job_folder=folder
         )
@@ -340,3 +341,115 @@ def test_options_may_be_typed_as_for_sbatch(site: Site) -> None:
 def test_options_with_which_orch_would_lose_its_agents_are_refused(site: Site, name: str) -> None:
     with pytest.raises(ConfigurationError, match=f"leave out --on-opt {name.lstrip('-')}: "):
         orch_make_launcher("", {name: "2"}, site.command)
+
+
+PARTITIONS = """\
+PartitionName=main Default=YES JobDefaults=(null)
+PartitionName=h100 Default=NO JobDefaults=DefMemPerGPU=9000,DefCpuPerGPU=12
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "defaults", "asked"),
+    [
+        ({}, "DefCpuPerGPU=12", ["8"]),
+        ({"gres": "gpu:8"}, "(null)", ["32"]),
+        ({"gres": "gpu:8"}, "DefCpuPerGPU=12", []),
+        ({"gres": "gpu:8", "partition": "h100"}, "(null)", []),
+        ({"gres": "gpu:8", "partition": "h100,main"}, "(null)", ["32"]),
+        ({"gres": "gpu:8", "cpus-per-gpu": "12"}, "(null)", []),
+        ({"gres": "gpu:8", "cpus-per-task": "9"}, "DefCpuPerGPU=12", ["9"]),
+        ({"gres": "gpu:8", "exclusive": ""}, "(null)", []),
+        ({"gres": "gpu:8", "exclusive": "user"}, "(null)", ["32"]),
+    ],
+)
+def test_processors_are_left_to_the_user_or_the_site(site: Site, options, defaults: str, asked: list[str]) -> None:
+    site.write(config=f"JobDefaults             = {defaults}\n", partition=PARTITIONS)
+    shown = site.launcher(options).preview(1, 8)
+    assert re.findall(r"--cpus-per-task=(\d+)", shown) == asked
+    assert "--mem" not in shown
+
+
+def test_a_job_asks_only_for_the_processors_that_go_with_its_gpus_and_for_nodes_with_free_gpus(site: Site) -> None:
+    site.nodes(a="", b="", c="")
+    site.write(gres="a gpu:h100:4(S:0,1) gpu:h100:3(IDX:0,2-3)\nb gpu:4 gpu:(null):2(IDX:0-1)\nc (null) gpu:0\n")
+    site.launcher({"gpus": "2"}).start(1, 2)
+    assert "--cpus-per-task=4 " in site.typed("sbatch")[0]
+    assert site.excluded() == ["a,c"]
+
+
+def test_a_node_that_is_set_aside_stays_excluded_until_it_is_taken_back(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(launcher, "SPREAD_S", 0.0)
+    site.nodes(a="", b="", c="")
+    site.write(refused="exclude=a,b\n")
+    slurm = site.launcher()
+    slurm.exclude(["a", "started-by-hand"])
+    slurm.start(2, 1)
+    slurm.start_group(2, 1)
+    assert site.excluded() == ["a,c", "a,b", "a", "a"]
+    site.queue("101|PD||Resources")
+    slurm.agents()
+    assert "scontrol update JobId=101 ExcNodeList=a" in site.typed("scontrol update")
+    slurm.exclude([])
+    slurm.agents()
+    assert "scontrol update JobId=101 ExcNodeList=" in site.typed("scontrol update")
+
+
+def test_a_group_is_one_job_that_outlives_a_node(site: Site) -> None:
+    slurm = site.launcher({"gpus": "8", "switches": "1"})
+    slurm.start_group(2, 8)
+    [typed] = site.typed("sbatch")
+    assert {"--nodes=2", "--ntasks-per-node=1", "--gpus-per-node=8", "--no-kill", "--switches=1"} <= {*typed.split()}
+    assert slurm.agents() == dict.fromkeys(["slurm-101-0", "slurm-101-1"], AgentState.PENDING)
+    slurm.stop("slurm-101-1")
+    assert site.typed("scancel") == ["scancel --quiet 101"]
+
+
+@pytest.mark.parametrize(("count", "refused"), [(3, "nothing"), (2, "nodes=2")])
+def test_a_group_that_could_never_start_becomes_single_jobs(site: Site, count: int, refused: str) -> None:
+    site.nodes(a="", b="")
+    site.write(refused=f"{refused}\n")
+    slurm = site.launcher()
+    slurm.start_group(count, 1)
+    assert [*slurm.agents()] == [f"slurm-{101 + index}" for index in range(count)]
+
+
+def test_the_members_of_a_group_start_and_end_one_by_one(site: Site, monkeypatch) -> None:
+    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    site.write(queue=f"7|R|n[1-3]|None|{site.job_name()}-x3\n", steps="7.batch|n1|batch\n7.1|n1|orch-0\n")
+    (site.folder / "agents" / "slurm-7-1.out").touch()
+    slurm = site.launcher()
+    assert slurm.agents() == {"slurm-7-0": AgentState.RUNNING, "slurm-7-2": AgentState.PENDING}
+    assert [slurm.is_dead(f"slurm-7-{index}") for index in range(3)] == [False, True, False]
+
+    site.write(steps="7.1|n1|orch-0\n7.2|n3|orch-2\n", config="KillWait = 0 sec\n")
+    slurm.stop("slurm-7-2")
+    slurm.stop("slurm-7-2")
+    slurm.agents()
+    assert site.typed("scancel") == [
+        "scancel --quiet --ctld --signal=URG 7.2",
+        "scancel --quiet --ctld --signal=KILL 7.2",
+    ]
+
+    site.write(steps="")  # and the batch script, which would end the job, is lost
+    assert not slurm.agents()
+    assert site.typed("scancel")[-1] == "scancel --quiet 7"
+    assert not slurm.is_dead("slurm-7-0"), "squeue may only have failed to show the steps"
+
+
+def test_slurm_is_asked_less_often_while_nothing_changes(site: Site, monkeypatch) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    for module in (launcher, job_list):
+        monkeypatch.setattr(module, "time", clock)
+    site.queue("7|R|a|None")
+    slurm = site.launcher()
+
+    def calls_from(start: int) -> int:
+        site.write(typed="")
+        for clock.now in range(start, start + 30):
+            slurm.agents()
+        return len(site.typed("squeue"))
+
+    assert [calls_from(0), calls_from(3600)] == [10, 1]
+    slurm.stop("slurm-7")
+    assert calls_from(3630) == 10
