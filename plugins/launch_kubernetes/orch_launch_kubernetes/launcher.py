@@ -1,4 +1,4 @@
-"""The Kubernetes launcher, which runs each agent as the pod of a separate Job.
+"""The Kubernetes launcher, which runs each agent as the pod of a separate Job, or of its group's Job.
 
 All state lives in the cluster. The job's Secret holds what is needed to start agents, and an agent that has ended stays
 until the submitting host has read its output. A restarted command, or a launcher in a pod, therefore finds everything.
@@ -11,14 +11,14 @@ import os
 import re
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from urllib.parse import urlsplit
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
+from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
 from orch_launch_kubernetes import manifests, pod_status
 from orch_launch_kubernetes.kubectl import Kubectl, NotFound, check_permissions
 from orch_launch_kubernetes.manifests import GRACE, JOIN, POD, STOP_DEADLINE_S, TOKEN, Manifest
@@ -31,13 +31,13 @@ LAST_LINES = 20  # how much of an ended agent's output a launcher in a pod reads
 PREFIX_SIZE = 40  # maximum for an agent name's prefix; Kubernetes allows 63 characters and adds a suffix for the pod
 HOME = "ORCH_HOME"  # a local folder, which does not exist in the image
 PULLED = "their image is being pulled, which can take minutes"
-GPU = "/gpu"  # nvidia.com/gpu, amd.com/gpu
+NODE_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")  # Kubernetes refuses a rule about any other name
 NODES = "jsonpath={.items[*].status.addresses[?(@.type=='InternalIP')].address}"
 SERVER = "jsonpath={.clusters[0].cluster.server}"
 
 
-class Kubernetes(Launcher):
-    """A launcher that runs each agent in its own Kubernetes Job."""
+class Kubernetes(GroupLauncher):
+    """A launcher that runs each agent, or each group of agents, in its own Kubernetes Job."""
 
     def __init__(self, options: Mapping[str, str], agent: AgentCommand) -> None:
         manifests.check(options)
@@ -50,15 +50,17 @@ class Kubernetes(Launcher):
         self._has_taken_over = False
         self._known: Mapping[str, Agent] = {}
         self._failing_since: dict[str, float] = {}
-        self._released: set[str] = set()  # ended agents that need no further request
+        self._excluded: Collection[str] = ()
+        self._has_run: set[str] = set()  # members of groups
+        self._deleted: set[str] = set()  # Jobs
+        self._expired: set[str] = set()  # pods
         self._asked_at = NEVER
         if "template" not in options:  # a template is read only when it is needed, because other hosts lack the file
             self._pod = manifests.pod(options, self._kubectl, self._agent)
 
     def room(self, workers: int) -> int:
         """Return the default number of workers per agent: as many as a pod's GPUs can hold, and at least one."""
-        counts = [int(count) for name, count in self._options.items() if name.endswith(GPU) and count.isdigit()]
-        return self._agent.workers_on(max(counts, default=0))
+        return self._agent.workers_on(manifests.gpus(self._pod))
 
     def neighbour(self) -> str:
         """Return the address of any node, or that of the API server if the user may not list nodes."""
@@ -92,18 +94,14 @@ class Kubernetes(Launcher):
         self._kubectl, self._outputs = kubectl, Outputs(kubectl, self._agent.outputs, LAST_LINES)
         self._has_taken_over = True
 
+    def exclude(self, machines: Collection[str]) -> None:
+        self._excluded = {*filter(NODE_NAME.fullmatch, machines)}
+
     def start(self, count: int, workers: int) -> None:
-        self._asked_at = NEVER
-        argv = self._agent.argv("", workers)
-        addresses = argv[argv.index("--join") + 1].split(",")
-        items = self._jobs(self._secret, count, workers)
-        if self._has_taken_over:  # this never creates the Secret, which the submitting host may just have deleted
-            self.coordinators_moved(addresses)
-        else:
-            values = {TOKEN: self._token(), JOIN: _lines(addresses), POD: json.dumps(self._pod)}
-            items.insert(0, manifests.secret(self._secret, {**values, **self._agent.environment}))
-        text = manifests.together(items, self._options.get("namespace"))
-        self._kubectl.run("apply", "--server-side", "--force-conflicts", "--field-manager=orch", "-f-", text=text)
+        self._apply([1] * count, workers)
+
+    def start_group(self, count: int, workers: int) -> None:
+        self._apply([count], workers)
 
     def coordinators_moved(self, addresses: Sequence[str]) -> None:
         """Write the addresses into the job's Secret, which agents read as their `--join` file."""
@@ -130,11 +128,16 @@ class Kubernetes(Launcher):
     def stop(self, name: str) -> None:
         """Have Kubernetes send an agent SIGTERM, and SIGKILL after the pod's grace period.
 
-        Deleting a pod deletes its output. Only the submitting host, which follows that output, may do so.
+        Deleting a pod deletes its output. Only the submitting host, which follows that output, may do so. A group's
+        Job is deleted only if none of its agents has started.
         """
         self._asked_at = NEVER
-        agent = self._list().get(name) if self._has_taken_over else None
-        if agent is not None and agent.has_output:
+        is_listed = name in self._known and not self._known[name].group
+        known = {} if is_listed and not self._has_taken_over else self._list()
+        agent = known.get(name, Agent(None))
+        if agent.group and not any(one.has_output for one in known.values() if one.group == agent.group):
+            self._delete("jobs", agent.group)
+        elif agent.group or (agent.has_output and self._has_taken_over):
             self._expire(agent.pod)
         else:
             self._delete("jobs", name)
@@ -145,13 +148,13 @@ class Kubernetes(Launcher):
 
         Kubernetes drops a pod only when its node reports that it has ended, or when the node is permanently gone.
         """
-        return re.fullmatch(rf"{self._prefix}-[0-9a-f]{{6}}", name) is not None
+        return re.fullmatch(rf"{self._prefix}-[0-9a-f]{{6}}(-\d+)?", name) is not None
 
     def preview(self, count: int, workers: int) -> str:
-        """Return the manifests that `start` would apply, with each secret value replaced by its key in upper case."""
-        hidden = {name: name.upper() for name in (TOKEN, JOIN, POD, *self._agent.environment)}
-        items = [manifests.secret(self._prefix, hidden), *self._jobs(self._prefix, count, workers)]
-        return manifests.together(items, self._options.get("namespace"))
+        return self._preview([1] * count, workers)
+
+    def preview_group(self, count: int, workers: int) -> str:
+        return self._preview([count], workers)
 
     def collect(self) -> None:
         self._outputs.collect(self._list())
@@ -181,9 +184,29 @@ class Kubernetes(Launcher):
     def _token(self) -> str:
         return self._agent.token_file.read_text().strip()
 
-    def _jobs(self, secret: str, count: int, workers: int) -> list[Manifest]:
-        names = [f"{self._prefix}-{secrets.token_hex(3)}" for _ in range(count)]
-        return [manifests.job(name, secret, self._pod, self._agent, workers) for name in names]
+    def _apply(self, sizes: Sequence[int], workers: int) -> None:
+        """Create Jobs with these numbers of agents."""
+        self._asked_at = NEVER
+        argv = self._agent.argv("", workers)
+        addresses = argv[argv.index("--join") + 1].split(",")
+        items = self._jobs(self._secret, sizes, workers)
+        if self._has_taken_over:  # this never creates the Secret, which the submitting host may just have deleted
+            self.coordinators_moved(addresses)
+        else:
+            values = {TOKEN: self._token(), JOIN: _lines(addresses), POD: json.dumps(self._pod)}
+            items.insert(0, manifests.secret(self._secret, {**values, **self._agent.environment}))
+        text = manifests.together(items, self._options.get("namespace"))
+        self._kubectl.run("apply", "--server-side", "--force-conflicts", "--field-manager=orch", "-f-", text=text)
+
+    def _jobs(self, secret: str, sizes: Sequence[int], workers: int) -> list[Manifest]:
+        make = partial(manifests.job, secret=secret, pod=self._pod, agent=self._agent, excluded=self._excluded)
+        return [make(f"{self._prefix}-{secrets.token_hex(3)}", workers=workers, size=size) for size in sizes]
+
+    def _preview(self, sizes: Sequence[int], workers: int) -> str:
+        """Return the manifests that would be applied, with each secret value replaced by its key in upper case."""
+        hidden = {name: name.upper() for name in (TOKEN, JOIN, POD, *self._agent.environment)}
+        items = [manifests.secret(self._prefix, hidden), *self._jobs(self._prefix, sizes, workers)]
+        return manifests.together(items, self._options.get("namespace"))
 
     def _delete(self, *what: str) -> None:
         self._kubectl.run("delete", *what, "--ignore-not-found", "--wait=false")
@@ -192,9 +215,10 @@ class Kubernetes(Launcher):
         self._kubectl.run("patch", kind, name, "--type=merge", f"--patch={json.dumps(change)}")
 
     def _expire(self, pod: str) -> None:
-        """End a pod gracefully, and keep it and its output in the cluster."""
+        """End a pod gracefully, and keep it and its output in the cluster. `pod` is "" if there is none."""
         with suppress(NotFound):
-            self._patch("pod", pod, {"spec": {"activeDeadlineSeconds": STOP_DEADLINE_S}})
+            if pod:
+                self._patch("pod", pod, {"spec": {"activeDeadlineSeconds": STOP_DEADLINE_S}})
 
     # ---------------------------------------------------------------- the agents in the cluster
 
@@ -206,25 +230,30 @@ class Kubernetes(Launcher):
     def _look(self) -> None:
         """Refresh the agents' states, copy their output, and release what ended agents hold."""
         self._known = {name: self._unless_hopeless(name, agent) for name, agent in self._list().items()}
+        self._has_run = {
+            name for name, one in self._known.items() if one.group and (one.has_output or name in self._has_run)
+        }
         self._outputs.update(self._known)
-        ended = {name: one for name, one in self._known.items() if one.state is None and name not in self._released}
+        ended = {name: one for name, one in self._known.items() if one.state is None}
         if self._has_taken_over:  # the submitting host has yet to read their output
-            done = [name for name, agent in ended.items() if not agent.has_output]
+            done = {name for name, agent in ended.items() if not agent.has_output}
         else:
-            done = [name for name in ended if self._outputs.is_complete(name)]
-        if done:
-            self._delete("jobs", *done)
-        self._released.update(done)
-        for name, agent in ended.items():
-            if agent.holds_node and self._has_taken_over:
+            lost = {name for name, one in ended.items() if one.holds_node and self._outputs.is_unreadable(name)}
+            done = lost | {*filter(self._outputs.is_complete, ended)}
+        needed = {one.group or name for name, one in self._known.items() if name not in done}
+        if jobs := sorted({ended[name].group or name for name in done} - needed - self._deleted):
+            self._delete("jobs", *jobs)
+            self._deleted.update(jobs)
+        for name, agent in ended.items():  # what stays in the cluster must not hold a node
+            stays = agent.group in needed or (self._has_taken_over and name not in done)
+            if stays and (agent.holds_node or not agent.has_output) and agent.pod not in self._expired:
                 self._expire(agent.pod)
-                self._released.add(name)
-            elif agent.holds_node and name not in done and self._outputs.is_unreadable(name):
-                self._delete("jobs", name)
-                self._released.add(name)
+                self._expired.add(agent.pod)
 
     def _unless_hopeless(self, name: str, agent: Agent) -> Agent:
-        """Return `agent`, as ended if its container has failed to start for RETRY_S."""
+        """Return `agent`, as ended if its container has failed to start for RETRY_S, or if a queue has evicted it."""
+        if name in self._has_run and not agent.pod:  # a suspended Job would start it again under the same name
+            return replace(agent, state=None, why=pod_status.DELETED)
         if not agent.is_failing:
             return agent
         failing_s = time.monotonic() - self._failing_since.setdefault(name, time.monotonic())

@@ -2,22 +2,26 @@
 
 Agents are Jobs because administrators, autoscalers and queues know how to treat a Job's pods. The Job never starts a
 second pod. orch decides how to replace a lost agent, and need not wait until Kubernetes gives up on a node.
+
+Agents that must start together are the pods of one Indexed Job, which a queue such as Kueue admits as a whole. Each
+index runs once, and its failure leaves the others alone.
 """
 
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.launch import AgentCommand
+from orch_core.contracts.launch import MACHINE, AgentCommand
 from orch_launch_kubernetes.kubectl import Kubectl
 
 CONTAINER = "orch"
 PART, OF = "app.kubernetes.io/name", "app.kubernetes.io/instance"  # labels
 TOKEN, JOIN, FOLDER = "token", "coordinators", "/run/orch"  # keys of the Secret, and where they are mounted
 POD = "pod"  # the Secret's key for the shared pod manifest, which launchers in pods read instead of the options
+KEEPS_ENTRYPOINT = "keepsEntrypoint"  # a key of that manifest, which reaches no Job
 SHARED_MEMORY = "/dev/shm"  # has 64 MB by default, which is too little for NCCL and for a DataLoader's workers
 SCRATCH = "/orch"  # the working directory of agents that receive the script, unless the user chooses one
 GRACE, GRACE_S = "terminationGracePeriodSeconds", 30  # a field of a pod, and its default in Kubernetes
@@ -35,9 +39,11 @@ OPTIONS = {  # all options except resources, which use their Kubernetes names
     "node-selector": "LABEL=VALUE",
     "service-account": "NAME",
     "pull-secret": "NAME",
+    "entrypoint": "keep",
     "template": "FILE",
 }
-RESOURCES = ("cpu", "memory", "ephemeral-storage")  # and those with a slash, such as nvidia.com/gpu
+RESOURCES = ("cpu", "memory", "ephemeral-storage")  # and huge pages, and those with a slash: nvidia.com/gpu
+GPU = "/gpu"  # nvidia.com/gpu, amd.com/gpu
 
 Manifest = dict[str, Any]
 
@@ -48,11 +54,13 @@ def check(options: Mapping[str, str]) -> None:
         if name not in OPTIONS and not _is_resource(name):
             known = ", ".join([*OPTIONS, *RESOURCES])
             raise ConfigurationError(
-                f"--on-opt {name} is not known: use {known}, a resource such as nvidia.com/gpu, or a template with "
-                f"whatever else a pod can have"
+                f"--on-opt {name} is not known: use {known}, a resource such as nvidia.com/gpu or hugepages-2Mi, "
+                f"or a template with whatever else a pod can have"
             )
         if not value:
             raise ConfigurationError(f"--on-opt {name}= is empty: it should be {name}={OPTIONS.get(name, 'NUMBER')}")
+    if options.get("entrypoint", "keep") != "keep":
+        raise ConfigurationError("--on-opt entrypoint can only be `keep`, which runs the agent through the image's")
 
 
 def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Manifest:
@@ -71,6 +79,8 @@ def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Ma
         )
     spec, container = made["spec"], _container(made)
     spec[GRACE] = spec.get(GRACE, GRACE_S) if agent.grace_s is None else math.ceil(agent.grace_s)
+    if "entrypoint" in options:
+        made[KEEPS_ENTRYPOINT] = True
     mounted = {PurePosixPath(mount["mountPath"]) for mount in container.get("volumeMounts", [])}
     if PurePosixPath(SHARED_MEMORY) not in mounted and not spec.get("hostIPC"):
         _mount(made, "orch-shm", SHARED_MEMORY, {"emptyDir": {"medium": "Memory"}})
@@ -81,24 +91,48 @@ def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Ma
     return made
 
 
-def job(name: str, secret: str, pod: Manifest, agent: AgentCommand, workers: int) -> Manifest:
-    """Return the Job manifest that runs the agent `name`, based on the shared manifest `pod`."""
+def gpus(pod: Manifest) -> int:
+    """Return the number of GPUs that the agent's container has in the manifest `pod`."""
+    resources = _container(pod).get("resources", {})
+    asked = {**resources.get("requests", {}), **resources.get("limits", {})}
+    return max((int(count) for name, count in asked.items() if name.endswith(GPU) and str(count).isdigit()), default=0)
+
+
+def job(
+    name: str,
+    secret: str,
+    pod: Manifest,
+    agent: AgentCommand,
+    workers: int,
+    *,
+    size: int = 1,
+    excluded: Collection[str] = (),
+) -> Manifest:
+    """Return the Job manifest that runs the agent `name` on no `excluded` node, based on the shared manifest `pod`.
+
+    With a `size` above 1 the Job runs that many agents, which are called `name`-0, `name`-1 and so on.
+    """
     made: Manifest = json.loads(json.dumps(pod))
     container = _container(made)
     files = ["--token-file", f"{FOLDER}/{TOKEN}", "--join", f"{FOLDER}/{JOIN}"]  # the last --join counts
-    container["command"] = ["python3", *agent.argv(name, workers)[1:], *files]
+    argv = agent.argv(f"{name}-$(JOB_COMPLETION_INDEX)" if size > 1 else name, workers)
+    container["args" if pod.get(KEEPS_ENTRYPOINT) else "command"] = ["python3", *argv[1:], *files]
     variables = [_variable(variable, secret) for variable in agent.environment]
-    container["env"] = [*variables, *container.get("env", [])]
-    container.setdefault("resources", {}).setdefault("requests", {}).setdefault(
-        "cpu", str(workers * agent.procs_per_worker)
-    )
+    machine = {"name": MACHINE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+    container["env"] = [*variables, machine, *container.get("env", [])]
+    resources = container.setdefault("resources", {})
+    if "cpu" not in resources.get("limits", {}):  # otherwise the request defaults to the limit
+        resources.setdefault("requests", {}).setdefault("cpu", str(workers * agent.procs_per_worker))
     items = [{"key": key, "path": key} for key in (TOKEN, JOIN)]
     _mount(made, TOKEN, FOLDER, {"secret": {"secretName": secret, "items": items}})
     made["spec"].setdefault("affinity", {}).setdefault("podAntiAffinity", _apart(secret))
+    if excluded:
+        _keep_off(made["spec"]["affinity"], excluded)
     metadata = made.get("metadata", {})
     labels = {**metadata.get("labels", {}), **_labels(secret)}  # also for the Job, where queues such as Kueue read them
+    group = {"completionMode": "Indexed", "completions": size, "parallelism": size, "backoffLimitPerIndex": 0}
     spec = {
-        "backoffLimit": 0,
+        **(group if size > 1 else {"backoffLimit": 0}),
         "ttlSecondsAfterFinished": KEPT_S,
         "template": {"metadata": {**metadata, "labels": labels}, "spec": made["spec"]},
     }
@@ -158,6 +192,14 @@ def _apart(secret: str) -> Manifest:
     return {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 100, "podAffinityTerm": term}]}
 
 
+def _keep_off(affinity: Manifest, nodes: Collection[str]) -> None:
+    """Add `nodes` to what a pod must avoid. A node need only match one term, and a rule may only have one name."""
+    required = affinity.setdefault("nodeAffinity", {}).setdefault("requiredDuringSchedulingIgnoredDuringExecution", {})
+    rules = [{"key": "metadata.name", "operator": "NotIn", "values": [node]} for node in sorted(nodes)]
+    for term in required.setdefault("nodeSelectorTerms", [{}]):
+        term["matchFields"] = [*term.get("matchFields", []), *rules]
+
+
 def _container(pod: Manifest) -> Manifest:
     return next(one for one in pod["spec"]["containers"] if one["name"] == CONTAINER)
 
@@ -187,4 +229,4 @@ def _listed(options: Mapping[str, str], name: str) -> Sequence[str]:
 
 
 def _is_resource(name: str) -> bool:
-    return name in RESOURCES or "/" in name
+    return name in RESOURCES or name.startswith("hugepages-") or "/" in name

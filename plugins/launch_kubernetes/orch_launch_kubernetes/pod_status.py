@@ -3,13 +3,14 @@
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from orch_core.contracts.launch import AgentState
 from orch_launch_kubernetes.manifests import CONTAINER, STOP_DEADLINE_S
 
 JOB_NAME = "job-name"  # the label of a Job's pods, since the first version of Jobs
+INDEX = "batch.kubernetes.io/job-completion-index"  # the annotation of an Indexed Job's pods
 NO_IMAGE = ("ErrImageNeverPull", "InvalidImageName")
 # The kubelet tries again after these, and some causes pass: a registry's rate limit, a slow cache of Secrets.
 PULL_FAILED = ("ErrImagePull", "ImagePullBackOff")
@@ -19,6 +20,7 @@ MISSING = re.compile(  # how registries and container runtimes report that an im
     r"|unauthorized|authorization failed|authentication required|no basic auth|denied|forbidden",
     re.IGNORECASE,
 )
+DELETED = "its pod was deleted"
 GENERIC_REASONS = ("Completed", "Error")  # the agent's own output is more informative
 
 Object = Mapping[str, Any]
@@ -34,32 +36,49 @@ class Agent:
     has_output: bool = False  # its container has started
     is_failing: bool = False  # it is pending because its container failed to start, and the kubelet will try again
     holds_node: bool = False  # it has ended, but its pod has not, because another container runs
+    group: str = ""  # the name of its Job, if it shares that with other agents
 
 
 def agents(text: str) -> Mapping[str, Agent]:
-    """Parse `kubectl get jobs,pods --output=json` into agents, keyed by Job name.
+    """Parse `kubectl get jobs,pods --output=json` into agents, keyed by Job name, or by JOB-INDEX in a group.
 
     An agent whose Job was deleted is listed for as long as its pod exists.
     """
     items = json.loads(text)["items"]
-    jobs = {item["metadata"]["name"]: _without_pod(item) for item in items if item["kind"] == "Job"}
+    found = {name: agent for item in items if item["kind"] == "Job" for name, agent in _without_pods(item).items()}
     pods = [item for item in items if item["kind"] == "Pod"]
-    return jobs | {pod["metadata"]["labels"][JOB_NAME]: _of(pod) for pod in pods}
+    for pod in sorted(pods, key=lambda pod: str(pod["metadata"].get("creationTimestamp"))):
+        job, index = pod["metadata"]["labels"][JOB_NAME], pod["metadata"].get("annotations", {}).get(INDEX)
+        found |= {job: _of(pod)} if index is None else {f"{job}-{index}": replace(_of(pod), group=job)}
+    return found
 
 
 def newest(text: str, about: Mapping[str, Agent]) -> str:
     """Return the message of the newest event about the given agents in `kubectl get events --output=json`, or ""."""
-    names = {*about, *(agent.pod for agent in about.values())}
+    names = {*about, *(name for agent in about.values() for name in (agent.pod, agent.group) if name)}
     events = [item for item in json.loads(text)["items"] if item["involvedObject"].get("name") in names]
     events.sort(key=lambda event: str(event["metadata"]["creationTimestamp"]))
     return _sentence(events[-1]["message"]) if events else ""
 
 
-def _without_pod(job: Object) -> Agent:
-    ended = [one for one in job["status"].get("conditions", []) if one["type"] in ("Complete", "Failed")]
-    if not ended:
-        return Agent(AgentState.PENDING)
-    return Agent(None, why="its pod was deleted")
+def _without_pods(job: Object) -> Mapping[str, Agent]:
+    """Return the states that a Job's agents have if they lack a pod."""
+    name, spec, status = job["metadata"]["name"], job.get("spec", {}), job["status"]
+    has_ended = any(one["type"] in ("Complete", "Failed") for one in status.get("conditions", []))
+    waiting, ended = Agent(AgentState.PENDING), Agent(None, why=DELETED)
+    if spec.get("completionMode") != "Indexed":
+        return {name: ended if has_ended else waiting}
+    done = _indexes(status.get("completedIndexes", "")) | _indexes(status.get("failedIndexes", ""))
+    return {
+        f"{name}-{index}": replace(ended if has_ended or index in done else waiting, group=name)
+        for index in range(spec["completions"])
+    }
+
+
+def _indexes(text: str) -> set[int]:
+    """Return the numbers in a list such as `1,3-5`."""
+    spans = (span.split("-") for span in text.split(",") if span)
+    return {index for span in spans for index in range(int(span[0]), int(span[-1]) + 1)}
 
 
 def _of(pod: Object) -> Agent:
@@ -78,6 +97,8 @@ def _of(pod: Object) -> Agent:
 def _pending(pod: Object, name: str) -> Agent:
     if "deletionTimestamp" in pod["metadata"]:
         return Agent(None, name, f"its host {pod['spec'].get('nodeName', '')} is lost, or its pod was deleted")
+    if pod["spec"].get("activeDeadlineSeconds") == STOP_DEADLINE_S:
+        return Agent(None, name, "it was stopped before it had started")
     for container in _containers(pod["status"]):
         waiting, image = container["state"].get("waiting", {}), container["image"]
         reason, message = waiting.get("reason"), _sentence(waiting.get("message"))

@@ -6,6 +6,7 @@ import base64
 import http.client
 import json
 import os
+import re
 import ssl
 import subprocess
 import sys
@@ -150,13 +151,13 @@ class Kubelet:
         if any(one["name"] in empty and one["mountPath"] == directory for one in container.get("volumeMounts", [])):
             directory = files.with_name(f"{files.name}-work")
             directory.mkdir()
-        references = {one["name"]: one["valueFrom"]["secretKeyRef"] for one in container.get("env", [])}
-        variables = {name: self._secret(found["name"], found["key"]) for name, found in references.items()}
+        variables = {one["name"]: self._value(one, pod) for one in container.get("env", [])}
         if "serviceAccountName" in spec:
             variables["KUBECONFIG"] = str(self._config)
         if "subdomain" in spec:
             names.write_text(f"{self._host.address} {spec['hostname']}.{spec['subdomain']}\n")
         command = [*container["command"], *container.get("args", [])]
+        command = [re.sub(r"\$\((\w+)\)", lambda found: variables.get(found[1], found[0]), word) for word in command]
         python = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         return Pod(
             self._host.popen(
@@ -182,6 +183,16 @@ class Kubelet:
             for item in secret["items"] if data else []:
                 (files / "new").write_bytes(base64.b64decode(data[item["key"]]))
                 (files / "new").replace(files / item["path"])
+
+    def _value(self, variable: Object, pod: Object) -> str:
+        match variable:
+            case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
+                return self._secret(name, key)
+            case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:  # spec.nodeName, or metadata.labels['NAME']
+                fields, _, key = path.removesuffix("']").partition("['")
+                section, field = fields.split(".")
+                return str(pod[section][field][key] if key else pod[section][field])
+        return str(variable["value"])
 
     def _secret(self, name: str, key: str) -> str:
         return base64.b64decode(self._ask("GET", f"/api/v1/namespaces/default/secrets/{name}")["data"][key]).decode()

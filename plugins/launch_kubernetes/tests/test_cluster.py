@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import signal
 import time
@@ -14,10 +15,14 @@ import yaml
 
 from control_plane import PROGRAMS, ControlPlane, readme
 from kubelet import NO_IMAGE
+from orch_core.contracts.launch import AgentCommand, AgentState
+from orch_launch_kubernetes import launcher
+from orch_launch_kubernetes.plugin import orch_make_launcher
 from orch_testing.live import HANG_S
 from orch_testing.netns import Hosts, why_not
 from tests.support import lost_hosts
 from tests.support.launched import Launched, members
+from tests.support.launcher_examples import examples, section
 
 MISSING = [program for program in PROGRAMS if shutil.which(program) is None]
 OURS = "--selector=app.kubernetes.io/name=orch"
@@ -96,6 +101,65 @@ def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, 
     assert resumed["step"] >= found["step"]
     assert "ends after its current step" in job.orch("stop")
     assert job.end() == 0
+
+
+def test_kubernetes_accepts_the_examples_of_the_readme(cluster: ControlPlane, job: Launched) -> None:
+    (job.folder / "pod.yaml").write_text(re.findall(r"```yaml\n(.*?)```", section("kubernetes"), re.DOTALL)[0])
+    for words in examples("kubernetes"):
+        shown = job.run(*words)
+        [_, made] = json.loads(shown)["items"]
+        [container] = made["spec"]["template"]["spec"]["containers"]
+        assert (made["spec"]["parallelism"], container["resources"]["limits"]["nvidia.com/gpu"]) == (4, 8)
+        assert "--workers 8 " in " ".join(container["args"])
+        cluster.kubectl("apply", "--server-side", "--dry-run=server", "--filename=-", text=shown)
+
+
+def test_the_pods_of_a_group_avoid_an_excluded_node_and_end_one_by_one(
+    hosts: Hosts, cluster: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECONFIG", cluster.environment["KUBECONFIG"])
+    monkeypatch.setattr(launcher, "ASK_S", 0.0)
+    (tmp_path / "token").write_text("0123")
+    script = "trap 'echo left; exit 1' TERM; echo $ORCH_MACHINE $5; while sleep 0.2; do :; done"
+    entry_point = {"name": "orch", "command": ["sh", "-c", script]}  # $0 is python3, and $5 the agent's name
+    (tmp_path / "pod.yaml").write_text(json.dumps({"spec": {"containers": [entry_point]}}))
+    options = {"image": "here", "entrypoint": "keep", "template": str(tmp_path / "pod.yaml")}
+    command = AgentCommand("group", "python", ("--join", "a:1"), "/", tmp_path / "token", tmp_path)
+
+    def printed(name: str) -> list[str]:
+        path = tmp_path / f"{name}.out"
+        return path.read_text().split() if path.exists() else []
+
+    def scenario() -> None:
+        kubernetes = orch_make_launcher("", options, command)
+        kubernetes.exclude(["b"])
+        kubernetes.start_group(3, 1)
+        stopped, evicted, last = names = sorted(kubernetes.agents())
+        until(lambda: kubernetes.agents() and all(map(printed, names)), kubernetes.agents)
+        assert [printed(name)[1] for name in names] == names
+        assert {printed(name)[0] for name in names} == {"c", "d"}
+
+        kubernetes.stop(stopped)
+        cluster.kubectl("delete", "pods", "--selector=batch.kubernetes.io/job-completion-index=1")
+        cluster.kubectl("wait", "--for=jsonpath={.status.failedIndexes}=0,1", f"job/{last.rpartition('-')[0]}")
+        assert kubernetes.agents() == {last: AgentState.RUNNING}
+        assert (printed(stopped)[2], kubernetes.is_dead(evicted)) == ("left", True)
+
+        kubernetes.stop(last)
+        jobs = partial(cluster.kubectl, "get", "jobs", OURS)
+        until(lambda: not kubernetes.agents() and "No resources found" in jobs(), jobs)
+        kubernetes.close()
+
+    hosts["a"].call(scenario)
+
+
+def test_a_group_of_pods_trains(job: Launched, on: list[str]) -> None:
+    job.start("--workers", "2", "--min-workers", "2", "--coordinators", "1", *on)
+    begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
+    assert {worker["host"].split("-")[2] for worker in begun["workers"]} == {"0", "1"}
+    job.orch("stop")
+    assert job.end() == 0, job.output()
+    assert job.orch("logs").count("| hello") == 2
 
 
 def test_a_sent_script_needs_no_volume(job: Launched) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
-from orch_core.contracts.launch import AgentCommand, AgentState
+from orch_core.contracts.launch import MACHINE, AgentCommand, AgentState
 from orch_launch_kubernetes import launcher as module
 from orch_launch_kubernetes.launcher import Kubernetes
 from orch_launch_kubernetes.plugin import orch_make_launcher
@@ -28,6 +28,7 @@ case "$*" in
 *apply*) cat >applied;;
 *"get jobs,pods"*) cat objects;;
 *"get events"*) cat events;;
+*"patch --local"*) cat merged;;
 *"get nodes"*) echo 10.0.0.7 10.0.0.8;;
 *"get secret"*) cat secret;;
 *"create --validate"*) cat allowed;;
@@ -119,7 +120,7 @@ def test_each_agent_is_a_job_with_one_pod_and_only_a_secret_has_the_token(site: 
         "requests": {"cpu": "4"},
         "limits": {"nvidia.com/gpu": "4", "memory": "8Gi"},
     }
-    assert [one["name"] for one in container["env"]] == ["OTEL_EXPORTER_OTLP_HEADERS"]
+    assert [one["name"] for one in container["env"]] == ["OTEL_EXPORTER_OTLP_HEADERS", MACHINE]
     assert {one["mountPath"] for one in container["volumeMounts"]} == {"/data", "/dev/shm", "/run/orch"}
     assert {"name": "orch-shm", "emptyDir": {"medium": "Memory"}} in spec["volumes"]
     assert spec["restartPolicy"] == "Never"
@@ -285,7 +286,7 @@ def test_a_pod_starts_agents_without_the_files_of_the_submitting_host(site: Site
     [made] = site.applied()
     container = made["spec"]["template"]["spec"]["containers"][0]
     assert (container["image"], container["resources"]["limits"]) == ("mine", {"memory": "8Gi"})
-    assert [one["name"] for one in container["env"]] == ["OTEL_EXPORTER_OTLP_HEADERS"]
+    assert [one["name"] for one in container["env"]] == ["OTEL_EXPORTER_OTLP_HEADERS", MACHINE]
     assert site.typed()[-2].endswith(r'--patch={"stringData": {"coordinators": "b:1\n"}}')
     assert not any("laptop" in line for line in site.typed())
 
@@ -454,3 +455,85 @@ def test_a_pod_has_a_gpu_and_a_processor_for_each_process_of_its_workers(site: S
     assert container["resources"]["requests"]["cpu"] == "4"
     with pytest.raises(ConfigurationError, match="needs 2 GPUs on each host, but there is only 1"):
         site.make(**{"nvidia.com/gpu": "1"}).room(16)
+
+
+def with_template(site: Site, container: Object, **spec: object) -> Kubernetes:
+    """Return a launcher whose merged pod manifest has this container."""
+    containers = [{"name": "proxy", "resources": {"limits": {"nvidia.com/gpu": 1}}}, {"name": "orch", **container}]
+    (site.folder / "merged").write_text(json.dumps({"spec": {"containers": containers, **spec}}))
+    return site.make(template="pod.yaml")
+
+
+@pytest.mark.parametrize("count", [8, "8"])
+def test_the_gpus_and_processors_of_a_template_count(site: Site, count: object) -> None:
+    resources = {"limits": {"nvidia.com/gpu": count, "cpu": 96}}
+    kubernetes = with_template(site, {"image": "mine", "resources": resources})
+    assert kubernetes.room(16) == 8
+    kubernetes.start(1, 8)
+    assert site.applied()[1]["spec"]["template"]["spec"]["containers"][1]["resources"] == resources
+
+
+def test_huge_pages_are_a_resource_and_the_entry_point_can_be_kept(site: Site) -> None:
+    site.make(entrypoint="keep", **{"hugepages-2Mi": "5Gi"}).start(1, 1)
+    [container] = site.applied()[1]["spec"]["template"]["spec"]["containers"]
+    assert container["resources"]["limits"] == {"hugepages-2Mi": "5Gi"}
+    assert (container.get("command"), container["args"][0]) == (None, "python3")
+
+
+def test_a_node_that_is_set_aside_is_excluded_from_each_choice_of_the_template(site: Site) -> None:
+    required = "requiredDuringSchedulingIgnoredDuringExecution"
+    zones = [{"matchExpressions": [{"key": "zone", "operator": "In", "values": [zone]}]} for zone in "ab"]
+    kubernetes = with_template(
+        site, {"image": "x"}, affinity={"nodeAffinity": {required: {"nodeSelectorTerms": zones}}}
+    )
+    avoided = {"matchFields": [{"key": "metadata.name", "operator": "NotIn", "values": ["n1"]}]}
+    for machines, expected in ((["n1", "My_Laptop"], [zone | avoided for zone in zones]), ([], zones)):
+        kubernetes.exclude(machines)
+        kubernetes.start(1, 1)
+        affinity = site.applied()[1]["spec"]["template"]["spec"]["affinity"]
+        assert affinity["nodeAffinity"][required]["nodeSelectorTerms"] == expected
+
+
+def group(size: int, **status: object) -> Object:
+    return {**job("g", **status), "spec": {"completionMode": "Indexed", "completions": size}}
+
+
+def member(index: int, phase: str) -> Object:
+    annotations = {"batch.kubernetes.io/job-completion-index": str(index)}
+    return pod("g", phase, metadata={"name": f"g-{index}-x7k2p", "annotations": annotations})
+
+
+def changes(site: Site) -> list[str]:
+    return [line for line in site.typed() if line.startswith(("patch", "delete"))]
+
+
+def test_a_group_is_one_job_whose_pods_fail_one_by_one(site: Site) -> None:
+    site.make().start_group(4, 8)
+    _, made = site.applied()
+    template = made["spec"].pop("template")
+    assert {"completions": 4, "parallelism": 4, "backoffLimitPerIndex": 0}.items() <= made["spec"].items()
+    assert "backoffLimit" not in made["spec"]
+    assert f"{made['metadata']['name']}-$(JOB_COMPLETION_INDEX)" in template["spec"]["containers"][0]["command"]
+    assert site.make().is_dead(f"{made['metadata']['name']}-3")
+
+
+def test_the_job_of_a_group_stays_until_its_last_agent_has_ended(site: Site) -> None:
+    kubernetes = site.make()
+    site.has(group(5, failedIndexes="1-2"), member(0, "Running"), member(3, "Succeeded"))
+    assert kubernetes.agents() == {"g-0": AgentState.RUNNING, "g-4": AgentState.PENDING}
+    kubernetes.stop("g-0")
+    assert changes(site) == [f"patch pod g-0-x7k2p {EXPIRE}"]
+    site.has(group(5, failedIndexes="1-2,4"), member(0, "Succeeded"), member(3, "Succeeded"))
+    assert not kubernetes.agents()
+    assert changes(site)[1:] == ["delete jobs g --ignore-not-found --wait=false"]
+
+
+def test_a_group_that_waits_or_that_a_queue_has_evicted_is_deleted_as_a_whole(site: Site) -> None:
+    kubernetes = site.make()
+    site.has(group(2))
+    kubernetes.stop("g-1")
+    site.has(group(2), member(0, "Running"), member(1, "Running"))
+    assert len(kubernetes.agents()) == 2
+    site.has(group(2, conditions=[{"type": "Suspended"}]))
+    assert not kubernetes.agents()
+    assert changes(site) == ["delete jobs g --ignore-not-found --wait=false"] * 2
