@@ -22,6 +22,7 @@ from typing import Any
 import ray
 from ray.exceptions import RayError
 
+from orch_core.contracts.launch import MACHINE
 from orch_launch_ray.helper_client import HEAD
 from orch_launch_ray.store_actor import ENDED, NAME, READ_SIZE
 
@@ -43,12 +44,21 @@ if os.getppid() == int(sys.argv[1]):
 class Host:
     """A Ray actor that runs the agent `name` of the job in the Ray namespace `job` as a subprocess.
 
-    `kill_s` is the time from SIGTERM to SIGKILL. With `makes_directory`, a missing `directory` is not an error.
+    `kill_s` is the time from SIGTERM to SIGKILL. With `makes_directory`, a missing `directory` is not an error. The
+    agent does not start if its node's address is `excluded`.
     """
 
     def __init__(
-        self, job: str, name: str, argv: Sequence[str], directory: str, kill_s: float, makes_directory: bool
+        self,
+        job: str,
+        name: str,
+        argv: Sequence[str],
+        directory: str,
+        kill_s: float,
+        makes_directory: bool,
+        excluded: Sequence[str],
     ) -> None:
+        self._address, self._excluded = ray.util.get_node_ip_address(), excluded
         self._job, self._name, self._argv, self._kill_s = job, name, argv, kill_s
         self._directory = _writable(directory) if makes_directory else directory
         folder = self._directory if os.access(self._directory, os.W_OK) else None
@@ -57,7 +67,7 @@ class Host:
         self._store: Any = None
         self._stopping = threading.Event()
         context = ray.get_runtime_context()
-        self._environment = {**_own_environment(), HEAD: context.gcs_address}
+        self._environment = {**_own_environment(), HEAD: context.gcs_address, MACHINE: self._address}
         threading.Thread(target=self._run, args=(context.current_actor,), name="agent", daemon=True).start()
 
     def stop(self) -> None:
@@ -83,12 +93,15 @@ class Host:
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline and not self._stopping.is_set():
             with suppress(ConnectionError):
-                if settings := self._call("begin", self._name, ray.util.get_node_ip_address()):
+                if settings := self._call("begin", self._name, self._address):
                     return settings
             time.sleep(LOOK_S)
         return None
 
     def _start(self, environment: Mapping[str, str], coordinators: Sequence[str]) -> subprocess.Popen[bytes] | None:
+        if self._address in self._excluded:  # Ray has moved the bundle of a lost node here
+            self._output.write(f"Ray has placed this agent on {self._address}, which is set aside\n".encode())
+            return None
         missing = [needed for needed in (self._directory, self._argv[0]) if not os.path.exists(needed)]
         if missing:
             self._output.write(f"{socket.gethostname()} has no {missing[0]}, which all hosts need\n".encode())

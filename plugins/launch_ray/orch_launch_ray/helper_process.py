@@ -22,7 +22,7 @@ from ray._private.state import available_resources_per_node
 from ray.exceptions import ActorUnavailableError, AuthenticationError, GetTimeoutError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from orch_launch_ray import agent_actor, placement, store_actor
+from orch_launch_ray import agent_actor, bundles, placement, store_actor
 from orch_launch_ray.store_actor import ENDED, LOST, RUNNING
 
 PENDING = "pending"  # like RUNNING, a value of AgentState
@@ -86,11 +86,17 @@ class Cluster:
         return any(placement.fits(reserved, node["Resources"]) for node in ray.nodes() if node["Alive"])
 
     def start(
-        self, agents: Mapping[str, Sequence[Any]], reserved: Mapping[str, float], settings: Sequence[Any]
+        self,
+        agents: Mapping[str, Sequence[Any]],
+        reserved: Mapping[str, float],
+        settings: Sequence[Any],
+        excluded: Sequence[str],
+        is_group: bool,
     ) -> None:
         """Create a detached actor for each agent. Ray must not restart them, because orch replaces lost agents itself.
 
         `agents` has the remaining arguments of each `Host`, by name, and `settings` those of `Store.configure`.
+        `excluded` are the addresses of nodes to avoid. With `is_group`, the agents get all their nodes or none.
         """
         lasting = {"namespace": self._job, "lifetime": "detached"}
         on_head = {"num_cpus": 0, "resources": {ON_HEAD: 0.001}}
@@ -98,17 +104,20 @@ class Cluster:
             name=store_actor.NAME, get_if_exists=True, max_restarts=-1, max_task_retries=-1, **on_head, **lasting
         )
         self._actors[store_actor.NAME] = made.remote(f"{self._job}-{secrets.token_hex(8)}")
-        configured = self._actors[store_actor.NAME].configure.remote(*settings)
+        self._call("configure", *settings)
+        unwanted = {node["NodeID"] for node in ray.nodes() if node["NodeManagerAddress"] in excluded}
+        in_bundles = self._find_bundles([*agents], reserved, unwanted, is_group=is_group)
         options = {word: reserved[resource] for resource, word in RESOURCE_OPTIONS.items()}
         others = {resource: number for resource, number in reserved.items() if resource not in RESOURCE_OPTIONS}
-        nodes = _nodes()
+        nodes = [node for node in _nodes() if node.id not in unwanted]
         for name, arguments in agents.items():
-            strategy = self._place(name, nodes, reserved)
+            where = {"scheduling_strategy": in_bundles.get(name) or self._place(name, nodes, reserved)}
+            if unwanted and name not in in_bundles:
+                where["label_selector"] = bundles.selector(unwanted)
             made = ray.remote(agent_actor.Host).options(
-                name=name, max_restarts=0, scheduling_strategy=strategy, resources=others, **options, **lasting
+                name=name, max_restarts=0, resources=others, **where, **options, **lasting
             )
-            self._actors[name] = made.remote(self._job, name, *arguments)
-        ray.get(configured, timeout=STORE_S)
+            self._actors[name] = made.remote(self._job, name, *arguments, excluded)
 
     def configure(self, settings: Sequence[Any]) -> None:
         """Call `Store.configure`, unless no agent has been started yet."""
@@ -174,6 +183,16 @@ class Cluster:
 
     def _call(self, method: str, *arguments: object) -> Any:
         return ray.get(getattr(self._actors[store_actor.NAME], method).remote(*arguments), timeout=STORE_S)
+
+    def _find_bundles(
+        self, names: Sequence[str], reserved: Mapping[str, float], excluded: Collection[str], *, is_group: bool
+    ) -> Mapping[str, object]:
+        """Return the scheduling strategies of the new agents that run in a placement group, by name."""
+        if not hasattr(self._actors[store_actor.NAME], "add_group"):  # an earlier release has started the job
+            return {}
+        found = bundles.reuse(self._call, names, excluded)
+        rest = [name for name in names if name not in found]
+        return found | (bundles.create(self._call, rest, reserved, excluded) if is_group and len(rest) > 1 else {})
 
     def _place(self, name: str, nodes: Sequence[placement.Node], reserved: Mapping[str, float]) -> object:
         """Return a scheduling strategy that prefers a node without an agent, and accepts any node that has room."""

@@ -8,11 +8,11 @@ import hashlib
 import secrets
 import shlex
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError, OrchError
-from orch_core.contracts.launch import AgentCommand, AgentState, Launcher
+from orch_core.contracts.launch import AgentCommand, AgentState, GroupLauncher
 from orch_launch_ray.helper_client import Driver
 from orch_launch_ray.options import Request
 
@@ -24,13 +24,14 @@ EXTRA_S = 10.0  # an agent is killed this long after its grace period
 LOST_S = 180.0  # Ray kills what runs on a lost node, as observed within two minutes of a network failure
 
 
-class Ray(Launcher):
+class Ray(GroupLauncher):
     """A launcher that runs each agent in its own Ray actor."""
 
     def __init__(self, driver: Driver, request: Request, agent: AgentCommand) -> None:
         self._driver, self._request, self._agent = driver, request, agent
         self._is_taken_up = False
         self._answered_at = time.monotonic()
+        self._excluded: Sequence[str] = ()
         self._ended: set[str] = set()
         self._lost_at: dict[str, float] = {}
 
@@ -47,22 +48,14 @@ class Ray(Launcher):
         if not self._take_up(copies_all=False):
             raise ConfigurationError("this host is not in the Ray cluster that runs the job")
 
+    def exclude(self, machines: Collection[str]) -> None:
+        self._excluded = sorted(machines)
+
     def start(self, count: int, workers: int) -> None:
-        reserved = self._request.reserved(workers * self._agent.procs_per_worker)
-        if not self._request.waits and not self._ask("has_room", reserved=reserved):
-            raise ConfigurationError(
-                f"no node of this Ray cluster has {_listed(reserved)}: ask for less, or add --on-opt wait=yes if the "
-                f"cluster will grow"
-            )
-        command = self._agent
-        kill_s = (GRACE_S if command.grace_s is None else command.grace_s) + EXTRA_S
-        names = [f"{PREFIX}{secrets.token_hex(3)}" for _ in range(count)]
-        agents = {
-            name: [command.argv(name, workers), command.directory, kill_s, command.sends_script] for name in names
-        }
-        argv = command.argv("", workers)
-        settings = self._settings(argv[argv.index("--join") + 1].split(","))
-        self._ask("start", agents=agents, reserved=reserved, settings=settings)
+        self._start(count, workers, is_group=False)
+
+    def start_group(self, count: int, workers: int) -> None:
+        self._start(count, workers, is_group=True)
 
     def coordinators_moved(self, addresses: Sequence[str]) -> None:
         self._ask("configure", settings=self._settings(addresses))
@@ -91,6 +84,9 @@ class Ray(Launcher):
         command = shlex.join(self._agent.argv(f"{PREFIX}ID", workers))
         return "\n".join([f"an actor with {reserved}: {command}"] * count)
 
+    def preview_group(self, count: int, workers: int) -> str:
+        return f"a placement group with {count} bundles, for:\n{self.preview(count, workers)}"
+
     def collect(self) -> None:
         while self._ask("collect"):
             pass
@@ -103,6 +99,25 @@ class Ray(Launcher):
             self._ask("close")
         finally:
             self._driver.close()
+
+    def _start(self, count: int, workers: int, *, is_group: bool) -> None:
+        reserved = self._request.reserved(workers * self._agent.procs_per_worker)
+        if not self._request.waits and not self._ask("has_room", reserved=reserved):
+            raise ConfigurationError(
+                f"no node of this Ray cluster has {_listed(reserved)}: ask for less, or add --on-opt wait=yes if the "
+                f"cluster will grow"
+            )
+        command = self._agent
+        kill_s = (GRACE_S if command.grace_s is None else command.grace_s) + EXTRA_S
+        names = [f"{PREFIX}{secrets.token_hex(3)}" for _ in range(count)]
+        agents = {
+            name: [command.argv(name, workers), command.directory, kill_s, command.sends_script] for name in names
+        }
+        argv = command.argv("", workers)
+        settings = self._settings(argv[argv.index("--join") + 1].split(","))
+        self._ask(
+            "start", agents=agents, reserved=reserved, settings=settings, excluded=self._excluded, is_group=is_group
+        )
 
     def _ask(self, method: str, **arguments: object) -> Any:
         """Call a method of `Cluster`, first selecting this job if that has not happened yet.

@@ -4,6 +4,9 @@ It runs on the head node, without which the cluster ends anyway, and reserves no
 environment and the coordinators' addresses from it, and send it their output. Everything is in files, so Ray may
 restart the actor.
 
+The store also knows which agent has which bundle of the job's placement groups. Ray cannot release one bundle, so the
+next agent gets a vacant one, and the store removes a group when its last agent has ended.
+
 Ray ships this module to the node by value, so it must not import orch, which the cluster's Python may lack.
 """
 
@@ -18,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import ray
+from ray.util.placement_group import PlacementGroup, remove_placement_group
 
 NAME = "store"  # of the actor, in the job's namespace
 KEPT_S = 7 * 24 * 3600.0  # the actor deletes its files and exits after this long without a call
@@ -40,6 +44,7 @@ class Store:
         self._folder.mkdir(mode=0o700, exist_ok=True)
         self._settings: dict[str, Any] = self._load("settings")
         self._agents: dict[str, dict[str, str]] = self._load("agents")
+        self._groups: dict[str, list[str]] = self._load("groups")  # the agent of each bundle, by the group's ID
         self._used_at = time.monotonic()
         threading.Thread(target=self._expire, name="expire", daemon=True).start()
 
@@ -60,6 +65,24 @@ class Store:
             return None
         self._set(name, state=RUNNING, address=address)
         return self._settings
+
+    def add_group(self, group: str, names: Sequence[str]) -> None:
+        """Record the agents for the bundles of a new placement group, which is given by its ID."""
+        self._groups[group] = [*names]
+        self._save("groups", self._groups)
+
+    def vacant_bundles(self) -> Sequence[tuple[str, int]]:
+        """Return the group and the index of each bundle whose agent has ended."""
+        bundles = ((group, *one) for group, names in self._groups.items() for one in enumerate(names))
+        return [(group, index) for group, index, name in bundles if self._has_ended(name)]
+
+    def take_bundle(self, group: str, index: int, name: str) -> bool:
+        """Give a vacant bundle to the agent `name`. Return False if its group has been removed meanwhile."""
+        if group not in self._groups:
+            return False
+        self._groups[group][index] = name
+        self._save("groups", self._groups)
+        return True
 
     def cancel(self, name: str) -> bool:
         """Keep an agent from starting, and return False if it is too late for that."""
@@ -96,7 +119,9 @@ class Store:
             return os.pread(file.fileno(), READ_SIZE, start)
 
     def delete(self) -> None:
-        """Delete the files. The caller kills the actor next."""
+        """Remove the placement groups and delete the files. The caller kills the actor next."""
+        for group in [*self._groups]:
+            self._remove_group(group)
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def _expire(self) -> None:
@@ -108,6 +133,16 @@ class Store:
     def _set(self, name: str, **values: str) -> None:
         self._agents[name] = {**self._agents.get(name, {}), **values}
         self._save("agents", self._agents)
+        for group in [group for group, names in self._groups.items() if all(map(self._has_ended, names))]:
+            self._remove_group(group)
+            self._save("groups", self._groups)
+
+    def _has_ended(self, name: str) -> bool:
+        return self._agents.get(name, {}).get("state", RUNNING) != RUNNING
+
+    def _remove_group(self, group: str) -> None:
+        remove_placement_group(group_of(group))
+        del self._groups[group]
 
     def _write(self, name: str, data: bytes) -> None:
         with self._output(name).open("ab") as file:
@@ -127,3 +162,8 @@ class Store:
         draft = self._folder / f"{name}.new"
         draft.write_text(json.dumps(value))
         draft.replace(self._folder / f"{name}.json")
+
+
+def group_of(group: str) -> PlacementGroup:
+    """Return the placement group with the hexadecimal ID `group`."""
+    return PlacementGroup(ray.PlacementGroupID.from_hex(group))

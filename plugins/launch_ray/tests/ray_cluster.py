@@ -8,7 +8,7 @@ from pathlib import Path
 
 from orch_testing.netns import Host, Hosts
 
-RAY = str(Path(sys.executable).with_name("ray"))
+RAY = (sys.executable, "-m", "ray.scripts.scripts")
 PORT = 6379
 START_S = 180.0  # a node needs 5 s, and a minute where everything is busy
 STORE = 80_000_000  # bytes of memory for objects; there are none
@@ -47,7 +47,7 @@ class RayCluster:
         said = self._folder / f"{host.name}.out"
         with said.open("wb") as out:
             started = host.popen(
-                [RAY, "start", *options, *words, "--disable-usage-stats"],
+                [*RAY, "start", *options, *words, "--disable-usage-stats"],
                 env=self.environment,
                 stdout=out,
                 stderr=subprocess.STDOUT,

@@ -16,6 +16,7 @@ from orch_launch_ray.helper_client import Driver, connected
 from orch_launch_ray.launcher import EXTRA_S
 from orch_launch_ray.placement import Node, choose
 from orch_launch_ray.plugin import orch_make_launcher
+from tests.support.launcher_examples import dry_runs
 
 FAKE = Path(__file__).parent / "fake"
 TOKEN = "0123456789abcdef"
@@ -181,6 +182,46 @@ def test_agents_are_placed_on_different_nodes(site: Site) -> None:
     ray.start(1, 1)
     ray.start(2, 1)
     assert [options["scheduling_strategy"] for options, _ in site.made()[1:]] == ["10.0.0.2", "10.0.0.1", "10.0.0.2"]
+
+
+def test_a_node_that_is_set_aside_gets_no_agent(site: Site) -> None:
+    ray = orch_make_launcher("", {}, site.command)
+    ray.exclude(["10.0.0.2"])
+    ray.start(1, 1)
+    ray.start_group(2, 1)
+    options, selector = site.made()[1][0], {"ray.io/node-id": "!in(10.0.0.2)"}
+    assert (options["scheduling_strategy"], options["label_selector"]) == ("10.0.0.1", selector)
+    assert json.loads((site.folder / "groups").read_text())[0]["bundle_label_selector"] == [selector] * 2
+
+    ray.exclude(["10.0.0.1"])  # where the fake runs every actor
+    ray.start(1, 1)
+    name = site.made()[-1][0]["name"]
+    until(lambda: name not in ray.agents())
+    assert site.output(name) == "Ray has placed this agent on 10.0.0.1, which is set aside\n"
+
+
+def test_a_replacement_gets_the_vacant_bundle_and_the_group_ends_with_its_last_agent(site: Site) -> None:
+    ray = orch_make_launcher("", {}, site.command)
+    ray.start_group(2, 1)
+    [group] = json.loads((site.folder / "groups").read_text())
+    assert (group["bundles"], group["lifetime"]) == ([{"CPU": 1}] * 2, "detached")
+    second = site.made()[2][0]["name"]
+    ray.stop(second)
+    until(lambda: second not in ray.agents())
+    ray.exclude(["10.0.0.2"])  # the node of that bundle
+    ray.start(1, 1)
+    ray.exclude([])
+    ray.start(1, 1)
+    places = [options["scheduling_strategy"] for options, _ in site.made()[1:]]
+    assert places == ["group 0, bundle 0", "group 0, bundle 1", "10.0.0.1", "group 0, bundle 1"]
+    (site.folder / "over").touch()
+    until(lambda: (site.folder / "groups").read_text() == "[null]")
+
+
+def test_the_examples_of_the_readme_ask_for_a_group_with_all_gpus(site: Site) -> None:
+    for shown in (run.stdout for run in dry_runs("ray", site.folder)):
+        assert shown.startswith("a placement group with 4 bundles")
+        assert shown.count("CPU=96, GPU=8, infiniband=1") == shown.count(" --workers 8 ") == 4
 
 
 def test_a_shared_node_is_better_than_a_full_one() -> None:

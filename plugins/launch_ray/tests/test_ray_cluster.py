@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from orch_core.contracts.launch import AgentCommand
+from orch_launch_ray.plugin import orch_make_launcher
 from orch_testing.netns import Hosts, why_not
 from ray_cluster import RayCluster, runs_an_agent
 from tests.support import lost_hosts
@@ -28,6 +30,11 @@ pytestmark = [
 
 SEES = 'import os; print("sees GPU", os.environ["CUDA_VISIBLE_DEVICES"], "with threads", os.environ["OMP_NUM_THREADS"])'
 ACTORS = "import ray; ray.init(log_to_driver=False); print('actors:', ray.util.list_named_actors(all_namespaces=True))"
+GROUPS = """
+import ray
+ray.init(log_to_driver=False)
+print([one["state"] for one in ray.util.placement_group_table().values()], ray.available_resources().get("GPU"))
+"""
 RELEASED = """
 import time, ray
 ray.init(log_to_driver=False)
@@ -82,6 +89,56 @@ def test_a_job_on_a_cluster(cluster: tuple[Hosts, RayCluster], tmp_path: Path) -
         job.wait_for(lambda status: status["status"] == "running" and status["step"] >= found["step"])
         assert job.signal(signal.SIGINT) == 130
         assert "actors: []" in job.run(sys.executable, "-c", ACTORS)
+
+
+def test_a_group_gets_all_its_nodes_or_none_and_its_agents_are_replaced_one_by_one(tmp_path: Path, monkeypatch) -> None:
+    (tmp_path / "agent").write_text("#!/bin/sh\necho $ORCH_MACHINE\nexec sleep 600\n")
+    (tmp_path / "agent").chmod(0o755)
+    (tmp_path / "token").write_text("0123")
+    command = AgentCommand("job", str(tmp_path / "agent"), ("--join", "a:1"), "/", tmp_path / "token", tmp_path)
+
+    def scenario() -> None:
+        ray = orch_make_launcher("", {"num_gpus": "2"}, command)
+
+        def running() -> dict[str, str]:
+            """Return the agent on each node."""
+            paths = [tmp_path / f"{name}.out" for name in ray.agents()]
+            return {path.read_text().strip(): path.stem for path in paths if path.exists() and path.read_text()}
+
+        b, c = hosts["b"].address, hosts["c"].address
+        ray.exclude([b])
+        ray.start(1, 2)
+        job.until(lambda: [*running()] == [c])
+        ray.exclude([])
+        ray.start_group(2, 2)
+        assert "['PENDING'] 2" in job.run(sys.executable, "-c", GROUPS), "the free node stays free"
+        assert sorted(ray.agents().values()) == ["pending", "pending", "running"]
+
+        ray.stop(running()[c])
+        job.until(lambda: {*running()} == {b, c})
+        first = running()
+        ray.stop(first[b])
+        job.until(lambda: ray.agents().keys() == {first[c]})
+        ray.start(1, 2)  # only the group has free GPUs
+        job.until(lambda: {*running()} == {b, c})
+        assert running()[c] == first[c]
+
+        for name in running().values():
+            ray.stop(name)
+        job.until(lambda: "['REMOVED'] 4" in job.run(sys.executable, "-c", GROUPS))
+
+        ray.exclude([hosts["a"].address])
+        ray.start_group(2, 2)
+        job.until(lambda: {*running()} == {b, c})
+        ray.close()
+        job.until(lambda: "['REMOVED', 'REMOVED'] 4" in job.run(sys.executable, "-c", GROUPS))
+
+    with tempfile.TemporaryDirectory(prefix="ray-") as folder, Hosts("abc") as hosts:
+        for name, value in RayCluster(hosts, Path(folder), without_room="a").environment.items():
+            monkeypatch.setenv(name, value)
+        with Launched(hosts["a"], tmp_path) as job:
+            (tmp_path / "out").touch()
+            hosts["a"].call(scenario)
 
 
 def test_a_job_that_ends_unattended_releases_its_nodes_and_keeps_their_output(tmp_path: Path) -> None:

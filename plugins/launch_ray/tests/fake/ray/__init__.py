@@ -19,6 +19,7 @@ ADDRESSES = ("10.0.0.1", "10.0.0.2")
 _folder = Path(os.environ["FAKE_RAY"])
 _actors = {}  # by namespace and name
 _lock = threading.RLock()  # actors are called from several threads
+_groups = []  # the options of each placement group, whose ID is its index
 _starting = []  # the actor whose constructor runs
 
 
@@ -113,6 +114,21 @@ def _list_named_actors(all_namespaces):
         return [{"namespace": space, "name": name} for space, name in _actors]
 
 
+def _placement_group(bundles, strategy, **options):
+    _groups.append({"bundles": bundles, **options})
+    (_folder / "groups").write_text(json.dumps(_groups))
+    return _group(str(len(_groups) - 1))
+
+
+def _group(number):
+    return SimpleNamespace(id=SimpleNamespace(hex=lambda: number))
+
+
+def _remove_placement_group(group):
+    _groups[int(group.id.hex())] = None
+    (_folder / "groups").write_text(json.dumps(_groups))
+
+
 def _module(name, **contents):
     sys.modules[f"ray.{name}"] = SimpleNamespace(**contents)
     return sys.modules[f"ray.{name}"]
@@ -120,5 +136,17 @@ def _module(name, **contents):
 
 cloudpickle = SimpleNamespace(register_pickle_by_value=lambda module: None)
 util = _module("util", get_node_ip_address=lambda: ADDRESSES[0], list_named_actors=_list_named_actors)
-_module("util.scheduling_strategies", NodeAffinitySchedulingStrategy=lambda node, **options: node)
+_module(
+    "util.scheduling_strategies",
+    NodeAffinitySchedulingStrategy=lambda node, **options: node,
+    PlacementGroupSchedulingStrategy=lambda group, index: f"group {group.id.hex()}, bundle {index}",
+)
+PlacementGroupID = SimpleNamespace(from_hex=str)
+_module(
+    "util.placement_group",
+    PlacementGroup=_group,
+    placement_group=_placement_group,
+    placement_group_table=lambda group: {"bundles_to_node_id": dict(enumerate(ADDRESSES))},
+    remove_placement_group=_remove_placement_group,
+)
 _module("_private.state", available_resources_per_node=lambda: dict.fromkeys(ADDRESSES, HAS))
