@@ -18,6 +18,7 @@ from orch_launch_ssh import launcher
 from orch_launch_ssh.output import OutputCopy
 from orch_launch_ssh.plugin import orch_make_launcher
 from orch_launch_ssh.variables import Variables
+from tests.support.launcher_examples import dry_runs
 
 TOKEN = "0123456789abcdef"
 HERE = """#!/bin/sh
@@ -150,6 +151,11 @@ def test_the_variables_of_network_plugins_are_forwarded() -> None:
     sent = Variables("", {**forwarded, "LD_LIBRARY_PATH": "/opt/efa"}).for_agent("h1")
     assert {name: value for name, value in sent.items() if not name.startswith("ORCH_")} == forwarded
     assert sent[MACHINE] == "h1"
+
+
+def test_the_examples_of_the_readme_are_accepted_without_a_warning(site: Site, monkeypatch) -> None:
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/hpcx")
+    assert [(run.stdout.count(" --workers 8 "), run.stderr) for run in dry_runs("ssh", site.folder)] == [(4, "")] * 2
 
 
 def test_an_excluded_host_gets_no_agent_until_it_is_taken_back(site: Site) -> None:

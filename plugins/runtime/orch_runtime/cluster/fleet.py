@@ -227,13 +227,17 @@ class Fleet:
         agents = [agent for agent in self._agents.values() if agent not in replaced]
         plan = reconcile(wanted, self._backend.room, agents, now, self._backend.spares)
         self._released.intersection_update(aside)
-        if not plan.start:
+        count, start = plan.start, self._launcher.start
+        if isinstance(self._launcher, GroupLauncher):
+            count, is_group = first_to_start(count, self._backend.needed, agents, now)
+            start = self._launcher.start_group if is_group else start
+        if not count:
             self._release(replaced)
         for name in plan.hand_back:
             self._announce(f"{name} is not needed any more, and is handed back")
         self._dismiss(plan.hand_back)
-        if plan.start and now >= self._start_at:
-            self._start(plan.start, agents, now)
+        if count and now >= self._start_at:
+            self._start(start, count, now)
 
     def _release(self, replaced: Sequence[AgentRecord]) -> None:
         """Hand back the idle agents on machines that are set aside, once their replacements have been requested.
@@ -247,13 +251,7 @@ class Fleet:
                 self._launcher.stop(agent.name)
                 self._released.add(agent.machine)
 
-    def _start(self, count: int, agents: Sequence[AgentRecord], now: float) -> None:
-        start = self._launcher.start
-        if isinstance(self._launcher, GroupLauncher):
-            count, is_group = first_to_start(count, self._backend.needed, agents, now)
-            start = self._launcher.start_group if is_group else start
-        if not count:
-            return
+    def _start(self, start: Callable[[int, int], None], count: int, now: float) -> None:
         logger.info("event=agents-asked-for count=%d", count)
         self._start_at = now + pause_s(max(1, self._failures))
         try:
