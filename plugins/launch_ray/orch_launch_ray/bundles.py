@@ -36,7 +36,7 @@ def create(
 ) -> dict[str, object]:
     """Create a placement group with a bundle for each of the agents `names`, and return their scheduling strategies."""
     bundle = {resource: number for resource, number in reserved.items() if number}
-    selectors = [{**nodes}] * len(names) if (nodes := selector(excluded)) else []
+    selectors = [{**nodes}] * len(names) if (nodes := selector(excluded)) else None
     group = placement_group([bundle] * len(names), "SPREAD", lifetime="detached", bundle_label_selector=selectors)
     try:
         store("add_group", group.id.hex(), names)

@@ -71,6 +71,10 @@ class Commands:
         rows = (line.strip().split("|", len(fields) - 1) for line in lines)
         return [row for row in rows if len(row) == len(fields)]
 
+    def hostnames(self, nodes: str) -> Sequence[str]:
+        """Return the names in a list of nodes such as `n[1-4],m`, or in a file. This does not ask the controller."""
+        return self.run("scontrol", "show", "hostnames", nodes).split()
+
     def setting(self, name: str, default: int) -> int:
         """Return a number from the cluster's slurm.conf, or `default` if the cluster does not show it."""
         found = re.search(rf"^{name}\s*=\s*(\d+)", self._configuration, re.MULTILINE)

@@ -78,9 +78,14 @@ class Groups:
         running = [one for one in ids if jobs[job_of(one)].is_running]
         self._has_begun = {one for one in running if one in self._has_begun or self._has_output(one)}
         rows = commands.table("squeue", "--me", "--steps", fields="iNj") if running else []
-        steps = {f"{step.partition('.')[0]}-{name.removeprefix(STEP)}": (step, node) for step, node, name in rows}
-        self.steps = {one: steps[one][0] for one in running if one in steps}
-        self._has_begun.update(self.steps)
+        steps = {
+            f"{step.partition('.')[0]}-{name.removeprefix(STEP)}": (step, node) for step, node, name in rows if node
+        }
+        self._has_begun.update(steps.keys() & running)
+        # Some releases still list the step of a lost node after they have removed that node from the job.
+        held = {number: commands.hostnames(jobs[number].node) for number in {*map(job_of, running)}}
+        steps = {one: steps[one] for one in running if one in steps and steps[one][1] in held[job_of(one)]}
+        self.steps = {one: step for one, (step, _) in steps.items()}
         found = {one: replace(jobs[job_of(one)], node="") for one in ids}
         for one in running:
             if one in steps:
@@ -102,6 +107,6 @@ def shrink(commands: Commands, number: str, in_use: Collection[str], folder: Pat
     scontrol leaves two scripts in its working directory, which is `folder`. Raises OrchError.
     """
     [(first, nodes)] = commands.table("squeue", f"--jobs={number}", fields="BN")
-    held = {*commands.run("scontrol", "show", "hostnames", nodes).split()}
+    held = {*commands.hostnames(nodes)}
     if first in held and (kept := held & {first, *in_use}) != held:  # Slurm refuses a list without that node
         commands.run("scontrol", "update", f"JobId={number}", f"NodeList={','.join(sorted(kept))}", folder=folder)

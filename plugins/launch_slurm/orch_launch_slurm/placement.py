@@ -117,9 +117,7 @@ class Placement:
         given = self._options.get("exclude")
         if not given:
             return []
-        return self._commands.run(
-            "scontrol", "show", "hostnames", os.path.abspath(given) if "/" in given else given
-        ).split()
+        return self._commands.hostnames(os.path.abspath(given) if "/" in given else given)
 
     def _lost(self, nodes: Mapping[str, Node], jobs: Collection[Job]) -> Sequence[str]:
         """Return the nodes of running jobs whose slurmd does not accept a connection.

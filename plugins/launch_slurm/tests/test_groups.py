@@ -8,6 +8,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -96,6 +97,15 @@ def running(slurm, command: AgentCommand) -> list[str]:
     return [name for name, state in slurm.agents().items() if state is AgentState.RUNNING and output(command, name)]
 
 
+def lose_first_node(hosts: Hosts) -> None:
+    """Lose the node of a group's batch script and of every srun."""
+    hosts.isolate({"b"})
+    for process in hosts["b"].pids():
+        with suppress(ProcessLookupError):
+            os.kill(process, signal.SIGKILL)
+    slurm_says("scontrol", "update", "NodeName=b", "State=DOWN", "Reason=lost")  # as after SlurmdTimeout
+
+
 def test_a_group_starts_together_and_its_members_end_one_by_one(hosts: Hosts, command: AgentCommand) -> None:
     def scenario() -> None:
         slurm, names = orch_make_launcher("", {"gpus": "8"}, command), [f"slurm-2-{index}" for index in range(4)]
@@ -116,17 +126,27 @@ def test_a_group_starts_together_and_its_members_end_one_by_one(hosts: Hosts, co
         until(lambda: "slurm-4" in running(other, command))
         assert output(command, "slurm-4").startswith("d ")
 
-        hosts.isolate({"b"})  # the node of the batch script and of every srun
-        for process in hosts["b"].pids():
-            os.kill(process, signal.SIGKILL)
-        slurm_says("scontrol", "update", "NodeName=b", "State=DOWN", "Reason=lost")  # as after SlurmdTimeout
+        lose_first_node(hosts)
         until(lambda: other.is_dead(names[0]))
         assert sorted(running(other, command)) == [names[1], names[3], "slurm-4"]
 
-        slurm_says("scontrol", "update", "JobId=2", "EndTime=now+90")  # Slurm's next check warns the members
-        until(lambda: [*other.agents()] == ["slurm-4"] and other.is_dead(names[1]))
+        other.stop(names[1])
+        other.stop(names[3])
+        until(lambda: [*other.agents()] == ["slurm-4"])
+        assert slurm_says("squeue", "--noheader", "--states=R", "--format=%i").split() == ["4"]
         assert [output(command, name).splitlines()[1:] for name in (names[1], names[3])] == [["left"]] * 2
         other.close()
+
+    hosts["a"].call(scenario)
+
+
+def test_only_the_agent_is_warned_of_the_time_limit_also_without_the_first_node(hosts: Hosts, command) -> None:
+    def scenario() -> None:
+        orch_make_launcher("", {"time": "1"}, command).start_group(2, 1)  # Slurm's next check, within 30 s, warns it
+        until(lambda: output(command, "slurm-1-0") and output(command, "slurm-1-1"))
+        lose_first_node(hosts)
+        until(lambda: "left" in output(command, "slurm-1-1"))
+        assert "SIGTERM" not in output(command, "slurm-1-1")
 
     hosts["a"].call(scenario)
 

@@ -416,7 +416,7 @@ def test_a_group_that_could_never_start_becomes_single_jobs(site: Site, count: i
 
 def test_the_members_of_a_group_start_and_end_one_by_one(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(launcher, "ASK_S", 0.0)
-    site.write(queue=f"7|R|n[1-3]|None|{site.job_name()}-x3\n", steps="7.batch|n1|batch\n7.1|n1|orch-0\n")
+    site.write(queue=f"7|R|n1,n2,n3|None|{site.job_name()}-x3\n", steps="7.batch|n1|batch\n7.1|n1|orch-0\n")
     (site.folder / "agents" / "slurm-7-1.out").touch()
     slurm = site.launcher()
     assert slurm.agents() == {"slurm-7-0": AgentState.RUNNING, "slurm-7-2": AgentState.PENDING}
@@ -431,10 +431,13 @@ def test_the_members_of_a_group_start_and_end_one_by_one(site: Site, monkeypatch
         "scancel --quiet --ctld --signal=KILL 7.2",
     ]
 
-    site.write(steps="")  # and the batch script, which would end the job, is lost
+    site.write(queue=f"7|R|n2,n3|None|{site.job_name()}-x3\n")  # n1 is lost, with the script that would end the job
+    assert [*slurm.agents()] == ["slurm-7-2"]
+    assert slurm.is_dead("slurm-7-0")
+    site.write(steps="")
     assert not slurm.agents()
     assert site.typed("scancel")[-1] == "scancel --quiet 7"
-    assert not slurm.is_dead("slurm-7-0"), "squeue may only have failed to show the steps"
+    assert not slurm.is_dead("slurm-7-2"), "squeue may only have failed to show the steps"
 
 
 def test_slurm_is_asked_less_often_while_nothing_changes(site: Site, monkeypatch) -> None:
