@@ -2,17 +2,31 @@
 
 from types import SimpleNamespace
 
-from orch_runtime.protocol.worker.stall_clock import Sample
+import pytest
+
+from orch_runtime.protocol.worker.stall_clock import Sample, Stall, WorkerStall
 from orch_runtime.worker.sharded import local_rank_thread
 from orch_runtime.worker.sharded.local_rank_messages import DeviceStalled
 
 
-def test_a_stall_is_reported_while_it_grows_and_once_when_it_is_over(monkeypatch):
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_stall_is_reported_while_it_grows_and_once_when_it_is_over(monkeypatch, waits):
     markers, posted = iter([1, 2, 2, 2, 3, 4]), []
-    watch = SimpleNamespace(start=lambda: None, sample=lambda _: Sample(next(markers)))
+    watch = SimpleNamespace(start=lambda: None, sample=lambda _: Sample(number := next(markers), number, waits))
     monkeypatch.setattr(local_rank_thread, "DeviceWatch", lambda _: watch)
     bridge = SimpleNamespace(read=lambda: SimpleNamespace(told=SimpleNamespace(device="cuda:0")))
     thread = local_rank_thread.LocalRankThread(None, bridge, SimpleNamespace(rank=3, post=posted.append), None)
     for now in range(6):
         thread._watch_device(now)
-    assert posted == [DeviceStalled(3, 1.0), DeviceStalled(3, 2.0), DeviceStalled(3, 0.0)]
+    assert posted == [DeviceStalled(3, 1.0, waits), DeviceStalled(3, 2.0, waits), DeviceStalled(3, 0.0)]
+
+
+def test_a_worker_is_not_blamed_for_the_time_in_which_one_of_its_processes_waits_for_another_worker():
+    stalls = WorkerStall()
+    stalls.ranks |= {0: Stall(), 1: Stall(5.0)}
+    assert stalls.at(5.0) == Stall(5.0)
+    stalls.ranks |= {0: Stall(700.0), 1: Stall(699.0, in_collective=True)}
+    assert stalls.at(700.0) == Stall(699.0, in_collective=True)
+    stalls.ranks[1] = Stall()  # the collective is aborted, and rank 0 has not looked at its device yet
+    assert stalls.at(700.5) == Stall()
+    assert stalls.at(703.0) == Stall(3.0)

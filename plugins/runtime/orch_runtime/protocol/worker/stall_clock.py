@@ -5,6 +5,7 @@ collective is reported separately, because another member may be the cause. A co
 other work of a healthy device, so the measurement starts again when the collective ends.
 """
 
+import math
 from typing import NamedTuple
 
 #: The most that one sample adds, so that the time for which the whole process was stopped does not count.
@@ -45,3 +46,23 @@ class StallClock:
         self._job_s = self._job_s + tick_s if sample.job is not None and sample.job == last.job else 0.0
         seconds = self._job_s if sample.in_collective else max(self._marker_s, self._job_s)
         return Stall(round(seconds, 1), sample.in_collective) if seconds >= SHORTEST_S else Stall()
+
+
+class WorkerStall:
+    """The stall of a whole worker, from those of its processes' devices.
+
+    FSDP makes these devices wait for each other. So while one of them waits in a collective with another worker, all of
+    them do, and the measurement of each starts again when that ends.
+    """
+
+    def __init__(self) -> None:
+        self.ranks: dict[int, Stall] = {}  # the newest stall of each local rank
+        self._waited_at = -math.inf
+
+    def at(self, now: float) -> Stall:
+        """Return the worker's stall at `now`."""
+        if waits := [stall for stall in self.ranks.values() if stall.in_collective]:
+            self._waited_at = now
+            return max(waits)
+        seconds = min(max(self.ranks.values(), default=Stall()).seconds, round(now - self._waited_at, 1))
+        return Stall(seconds) if seconds >= SHORTEST_S else Stall()

@@ -112,6 +112,7 @@ class DeviceStalled:
 
     rank: int
     seconds: float
+    in_collective: bool = False  # see `Stall`
 
 
 @dataclass(frozen=True, slots=True)

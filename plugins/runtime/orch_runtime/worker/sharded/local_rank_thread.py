@@ -30,7 +30,7 @@ from orch_runtime.local.local_ranks import KILLED_WITHIN_S, LocalRanks
 from orch_runtime.local.priority import carry_data, raise_priority
 from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
 from orch_runtime.protocol.worker.member_events import Event, LinkAccepted, LinkOpened, LinkWanted
-from orch_runtime.protocol.worker.stall_clock import StallClock
+from orch_runtime.protocol.worker.stall_clock import Stall, StallClock
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.sharded.local_rank_messages import (
@@ -76,7 +76,7 @@ class LocalRankThread:
         self._group: PeerGroup | None = None
         self._deadlines = LinkDeadlines(ON_DEMAND_DEADLINE_S)
         self._device_watch: DeviceWatch | None = None
-        self._stall_clock, self._stalled_s = StallClock(), 0.0
+        self._stall_clock, self._stall = StallClock(), Stall()
 
     def start(self, signals: socket.socket) -> None:
         """Start the thread and wait until it listens. `signals` is as for :meth:`ControlThread.start`."""
@@ -124,10 +124,10 @@ class LocalRankThread:
                 return
             self._device_watch = DeviceWatch(device)
             self._device_watch.start()
-        seconds = self._stall_clock.update(self._device_watch.sample(now), now).seconds
-        if seconds != self._stalled_s:
-            self._stalled_s = seconds
-            self._ranks.post(DeviceStalled(self._ranks.rank, seconds))
+        stall = self._stall_clock.update(self._device_watch.sample(now), now)
+        if stall != self._stall:
+            self._stall = stall
+            self._ranks.post(DeviceStalled(self._ranks.rank, *stall))
 
     def _orphaned(self) -> None:
         """Wait to be killed after rank 0 has exited. To exit now would compete with rank 0's exit code."""

@@ -16,7 +16,7 @@ from orch_runtime.dataplane.tensors.side_stream import current_stream
 
 MEASURED, PERIOD = range(8, 20), 1000  # the barriers of a view after which a step is measured, modulo the period
 SLOW_STEPS = 5
-LEAST_WAIT_S = 0.05  # below this it is the latency that counts, which no option changes
+LEAST_WAIT_S = 0.1  # below this it is the latency that counts, which no option changes
 LEAST_WAIT_SHARE = 0.25  # of the passes; with overlap even a fast exchange lasts as long as the backward pass
 
 

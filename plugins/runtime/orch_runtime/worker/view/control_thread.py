@@ -62,7 +62,7 @@ from orch_runtime.protocol.worker.member_events import (
 )
 from orch_runtime.protocol.worker.probe_targets import ProbeTargets
 from orch_runtime.protocol.worker.save_before_exit import ExitTimers, has_successor
-from orch_runtime.protocol.worker.stall_clock import Stall, StallClock
+from orch_runtime.protocol.worker.stall_clock import Stall, StallClock, WorkerStall
 from orch_runtime.protocol.worker.status_report import phase_of, status_of
 from orch_runtime.protocol.worker.stepper import Instructions
 from orch_runtime.protocol.worker.view_plan import Plan
@@ -148,7 +148,7 @@ class ControlThread:
         self._recovery: Recovery | None = None
         self._device_watch: DeviceWatch | None = None
         self._stall_clock = StallClock()
-        self._other_stalls: dict[int, float] = {}  # seconds, by local rank
+        self._stalls = WorkerStall()
         bridge.wake, bridge.leave = self.wake, leave
 
     # ---------------------------------------------------------------- for the main thread
@@ -521,8 +521,8 @@ class ControlThread:
                 self._receiver.hear(report)
             case StatusFields(fields):
                 self._bridge.tell_now(**fields)
-            case DeviceStalled(rank, seconds):
-                self._other_stalls[rank] = seconds
+            case DeviceStalled(rank, seconds, in_collective):
+                self._stalls.ranks[rank] = Stall(seconds, in_collective)
             case Terminated():
                 self._begin_shutdown()
             case Failure():
@@ -641,7 +641,9 @@ class ControlThread:
         joiner = None if self._receiver is None else self._receiver.follower
         ready, done = told.announcement is not None, told.done is not None
         speed, now = steps_per_s(told.applied_at), time.monotonic()
-        stall = Stall() if self._device_watch is None else self._stall_clock.update(self._device_watch.sample(now), now)
+        if self._device_watch is not None:
+            self._stalls.ranks[0] = self._stall_clock.update(self._device_watch.sample(now), now)
+        stall = self._stalls.at(now)
         status = status_of(
             member,
             reading,
@@ -687,7 +689,7 @@ class ControlThread:
             first_step_at=told.first_step_at,
             recovery=self._recovery,
             pass_ms=reading.pass_us / 1000,
-            device_wait_s=max([stall.seconds, *self._other_stalls.values()]),
+            device_wait_s=stall.seconds,
             in_collective=stall.in_collective,
         )
 
