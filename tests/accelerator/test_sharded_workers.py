@@ -32,12 +32,12 @@ LOSES_ITS_LINKS = """
 import os, time
 import torch
 import orch_core as orch
-from orch_testing import fake_device
+from orch_testing import fake_sharding
 
 def fail(tensor, op=None, group=None):
     raise torch.distributed.DistBackendError("NCCL error: unhandled cuda error")
 
-fake_device.install()
+fake_sharding.install()
 if os.environ["ORCH_WORKER"] == "w0.1":
     torch.distributed.all_reduce = fail
 orch.init().mesh()

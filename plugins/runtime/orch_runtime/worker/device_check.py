@@ -31,7 +31,7 @@ def check_collective(device: torch.device, group: dist.ProcessGroup) -> None:
     size = dist.get_world_size(group)
     numbers = torch.full((SIZE,), dist.get_rank(group) + 1, dtype=torch.float32, device=device)
     dist.all_reduce(numbers, group=group)
-    if numbers.tolist() != [size * (size + 1) / 2] * SIZE:
+    if numbers.cpu().tolist() != [size * (size + 1) / 2] * SIZE:
         raise dist.DistBackendError("a sum over the devices of this worker gave a wrong result")
 
 
