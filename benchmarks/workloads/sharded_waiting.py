@@ -35,7 +35,7 @@ class Layer(nn.Module):
 
     def forward(self, x: Tensor) -> Tensor:
         y: Tensor = self.linear(x).tanh()
-        y.register_hook(lambda _: time.sleep(backward_s / layers))  # type: ignore[no-untyped-call]
+        y.register_hook(lambda _: time.sleep(backward_s / layers))
         return y
 
 
