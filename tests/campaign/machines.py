@@ -61,11 +61,12 @@ class Machine:
         options |= {"PermitRootLogin": "yes", "StrictModes": "no", "UsePAM": "no", "SetEnv": f"HOME={self._top}"}
         server = [SSHD, "-D", "-f", "/dev/null", *(f"-o{name}={value}" for name, value in options.items())]
         script = ["sh", "-c", BOOT, "boot", self.name, self.disk, self._top / "work", boot_id, *server]
-        outer = self._host.popen(["unshare", *NAMESPACES, "--fork", "--mount-proc", *map(str, script)])
+        with (self._top / f"{self.name}.log").open("ab") as log:
+            outer = self._host.popen(["unshare", *NAMESPACES, "--fork", "--mount-proc", *map(str, script)], stderr=log)
         deadline = time.monotonic() + HANG_S
         while not listens.exists():
             if outer.poll() is not None or time.monotonic() > deadline:
-                raise OSError(f"{self.name} does not boot")
+                raise OSError(f"{self.name} does not boot: see {log.name}")
             time.sleep(POLL_S)
         self._init = int(Path(f"/proc/{outer.pid}/task/{outer.pid}/children").read_text())
 

@@ -6,6 +6,9 @@ Once the faults are over, these must hold without anybody's help:
 * the job finishes with the weights of an undisturbed run;
 * no process of the job is left on any host.
 
+There is one exception. No host can log in to the submitting host, so after its reboot only `orch attach` restarts its
+coordinator. If the job has no leader without that vote, the trial runs the command, and reports `needed_attach`.
+
 The last line of the output is the result as JSON. The hosts' disks are copied to FOLDER/kept.
 """
 
@@ -14,7 +17,7 @@ import logging
 import shutil
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -23,13 +26,14 @@ from typing import Any
 from orch_runtime.coordinator.status_document import FINAL
 from orch_testing.netns import Hosts
 from tests.campaign import machines
-from tests.campaign.injection import COORDINATOR, Injector
+from tests.campaign.injection import COORDINATOR, Injected, Injector
 from tests.campaign.job import Job, Status, Violation
-from tests.campaign.schedule import HOSTS, Mode, faults_of, layout_of
+from tests.campaign.schedule import HOSTS, Kind, Mode, faults_of, layout_of
 
 log = logging.getLogger(__name__)
 
 PATIENCE_S = 180.0
+LEADERLESS_S = 60.0  # after this time, the job is taken to need the submitting host's coordinator
 POLL_S = 2.0
 RECENT_S = 3.0  # within this time, every member makes a step
 LAST_STEPS = 15  # so that every process learns of the end before it gets there
@@ -46,7 +50,7 @@ def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
             job.submit()
             _await(lambda: _why_not_whole(job, job.status()))
             injected = Injector(job, network).run(faults_of(seed, layout, duration_s))
-            result |= {"faults": len(injected), "whole_after_s": _await(lambda: _why_not_whole(job, job.status()))}
+            result |= {"faults": len(injected), **_recover(job, injected)}
             result |= _finish(job)
         except Violation as violation:
             result["violation"] = str(violation)
@@ -55,6 +59,21 @@ def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
             with suppress(OSError):  # a running job's files come and go
                 shutil.copytree(disk, top / "kept" / disk.name, symlinks=True)
     return result
+
+
+def _recover(job: Job, injected: Sequence[Injected]) -> dict[str, Any]:
+    """Wait until the job is whole, and return how long that took and whether it needed `orch attach`."""
+    began = time.monotonic()
+    has_rebooted = any(one.fault.kind is Kind.POWER and one.fault.host == HOSTS[0] for one in injected)
+    needs_attach = False
+    if has_rebooted:
+        try:
+            _await(lambda: not (job.status() or {}).get("quorum"), LEADERLESS_S)
+        except Violation:
+            needs_attach = True
+            log.info("no leader:\n%s%s", job.ask("status"), job.ask("attach", "--detach"))
+    _await(lambda: _why_not_whole(job, job.status()))
+    return {"whole_after_s": round(time.monotonic() - began, 1), "needed_attach": needs_attach}
 
 
 def _finish(job: Job) -> dict[str, Any]:
@@ -98,14 +117,13 @@ def _why_not_whole(job: Job, status: Status | None) -> str:
     return "the job would not survive the loss of a host" if len(hosts) >= 3 and not status["survives"] else ""
 
 
-def _await(objection: Callable[[], object]) -> float:
-    """Wait until `objection` returns nothing, and return how many seconds that took. Raises Violation."""
+def _await(objection: Callable[[], object], patience_s: float = PATIENCE_S) -> None:
+    """Wait until `objection` returns nothing. Raises Violation."""
     began = time.monotonic()
     while reason := objection():
-        if time.monotonic() - began > PATIENCE_S:
-            raise Violation(f"after {PATIENCE_S:g} s: {reason}")
+        if time.monotonic() - began > patience_s:
+            raise Violation(f"after {patience_s:g} s: {reason}")
         time.sleep(POLL_S)
-    return round(time.monotonic() - began, 1)
 
 
 if __name__ == "__main__":
