@@ -1,5 +1,7 @@
 """Tests that the leader's deadlines run from the last progress, and that real silence is still found in time."""
 
+from dataclasses import replace
+
 import pytest
 
 from orch_core.contracts.ids import Shard, Step
@@ -104,3 +106,14 @@ def test_a_silent_member_goes_when_the_steps_end_or_the_view_breaks():
     assert only_a_reports(job, 2).members == (A,)
     job = a_steps(running(A, B), STALL_S + 1, 0.1)
     assert job.goes_on(A, broken=job.view.number).members == (A,)
+
+
+def test_a_member_that_leaves_does_not_hand_the_job_to_a_silent_one():
+    job = a_steps(running(A, B), STALL_S + 1, 0.1)
+    assert job.goes_on(A, leaving=True).members == (A,)
+
+
+def test_a_stop_does_not_wait_for_a_silent_member():
+    job = a_steps(running(A, B), STALL_S + 1, 0.1)
+    job.cluster_state = replace(job.cluster_state, stop="stopped")
+    assert a_steps(job, 0.5, 0.1).members == (A,)

@@ -131,3 +131,14 @@ def a_host_that_trains_unheard_is_lost(play: Play) -> None:
     play.when(play.applies("w1.1", 3), lambda: _cut_from_leader(play, "w1", 50.0), play.later(4.0, play.stop("w1.1")))
     play.when(lambda: play.view() == ("w0.1",), play.reached)
     play.expect("it is removed", lambda: "w1.1" not in play.view())
+
+
+@_hosts(steps=80, stateful=False)
+def the_job_is_not_left_to_a_member_that_trains_unheard(play: Play) -> None:
+    """The other member is asked to leave. The unheard one would never learn of a view without it."""
+    play.when(
+        play.applies("w1.1", 3),
+        lambda: _cut_from_leader(play, "w1", 50.0),
+        play.later(4.0, play.ask_to_leave("w0.1"), lambda: play.has_ended() or play.reached()),
+    )
+    play.expect("it is never the only member", lambda: all(v.workers != ("w1.1",) for v in play.checks.views.values()))

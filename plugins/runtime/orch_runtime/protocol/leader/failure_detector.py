@@ -187,10 +187,13 @@ def training_unheard(cluster_state: ClusterState, observed: Observed, now: float
     """Return the silent members that evidently still train, each with the time until which that evidence holds.
 
     There are none if the view has broken, or if the members must learn something that only the leader can tell them.
+    That includes a departure: a member that left would hand the job to one that cannot learn of the next view.
     """
     view, living = cluster_state.view, cluster_state.living_members
     silent = [worker for worker in living if now >= silent_at(worker, observed)]
     if view is None or not silent or len(living) < len(view.members) or cluster_state.hold is not None:
+        return {}
+    if cluster_state.stop or any(leaves(worker, cluster_state, observed) for worker in living):
         return {}
     others = [heard for worker in living if (heard := observed.workers.get(worker)) and now - heard.at <= SILENCE_S]
     statuses = [heard.status for heard in others]
@@ -203,7 +206,7 @@ def training_unheard(cluster_state: ClusterState, observed: Observed, now: float
         last = _last_status_at(worker, observed)
         slack_s = PAUSE_S if stepped_at > last + SILENCE_S else STALE_S
         until = min(stepped_at + STEP_FACTOR * step_s + slack_s, last + UNHEARD_S)
-        if now < until and not is_stopped(worker, observed) and not leaves(worker, cluster_state, observed):
+        if now < until and not is_stopped(worker, observed):
             found[worker] = until
     return found
 
