@@ -11,6 +11,7 @@ from orch_runtime.agent import folder, saved_states
 from orch_runtime.cluster import removed_logs
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.protocol.agent.quorum_recovery import advice
+from tests.support.synced_files import record_syncs
 
 
 @pytest.fixture(autouse=True)
@@ -82,3 +83,9 @@ def test_only_the_logs_of_this_runs_removed_coordinators_are_deleted(of_others, 
 def test_the_advice_names_the_hosts_and_the_commands():
     text = advice(left_by("h1")[1])
     assert all(part in text for part in ("on h1", "orch attach --job job", "orch stop --job job", "--resume"))
+
+
+def test_the_id_by_which_an_agent_finds_its_coordinator_survives_a_power_failure(monkeypatch):
+    synced_size = record_syncs(monkeypatch)
+    lock = left_by("h1")[0] / folder.LOCK
+    assert synced_size(lock) == lock.stat().st_size

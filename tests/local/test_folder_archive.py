@@ -11,6 +11,7 @@ import pytest
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local import folder_archive
 from orch_runtime.local.folder_archive import SIZE_LIMIT, digest, pack, select, unpack
+from tests.support.synced_files import record_syncs
 
 
 def make(folder, files):
@@ -97,3 +98,11 @@ def test_nothing_is_unpacked_outside_the_target(tmp_path, name):
     with pytest.raises(ConfigurationError, match="cannot be unpacked"):
         unpack(tmp_path / "archive", digest(tmp_path / "archive"), tmp_path / "copy")
     assert os.listdir(tmp_path) == ["archive"]
+
+
+def test_an_unpacked_file_survives_a_power_failure(tmp_path, monkeypatch):
+    folder, archive = make(tmp_path / "project", {"train.py": "train()"}), tmp_path / "archive"
+    sha256 = pack(folder, select(folder), archive)
+    synced_size = record_syncs(monkeypatch)
+    unpack(archive, sha256, tmp_path / "copy")
+    assert synced_size(tmp_path / "copy" / "train.py") == len("train()")

@@ -208,6 +208,7 @@ class WriteAheadLog:
     def _make_folder(self) -> None:
         """Create the log's folder and lock it, because two processes of one replica could vote twice in one term."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        flush_folder(self.path.parent.parent)
         if self._lock >= 0:
             os.close(self._lock)
         self._lock = os.open(self.path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)

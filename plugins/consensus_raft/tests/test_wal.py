@@ -19,6 +19,7 @@ from orch_core.contracts.consensus import Committed
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, Term
 from tests.support.small_disk import fill, make_room, small_disk
+from tests.support.synced_files import record_syncs
 
 ME = CoordinatorId("c0")
 
@@ -357,6 +358,13 @@ def test_after_a_failed_sync_the_log_takes_nothing_more(tmp_path: Path, monkeypa
     with pytest.raises(OSError, match="earlier write failed"):
         log.write([persist(1, b"a")], saved)
     log.close()
+
+
+def test_the_folder_of_a_new_log_survives_a_power_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    synced_size = record_syncs(monkeypatch)
+    log, _ = opened(tmp_path / "new")
+    log.close()
+    assert None not in map(synced_size, (log.path, log.path.parent, tmp_path))
 
 
 def test_zlib_stands_in_where_google_crc32c_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

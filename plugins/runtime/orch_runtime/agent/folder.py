@@ -412,9 +412,13 @@ def _holder(path: Path) -> str:
 
 
 def _sign(lock: int) -> None:
-    """Write the folder's random ID and this process's PID namespace into the lock file. An existing ID is kept."""
+    """Write the folder's random ID and this process's PID namespace into the lock file. An existing ID is kept.
+
+    The ID must survive a power failure, because an agent recognizes its coordinator by it.
+    """
     identity = os.pread(lock, IDENTITY_BYTES, 0) or secrets.token_hex(IDENTITY_BYTES // 2).encode()
     os.pwrite(lock, identity + proc.namespace().encode(), 0)
+    os.fsync(lock)
 
 
 def _try_lock(lock: int) -> bool:

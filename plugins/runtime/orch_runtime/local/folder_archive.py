@@ -253,6 +253,8 @@ def _extract(archive: Path, target: Path) -> None:
             elif entry.isfile() and (source := tar.extractfile(entry)) is not None:
                 with (target / name).open("xb") as file:
                     shutil.copyfileobj(source, file)
+                    file.flush()
+                    os.fsync(file.fileno())  # after a power failure the copy is used again, and must not be empty
                 (target / name).chmod(entry.mode & 0o755)
             else:
                 raise tarfile.TarError(f"{entry.name} is not a file, a folder or a symbolic link")
