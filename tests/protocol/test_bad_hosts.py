@@ -4,17 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from orch_core.contracts.cluster_state import ClusterState, Slot
+from orch_core.contracts.cluster_state import Assignment, ClusterState, IncarnationState, Slot
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.device_messages import DeviceReport, DeviceState
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
-from orch_core.contracts.status import AgentStatus, Progress
+from orch_core.contracts.status import AgentStatus, Offer, Progress
 from orch_runtime.cli.output.status_text import render
 from orch_runtime.coordinator.status_document import status_json
 from orch_runtime.protocol.agent.device_pool import DevicePool
-from orch_runtime.protocol.leader import bad_hosts
+from orch_runtime.protocol.leader import bad_hosts, slot_assignment
 from orch_runtime.protocol.leader.bad_hosts import MEMORY_S, MISSED_S, Capacity, Verdict
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed
 from orch_runtime.protocol.leader.next_cluster_state import command
@@ -114,6 +114,38 @@ def test_a_failure_follows_its_slot_even_after_hours_in_a_queue():
     for incarnation in range(3, 9):
         job.now += MEMORY_S / 2
         assert job.fail("c", f"w0.{incarnation}", is_last=True) is Verdict.COUNTS
+
+
+def test_a_script_that_fails_on_many_large_hosts_sets_at_most_half_of_them_aside():
+    job = Job("slurm")
+    for host in range(16):
+        load = {f"h{other}": 8 for other in range(16) if f"h{other}" not in job.aside}
+        for slot in range(8 * host, 8 * host + 8):
+            job.fail(f"h{host}", f"w{slot}.1", capacity=Capacity(load, {}), is_last=True)
+    assert len(job.aside) == 8
+
+
+def without_a_host_for_main(state_of_w1):
+    """Return a job whose host a was set aside for w0's exception, and the status of b, which expects a replacement."""
+    job = Job("slurm")
+    job.fail("a", "w0.1", "exception", FULL, is_last=True)
+    places = (Slot("w0", "w0.1", IncarnationState.GONE), Slot("w1", "w1.1", state_of_w1))
+    job.state = replace(job.state, places=places, assignments=(Assignment("w0", "a", 1), Assignment("w1", "b", 1)))
+    return job, Observed(agents={"b": Heard(agent("b", offer=Offer(1), coming=1), job.now, 0.0)})
+
+
+def test_a_job_that_has_not_begun_tries_its_failing_main_worker_on_a_host_that_it_has():
+    job, observed = without_a_host_for_main(IncarnationState.READY)
+    state, _ = slot_assignment.assign(job.state, observed, job.now, job.now)
+    assert state.sends_away("w1.1")
+    gone = tuple(replace(slot, state=IncarnationState.GONE) for slot in state.places)
+    state, _ = slot_assignment.assign(replace(state, places=gone), observed, job.now, job.now)
+    assert state.assignment_of["w0"] == Assignment("w0", "b", 2)
+
+
+def test_a_new_leader_waits_for_a_failed_main_worker_whose_host_was_handed_back():
+    job, observed = without_a_host_for_main(IncarnationState.MEMBER)
+    assert slot_assignment.main_lacks_device(job.state, observed, job.now)
 
 
 def test_a_failure_long_after_the_move_is_a_new_case():

@@ -41,6 +41,8 @@ kills-blame-the-host: a few kills from outside set no host aside
     leader.bad_hosts._keeps_failing: >= KILLS => >= REPEATS
 excused-ends-the-job: an exception that the leader has excused does not end the job later
     leader.worker_lifecycle.take_in: if not is_excused(cluster_state, one) =>
+only-checkpoint-set-aside: a host stays in service while its folder may have the only copy of the state
+    leader.host_failures._keep_checkpoints: if not machines <= => if True or machines <=
 bad-host-keeps-its-members: members move off a host that is set aside when others have room
     leader.host_failures._vacate: if not aside or => if True or
 

@@ -58,6 +58,16 @@ def test_only_an_error_of_a_collectives_backend_may_be_the_hosts():
     assert not collective_fault(RuntimeError("NCCL error: unhandled cuda error"))
 
 
+@pytest.mark.parametrize("ended", [False, True])
+def test_an_error_of_a_collective_is_a_crash_only_until_training_has_ended(monkeypatch, ended):
+    guard, reported = DeviceGuard(0, DeviceBrief(), {}), []
+    monkeypatch.setattr(guard, "_exit", lambda state, *_: reported.append(state))
+    if ended:
+        guard.training_ended()
+    guard.exit_if_at_fault(torch.distributed.DistBackendError("NCCL error: unhandled cuda error"))
+    assert reported == ([] if ended else [DeviceState.FINE])
+
+
 def test_the_check_of_a_collective_finds_a_wrong_sum(monkeypatch):
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda group: 2)
     monkeypatch.setattr(torch.distributed, "get_rank", lambda group: 1)

@@ -119,3 +119,17 @@ def the_other_workers_of_a_bad_host_move_without_loss(play: Play) -> None:
     play.when(play.applies("w0.1", 9), lambda: play.kill(f"{slots()[-1]}.1")())
     play.when(lambda: bool(_blamed(play)) and not slots(), play.reached)
     play.expect("all have moved, and no step is lost", lambda: not slots() and not play.simulation.restarted)
+
+
+@_spare(max_restarts=3, workers=1, agents={"a": 1, "b": 1}, save_every_s=0.2, write_s=0.01)
+def the_host_with_the_only_checkpoint_stays_in_service(play: Play) -> None:
+    """The only worker is killed, and its first two replacements crash. A spare could not read its folder."""
+    play.simulation.fault_of = lambda worker, host: CRASHES if worker in ("w0.2", "w0.3") else ""
+    hosts: list[str] = []
+
+    def note_host() -> None:
+        hosts.append(_host_of(play, "w0"))
+
+    play.when(lambda: bool(play.cluster_state.named_checkpoints), note_host, play.kill("w0.1"))
+    play.when(play.lives("w0.4"), note_host, play.reached)
+    play.expect("the worker stays with its checkpoint", lambda: len({*hosts}) <= 1)

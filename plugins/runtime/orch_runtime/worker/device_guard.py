@@ -46,6 +46,7 @@ class DeviceGuard:
         self._is_hidden = self._is_checked = self._is_claimed = self._is_mesh_checked = False
         self._fault = ""  # the result of the check
         self._is_unproven = brief.joins  # a lack of memory is blamed on the device
+        self._has_trained = False
         self._steps: set[int] = set()  # the first ones that this worker has computed
 
     @property
@@ -146,8 +147,8 @@ class DeviceGuard:
             self._is_unproven = len(self._steps) <= PROVING_STEPS
 
     def training_ended(self) -> None:
-        """Record the end of training. A lack of memory in the rest of the script is an error of the script."""
-        self._is_unproven = False
+        """Record the end of training. A later lack of memory or error of a collective is an error of the script."""
+        self._is_unproven, self._has_trained = False, True
 
     def exit_if_at_fault(self, error: BaseException) -> None:
         """Exit if the device, and not the script, has caused `error`, or if its links to other devices may have."""
@@ -158,6 +159,8 @@ class DeviceGuard:
         is_unused = not self._report.devices or (self._report.trains_on_cpu and bool(self._fault))
         if why := device_errors.device_fault(error, lambda: "" if is_unused else self._fault or self._ask()):
             self._exit(DeviceState.UNFIT if self._fault else DeviceState.FAILED, why, error)
+        if self._has_trained:
+            return  # nobody would replace this worker, and the job would end with code 0 without its files
         if (why := device_errors.collective_fault(error)) and not local_ranks.current().has_lost_one():
             self._exit(DeviceState.FINE, why, error)  # an ordinary crash, which counts against the host
 

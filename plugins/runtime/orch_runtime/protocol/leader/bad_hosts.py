@@ -164,6 +164,14 @@ def restore(cluster_state: ClusterState, machine: str, wall: float) -> ClusterSt
     raise ConfigurationError(f"no host {machine!r} is set aside or has a device out of service; {others}")
 
 
+def keep(cluster_state: ClusterState, machines: Iterable[str], why: str, wall: float) -> ClusterState:
+    """Return the first of these hosts to service as needed, leaving out those that are known to be unusable."""
+    for host in filter(None, map(set_aside(cluster_state).get, machines)):
+        if not any(one.cause in (HEALTH_CHECK, *CONCLUSIVE) for one in host.evidence):
+            return _take_back(cluster_state, host, "needed", why, wall)
+    return cluster_state
+
+
 def _open_failures(cluster_state: ClusterState) -> Sequence[HostFailure]:
     """Return the recent failures that no decision about their host has settled."""
     aside, since = set_aside(cluster_state), {host.machine: host.since for host in cluster_state.bad_hosts}
@@ -202,7 +210,8 @@ def _followed(cluster_state: ClusterState, failure: HostFailure, *, keeps_failin
 
 def _is_widespread(cluster_state: ClusterState, failure: HostFailure, capacity: Capacity) -> bool:
     aside = set_aside(cluster_state)  # a script that fails everywhere may have failed twice on one host first
-    failures = (*_open_failures(cluster_state), *(one for one in cluster_state.host_failures if one.machine in aside))
+    failures = [*_open_failures(cluster_state), *(one for one in cluster_state.host_failures if one.machine in aside)]
+    failures += [one for host in aside.values() for one in host.evidence if failure.at - one.at < MEMORY_S]
     failing = {one.machine for one in failures if _is_alike(one, failure)}
     working = failing | {machine for machine, load in capacity.load.items() if load}
     return len(failing) > 1 and (failure.cause in FROM_OUTSIDE or 2 * len(failing) > len(working))

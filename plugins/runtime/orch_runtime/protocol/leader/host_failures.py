@@ -10,7 +10,8 @@ may be the cause and the same code will run again, so that an error of the scrip
 * The worker was in a pass, which a member on another host then repeats. This does not hold for the main worker, whose
   script may do more than the others'.
 
-Workers that still run on a host that is set aside continue until other hosts have room for them.
+Workers that still run on a host that is set aside continue until other hosts have room for them. A host whose folder
+may have the only copy of the training state stays in service.
 """
 
 from collections.abc import Iterator
@@ -53,7 +54,7 @@ def review(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if not cluster_state.bad_hosts and not any(heard.status.health for heard in observed.agents.values()):
         return cluster_state
     cluster_state = bad_hosts.review(cluster_state, observed, capacity(cluster_state, observed, now), now, wall)
-    return _vacate(cluster_state, observed, now, wall)
+    return _vacate(_keep_checkpoints(cluster_state, observed, wall), observed, now, wall)
 
 
 def _excuse(
@@ -139,6 +140,18 @@ def _is_last(cluster_state: ClusterState, failure: HostFailure) -> bool:
     recent = (one for one in cluster_state.host_failures if failure.at - one.at < bad_hosts.RESTARTS_WINDOW_S)
     workers = (one.worker for one in recent if one.machine == failure.machine and one.worker is not None)
     return sum(slot_and_incarnation(worker)[0] == slot for worker in workers) >= cluster_state.job.max_restarts
+
+
+def _keep_checkpoints(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Take a host back if the state survives only as a checkpoint in the folders of hosts that are set aside."""
+    if cluster_state.living_members or not cluster_state.named_checkpoints or cluster_state.job.shares_place:
+        return cluster_state
+    slots = {slot_and_incarnation(worker)[0] for worker in cluster_state.formed_members}
+    agents = {one.agent for one in cluster_state.assignments if one.place in slots} & observed.agents.keys()
+    machines = {bad_hosts.machine_of(observed.agents[agent].status) for agent in agents}
+    if not machines <= bad_hosts.set_aside(cluster_state).keys():
+        return cluster_state
+    return bad_hosts.keep(cluster_state, sorted(machines), "no other host may have the newest checkpoint", wall)
 
 
 def _vacate(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> ClusterState:

@@ -113,7 +113,7 @@ def main_lacks_device(cluster_state: ClusterState, observed: Observed, now: floa
     """Return whether the main worker's slot is waiting, because its last host has lost a device or is set aside."""
     failed = {one.agent for one in cluster_state.out_of_service}
     has_failed = any(a.place == MAIN and a.agent in failed for a in cluster_state.assignments)
-    if not (has_failed or _is_main_set_aside(cluster_state, observed)):
+    if not (has_failed or _has_main_failed(cluster_state) or _is_main_set_aside(cluster_state, observed)):
         return False
     return MAIN in _waiting(cluster_state, _offers(cluster_state, observed, now), observed, now)[0]
 
@@ -220,13 +220,15 @@ def _slot_to_yield(
 ) -> Assignment | None:
     """Return the assignment of the highest slot whose agent could run the main worker instead, or None.
 
-    The last live member is not eligible, because it cannot leave before the main worker has started.
+    The last live member is not eligible, because it cannot leave before the main worker has started. Without
+    members, a starting worker is eligible only if the main worker's failures have to be tried on another host.
     """
+    starts = (IncarnationState.STARTING, IncarnationState.READY) if _has_main_failed(cluster_state) else ()
     for slot in reversed(cluster_state.worker_slots):
         mine, newest = held.get(slot), cluster_state.slots_by_id.get(slot)
         if slot == MAIN or mine is None or mine.agent not in offers or offers[mine.agent].places:
             continue
-        worker = None if newest is None or newest.state is IncarnationState.GONE else newest.worker
+        worker = None if newest is None or newest.state in (IncarnationState.GONE, *starts) else newest.worker
         if offers[mine.agent].workers and (worker is None or {*cluster_state.living_members} - {worker}):
             return mine
     return None
