@@ -12,6 +12,7 @@ import os
 import secrets
 import sys
 import time
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +32,7 @@ RESOURCE_OPTIONS = {"CPU": "num_cpus", "GPU": "num_gpus"}
 ANSWER_S = 5.0
 STORE_S = 30.0  # the store's process may still be starting
 COPY_S = 2.0  # one call copies output for about this long
+ENDS_KEPT = 256
 TAIL_SIZE = 4096  # how much of an ended agent's output a launcher on a worker host reads
 REASONS = ("The actor is dead because ", "The actor died because ")  # prefixes of the informative line of an error
 CRASHED = "its worker process has died"  # the node is still up, and the agent died with the actor
@@ -51,6 +53,7 @@ class Cluster:
         self._copies_all = True
         self._actors: dict[str, Any] = {}  # by name, the store too
         self._addresses: dict[str, str] = {}  # where each live agent runs or is expected to
+        self._ended: deque[str] = deque(maxlen=ENDS_KEPT)  # where the newest agents that have ended ran
 
     def connect(self, address: str) -> None:
         try:
@@ -138,7 +141,9 @@ class Cluster:
         self._copy(known)
         states = dict.fromkeys(alive - {store_actor.NAME}, PENDING) | {name: one[0] for name, one in known.items()}
         addresses = self._addresses | {name: one[1] for name, one in known.items()}
-        self._addresses = {name: at for name, at in addresses.items() if states.get(name) in (PENDING, RUNNING)}
+        living = {name: at for name, at in addresses.items() if states.get(name) in (PENDING, RUNNING)}
+        self._ended += [addresses[name] for name in self._addresses.keys() - living.keys()]
+        self._addresses = living
         self._actors = {name: actor for name, actor in self._actors.items() if name in alive or name not in known}
         return {name: state for name, state in states.items() if state != LOST}
 
@@ -196,7 +201,8 @@ class Cluster:
 
     def _place(self, name: str, nodes: Sequence[placement.Node], reserved: Mapping[str, float]) -> object:
         """Return a scheduling strategy that prefers a node without an agent, and accepts any node that has room."""
-        node = placement.choose(nodes, reserved, [*self._addresses.values()], ray.util.get_node_ip_address())
+        taken, own = [*self._addresses.values()], ray.util.get_node_ip_address()
+        node = placement.choose(nodes, reserved, taken, own, self._ended)
         if node is None:
             return "SPREAD"
         self._addresses[name] = node.address

@@ -228,6 +228,8 @@ def test_a_shared_node_is_better_than_a_full_one() -> None:
     head, full, used = Node("1", "a", {"CPU": 8}, is_head=True), Node("2", "b", {}), Node("3", "c", {"CPU": 1})
     assert choose([head, full, used], {"CPU": 1, "GPU": 0}, ["c"], "z") == head
     assert choose([head, full, used], {"CPU": 1, "GPU": 0}, ["a", "c"], "z") == used
+    assert choose([head, used], {"CPU": 1}, [], "z", ended=["c"] * 2) == used
+    assert choose([head, used], {"CPU": 1}, [], "z", ended=["c"] * 3) == head, "no agent can start on the other"
     assert choose([head, full, used], {"CPU": 9}, [], "z") is None
 
 
