@@ -5,11 +5,15 @@ import logging
 import os
 from contextlib import closing
 
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.status import Note
-from orch_runtime.agent import folder_upkeep
+from orch_runtime.agent import folder_upkeep, saved_states
+from orch_runtime.agent.folder import claim_part, read_description
 from orch_runtime.agent.folder_upkeep import LOOK_S, FolderUpkeep, tidy
 from orch_runtime.agent.previous_runs import archive_last_run
 from orch_runtime.cli.output.log_tail import LogTail
+from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.local import bounded_log
 from orch_runtime.local.bounded_log import BoundedLog
 from orch_runtime.local.crash_note import NoteWriter
@@ -53,6 +57,45 @@ def test_a_coordinators_log_is_rotated_under_its_writer_and_its_reader(tmp_path,
             tidy(tmp_path)
     assert "".join(shown) == "".join(f"line {number}\n" for number in range(100))
     assert sum(path.stat().st_size for path in log.parent.iterdir()) < 220
+
+
+def test_the_dashboards_address_outlasts_the_rotation_of_the_messages(tmp_path, monkeypatch):
+    monkeypatch.setattr(bounded_log, "LIMIT_BYTES", 100)
+    with (tmp_path / "messages").open("ab", buffering=0) as file:
+        file.write(b"dashboard: old\ndashboard: new\n")
+        for _ in range(3):
+            file.write(b"h1: it has ended silently\n" * 10)
+            tidy(tmp_path)
+    assert (tmp_path / "messages").read_text() == "dashboard: new\n"
+
+
+def test_an_agent_can_start_again_on_a_full_disk_to_run_its_coordinator(tmp_path, monkeypatch):
+    with small_disk(tmp_path / "disk") as disk:
+        monkeypatch.setenv("ORCH_HOME", str(disk))
+        spec = JobSpec("job", cluster=ClusterSpec("ssh", coordinators=3, folder=str(disk / "job")))
+        with closing(claim_part(disk, "job", "h1")) as claimed:
+            claimed.write(JobFile("job", 1, (), "token", spec, 1.0))
+            saved_states.save(claimed.path, ClusterState(spec, 1.0))
+            write(claimed.coordinator("c1") / "raft.log")
+            upkeep_of(claimed.path).look(0.0)
+        fill(disk)
+        earlier = EarlierAgent.find("h1", lambda _: True)
+        with closing(earlier.claim()) as claimed, earlier.resuming(claimed):
+            assert read_description(claimed.path).agent_pid == os.getpid()
+
+
+def test_only_the_newest_revival_takes_space_and_none_can_be_won_again(tmp_path):
+    states = [ClusterState(JobSpec("job"), 1.0, revision=revision) for revision in (900, 1000, 900)]
+    assert [saved_states.claim_revival(tmp_path, state) for state in states] == [True, True, False]
+    assert [path.name for path in tmp_path.iterdir() if path.stat().st_size] == ["revived-1000.json"]
+
+
+def test_thinning_an_earlier_run_spares_the_users_files(tmp_path):
+    for _ in range(3):
+        for name in ("events.jsonl", "train.log.1", "agent.log.1", "saves/record"):
+            write(tmp_path / name)
+        archive_last_run(tmp_path, "lock", ())
+    assert {*os.listdir(tmp_path / "previous-1")} == {"events.jsonl", "train.log.1"}
 
 
 def test_the_agents_log_keeps_its_newest_lines_and_outlasts_a_disk_that_refuses(tmp_path, monkeypatch):

@@ -40,11 +40,11 @@ START = """\
   flock -w 2 9 || exit $(($? != 1))
   {condition} || exit 0
   (umask 077 && mkdir -p "$folder/$run") || exit
-  echo $run >"$folder/run" || exit
+  [ "$(cat "$folder/run" 2>/dev/null)" = $run ] || echo $run >"$folder/run" || exit
   {exports}
   setsid {command} >>"$folder/$run/{name}.out" 2>&1 &
   echo started
-  echo $! >"$folder/pid"
+  echo $! >"$folder/pid" || true  # on a full disk
 ) || exit
 """
 # The condition for a restart. It is checked under the lock, so END either prevents the agent or sees it. A full disk

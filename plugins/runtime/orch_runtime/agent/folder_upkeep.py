@@ -12,6 +12,7 @@ from pathlib import Path
 
 from orch_core.contracts.ids import slot_and_incarnation, worker_and_local_rank
 from orch_core.filesystem import free_bytes
+from orch_runtime.agent import start_reserve
 from orch_runtime.agent.folder import check_space
 from orch_runtime.local import bounded_log
 
@@ -22,6 +23,7 @@ ABANDONED_S = 3600.0  # allows for a file server's clock
 INCARNATIONS_KEPT = 3  # of each slot, in each of PROCESS_FOLDERS
 PROCESS_FOLDERS = ("notes", "stacks", "failures")
 HELPER_LOGS = ("coordinator-*/log", "logs/nursery.out", "logs/store.out", "dashboard.log", "messages")
+DASHBOARD = "dashboard: "  # the start of the line in "messages" that `orch attach` shows even if it is old
 
 
 class FolderUpkeep:
@@ -49,9 +51,11 @@ class FolderUpkeep:
             free = free_bytes(self._path)
             if free is not None and free < FULL_BYTES:
                 self.disk_is_full = True
-            elif self.disk_is_full and (free is None or free >= ROOM_BYTES):
-                check_space(self._path)
-                self.disk_is_full = False
+            elif free is None or free >= ROOM_BYTES:
+                if self.disk_is_full:
+                    check_space(self._path)
+                    self.disk_is_full = False
+                start_reserve.keep(self._path)
 
 
 def tidy(folder: Path) -> None:
@@ -67,7 +71,7 @@ def tidy(folder: Path) -> None:
     for pattern in HELPER_LOGS:
         with contextlib.suppress(OSError):
             for log in folder.glob(pattern):
-                bounded_log.rotate(log)
+                bounded_log.rotate(log, lasting=DASHBOARD)
 
 
 def _outdated(folder: Path) -> Iterator[str]:

@@ -25,6 +25,9 @@ from orch_runtime.local.crash_note import last_step
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
 OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
 PREVIOUS, LEAVING = "previous", "previous.new"
+THINNED = (
+    "coordinator-*", "stacks", "saves", "main-first", "agent.log.1", "dashboard.log.1", "revived-*.json", SAVED_STATE,
+)  # fmt: skip
 
 
 def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Path | None:
@@ -73,7 +76,7 @@ def bring_back(path: Path) -> None:
 
 def _thin_out(run: Path) -> None:
     """Delete the files of an older run that neither belong to the user nor tell the job's history."""
-    _delete(entry for pattern in ("coordinator-*", "stacks", "*.log.1", SAVED_STATE) for entry in run.glob(pattern))
+    _delete(entry for pattern in THINNED for entry in run.glob(pattern) if not _has_checkpoints(entry))
     _delete(sorted(run.glob("notes/*"), key=lambda note: -1 if (step := last_step(note)) is None else step)[:-1])
 
 

@@ -60,6 +60,10 @@ def claim_revival(folder: Path, revived: ClusterState) -> bool:
             os.link(file.name, folder / REVIVED.format(revived.revision))
         except FileExistsError:
             return False
+    with contextlib.suppress(OSError, ValueError):
+        for older in folder.glob(REVIVED.format("*")):  # their names stay, or a slow process could win them again
+            if int(older.stem.partition("-")[2]) < revived.revision and older.stat().st_size:
+                os.truncate(older, 0)
     return True
 
 

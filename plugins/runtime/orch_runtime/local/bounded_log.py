@@ -38,15 +38,19 @@ class BoundedLog(logging.Handler):
                 file.close()
 
 
-def rotate(path: Path) -> None:
+def rotate(path: Path, *, lasting: str) -> None:
     """Empty a log that another process has open for appending, if it is over the limit. Raises OSError.
 
-    A line that is written between the copy and the truncation is lost.
+    The newest line that starts with `lasting` stays. A line written between the copy and the truncation is lost.
     """
     if path.stat().st_size > LIMIT_BYTES:
+        with path.open("rb") as file:
+            kept = [line for line in file if line.startswith(lasting.encode())][-1:]
         with contextlib.suppress(OSError):  # on a full disk the space matters more than the copy
             shutil.copy(path, _older(path))
         os.truncate(path, 0)
+        with path.open("ab") as file:
+            file.writelines(kept)
 
 
 def _older(path: Path) -> Path:

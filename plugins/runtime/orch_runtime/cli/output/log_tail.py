@@ -43,8 +43,9 @@ class LogTail:
         at = self._at.get(str(path), 0)
         try:
             with path.open("rb") as file:
-                at = file.seek(at if at <= os.fstat(file.fileno()).st_size else 0)  # orch's own logs are rotated
-                data = file.read(READ_SIZE)
+                size = os.fstat(file.fileno()).st_size
+                at = file.seek(at if at <= size else 0)  # orch's own logs are rotated
+                data = file.read(min(READ_SIZE, size - at))  # after a large allocation, malloc keeps more free memory
         except OSError as error:
             raise ConfigurationError(f"{path} cannot be read: {error.strerror}") from error
         self._at[str(path)] = at + len(data)

@@ -21,7 +21,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
-from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent import folder, saved_states, start_reserve
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.previous_runs import SUMMARY
@@ -46,12 +46,16 @@ class EarlierAgent:
 
     @staticmethod
     def find(name: str, is_wanted: Callable[[JobFile], bool]) -> "EarlierAgent | None":
-        """Return what an agent called `name` has left of the job that `is_wanted` accepts, unless one still runs."""
+        """Return what an agent called `name` has left of the job that `is_wanted` accepts, unless one still runs.
+
+        This frees that agent's reserve, so that a full disk has room for the caller's first output and files.
+        """
         for path in folder.home().glob(f"*@{glob.escape(name)}"):
             with contextlib.suppress(ConfigurationError):
                 job = folder.read_description(path)
                 is_own = path.name == f"{job.job}@{name}" and not folder.is_living(path)
                 if is_own and job.spec.coordinators_move and is_wanted(job):
+                    start_reserve.release(path)
                     saved = saved_states.newest(path, job)
                     return None if saved is None else EarlierAgent(path, job, saved)
         return None

@@ -19,6 +19,7 @@ from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
+from orch_runtime.agent.folder_upkeep import DASHBOARD
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.report.reporter import Reporter
 from orch_runtime.cli.agent_runner import closing_text
@@ -32,7 +33,6 @@ LOOK_S = 0.1
 IDLE_RATIO, LONGEST_PAUSE_S = 20, 2.0  # the pause after reading the logs, whose number grows with each failure
 SPREAD_S = 10.0  # `--detach` waits this long for new coordinators to get their votes
 FAILED, HUNG_UP, INTERRUPTED = 1, 129, 130
-DASHBOARD = "dashboard: "  # the message that a client shows even if it is old
 
 
 def attach(path: Path, *, owns: bool, detaches: bool = False, is_new: bool = False) -> int:

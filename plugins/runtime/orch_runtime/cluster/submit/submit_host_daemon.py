@@ -21,7 +21,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
 from orch_core.network.hosts import own_address
-from orch_runtime.agent import saved_states
+from orch_runtime.agent import saved_states, start_reserve
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.cli.agent_runner import log_to, supervise
 from orch_runtime.cli.job_dashboard import ENDPOINT, show_dashboard
@@ -74,6 +74,7 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:
     """
     own = submit_host_state.read(claimed.path)
     if claimed.is_reattached:
+        start_reserve.release(claimed.path)
         own = replace(own, ports=_reserve_again(claimed, job, own.ports))
         submit_host_state.write(claimed.path, own)
     messages = os.open(claimed.path / MESSAGES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)

@@ -1,0 +1,29 @@
+"""Disk space with which an agent can start again on a full disk, because the quorum may need its coordinator's log.
+
+The reserve is a file in the coordinator's folder, so it is deleted together with that log.
+"""
+
+import contextlib
+import os
+from pathlib import Path
+
+from orch_core.contracts.job import SAVED_STATE
+from orch_core.filesystem import write_atomically
+
+FILE = "start.reserve"
+SIZE = 1024 * 1024
+
+
+def keep(folder: Path) -> None:
+    """Create the reserve of each coordinator that lacks it, in a job whose coordinators move. Raises OSError."""
+    if (folder / SAVED_STATE).exists():
+        for path in (coordinator / FILE for coordinator in folder.glob("coordinator-*")):
+            if not path.exists():  # random bytes, because a file system may compress
+                write_atomically(path, os.urandom(SIZE), temporary=path.with_suffix(".new"))
+
+
+def release(folder: Path) -> None:
+    """Free the reserves in a job folder. Errors are ignored."""
+    with contextlib.suppress(OSError):
+        for path in folder.glob(f"coordinator-*/{FILE}"):
+            path.unlink()
