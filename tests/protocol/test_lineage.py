@@ -38,6 +38,13 @@ def test_the_source_is_the_lineage_with_the_most_copies():
     assert source_of([Stamp(1, 5), Stamp(2, 7), Stamp(2, 7)]) == 7
 
 
+def test_an_interrupted_copy_is_the_source_only_if_no_whole_state_is_left():
+    interrupted = Lineage(may_drift=True, stamp=Stamp(1, 5))
+    interrupted.begin_copy(7, "w0.1", 3)
+    assert source_of([interrupted.stamp, Stamp(2, 7)]) == 7
+    assert source_of([interrupted.stamp]) == interrupted.stamp.lineage
+
+
 @pytest.mark.parametrize(("hardware", "was_mixed"), [(1, False), (2, True), (0, False)])
 def test_a_state_from_other_hardware_is_marked_and_without_the_option_has_no_lineage(hardware, was_mixed):
     lineage = Lineage()

@@ -17,7 +17,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
 from orch_core.contracts.rollback import Rollback
-from orch_runtime.checkpoints import manifests
+from orch_runtime.checkpoints import doubts, manifests
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.protocol.checkpoint import part_writers
 from orch_runtime.protocol.checkpoint.part_writers import News, alone
@@ -430,6 +430,22 @@ def test_a_refused_mark_of_doubt_is_reported_and_the_checkpoints_are_withdrawn(j
     assert "No space left on device" in warning
     assert warning.endswith("--resume-from and a step up to 2")
     assert ("have been deleted" in warning) == deletes
+
+
+@pytest.mark.parametrize("marked_after", [2, 3])
+def test_a_full_store_loses_no_checkpoint_that_is_in_doubt_already(job, marked_after):
+    class Full(MemoryStore):
+        def put_if_absent(self, key, data):
+            if "in-doubt" in key:
+                raise OSError("No space left on device")
+            return super().put_if_absent(key, data)
+
+    (member,), store = job(1, Full())
+    names = [write_empty(store, FACTS["started_at"], step) for step in (2, 4)]
+    store.put(doubts.key_of(manifests.run_of(names[0]), marked_after, 1), b"")
+    member.checkpoints.put_in_doubt(2, ViewNumber(1))
+    assert (manifests.found(store), manifests.in_doubt(store)) == (names, {names[1]})
+    assert bool(member.warnings) == (marked_after != 2)
 
 
 def test_a_member_that_wakes_late_does_not_replace_the_final_checkpoint(job):

@@ -8,9 +8,9 @@ changed it since. The invariant is: **members with the same lineage have the sam
 kind of hardware alone would not do, because a joiner may get its state from a member of another kind.
 
 An *alignment* is a protocol step in which all members copy the state of the most common lineage, the *source*. It
-changes the state in place, so a member has a lineage of its own until its copy is complete. If the view ends meanwhile,
-the next one chooses a source again. Should only incomplete copies be left, one of those becomes the source: each of its
-tensors is that of some replica.
+changes the state in place, so a member has a lineage of its own until its copy is complete, which is a negative number.
+If the view ends meanwhile, the next one chooses a source again. Should only incomplete copies be left, one of those
+becomes the source: each of its values is that of some replica.
 
 Without the option all lineages are 0, so every difference counts.
 """
@@ -62,7 +62,7 @@ class Lineage:
     def begin_copy(self, source: int, me: WorkerId, step: Step) -> None:
         """Record that this member may now overwrite parts of its state with that of the lineage `source`."""
         if self.stamp.lineage != source:
-            self.stamp, self.has_copied = self.stamp._replace(lineage=self._derive(me, step)), True
+            self.stamp, self.has_copied = self.stamp._replace(lineage=~self._derive(me, step)), True
 
     def end_copy(self, source: int) -> None:
         """Record that this member has the whole state of the lineage `source`."""
@@ -93,8 +93,12 @@ def number_of(text: str) -> int:
 
 
 def source_of(stamps: Sequence[Stamp]) -> int:
-    """Return the lineage that an alignment copies: the most common one, because its copies have been compared."""
-    return Counter(stamp.lineage for stamp in stamps).most_common(1)[0][0]
+    """Return the lineage that an alignment copies: the most common one, because its copies have been compared.
+
+    That of an incomplete copy comes last.
+    """
+    counts = Counter(stamp.lineage for stamp in stamps)
+    return max(counts, key=lambda lineage: (lineage >= 0, counts[lineage]))
 
 
 def copy_routes(hosts: Sequence[str], has_state: Sequence[bool]) -> dict[int, int]:

@@ -1,8 +1,8 @@
 """A worker's attempts to keep later jobs away from checkpoints that a difference has put in doubt.
 
 If the store refuses the mark (:mod:`orch_runtime.checkpoints.doubts`), as a full disk does, the worker deletes the
-manifests of those checkpoints instead. Either way the user gets a warning, and a resume that finds the job's folder
-writes the mark (:mod:`orch_runtime.cli.resume.missing_marks`).
+manifests of those checkpoints instead, unless a mark covers them already. Either way the user gets a warning, and a
+resume that finds the job's folder writes the mark (:mod:`orch_runtime.cli.resume.missing_marks`).
 """
 
 import logging
@@ -23,15 +23,22 @@ logger = logging.getLogger(__name__)
 def put(store: CheckpointStore, run: str, after_step: int, last_view: int, warn: Callable[[str], None]) -> None:
     """Put checkpoints in doubt as `doubts.mark` does, within PATIENCE_S. Call `warn` if that has not succeeded."""
     errors, deleted = ["it does not answer"], threading.Event()
+    key = doubts.key_of(run, after_step, last_view)
+
+    def mark() -> None:
+        try:
+            doubts.mark(store, run, after_step, last_view)
+        except Exception:
+            if key not in store.list(key):  # a full store also refuses a mark that it has
+                raise
 
     def attempt() -> None:
         try:
-            patiently = Retrying(stop=stop_after_attempt(ATTEMPTS), wait=wait_fixed(AGAIN_S), reraise=True)
-            patiently(doubts.mark, store, run, after_step, last_view)
+            Retrying(stop=stop_after_attempt(ATTEMPTS), wait=wait_fixed(AGAIN_S), reraise=True)(mark)
             errors.clear()
         except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
             errors.append(str(error) or type(error).__name__)
-            if _delete_manifests(store, doubts.key_of(run, after_step, last_view)):
+            if _delete_manifests(store, key):
                 deleted.set()
 
     thread = threading.Thread(target=attempt, name="orch-marks", daemon=True)
@@ -48,11 +55,12 @@ def put(store: CheckpointStore, run: str, after_step: int, last_view: int, warn:
 
 
 def _delete_manifests(store: CheckpointStore, mark: str) -> bool:
-    """Make the checkpoints that the key `mark` covers incomplete, and return whether that has succeeded."""
+    """Make the checkpoints incomplete that only the key `mark` would cover. Return whether that was done."""
     try:
-        for name in doubts.among(manifests.found(store), [mark]):
+        unmarked = doubts.among(manifests.found(store), [mark]) - manifests.in_doubt(store)
+        for name in unmarked:
             store.delete(f"{name}/{manifests.MANIFEST}")
     except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
         logger.warning("event=checkpoints-not-deleted why=%r", str(error) or type(error).__name__)
         return False
-    return True
+    return bool(unmarked)
