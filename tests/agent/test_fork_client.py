@@ -216,6 +216,7 @@ print(json.dumps(told))
 
 
 @pytest.mark.cold
+@pytest.mark.thorough
 def test_a_forked_worker_is_what_a_cold_start_makes(own_bench):
     worker = "w1.1"  # A later incarnation lowers its priority for a time, which a cold start may outlast.
     warm_code, warm = own_bench.ended(worker, LOOK)

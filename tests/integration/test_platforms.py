@@ -81,6 +81,7 @@ def test_a_kernel_without_the_newer_calls(tmp_path: Path) -> None:
     assert "forbids process_vm_readv" in train(tmp_path, refusing("ENOSYS", NEW_CALLS))
 
 
+@pytest.mark.thorough
 def test_the_first_process_of_a_container_without_privileges_and_with_a_read_only_root(tmp_path: Path) -> None:
     train(tmp_path, container(tmp_path, READ_ONLY, NOBODY))
 

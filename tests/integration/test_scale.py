@@ -63,6 +63,7 @@ def test_scaled_up_and_down_while_it_trains(tmp_path: Path) -> None:
         unharmed(job.finish())
 
 
+@pytest.mark.thorough
 def test_orders_and_deaths_cost_no_bit_of_a_run_with_the_cuts_that_the_summary_prints(tmp_path: Path) -> None:
     """By default there is a shard for each worker, and only `orch scale` changes that."""
     with slow_job(tmp_path, workers=2, shards=None) as job:

@@ -97,7 +97,7 @@ JOBS = {"PYTHONUNBUFFERED": "1", "PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:b
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_of_job", [False, True])
+@pytest.mark.parametrize("is_of_job", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_a_forked_process_is_what_a_cold_start_makes(start, tmp_path, is_of_job):
     elsewhere = {"cwd": tmp_path / "elsewhere", "start_new_session": True, "preexec_fn": end_with_parent, "env": JOBS}
     options = elsewhere if is_of_job else {}

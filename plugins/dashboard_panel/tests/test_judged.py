@@ -14,7 +14,9 @@ from recordings.judged import JOBS, Judged
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("job", JOBS, ids=lambda job: job.name)
+@pytest.mark.parametrize(
+    "job", [pytest.param(job, id=job.name, marks=[pytest.mark.thorough] * (at % 2)) for at, job in enumerate(JOBS)]
+)
 def test_what_is_said_about_a_job_is_right(job: Judged) -> None:
     assert wrong(job, replay(job.store(), default_rules(), job.tick_s)) == []
 

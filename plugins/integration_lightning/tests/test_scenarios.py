@@ -32,11 +32,17 @@ EXPECTED = {
 }
 
 
-def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path):
-    found = scenarios.run(SCRIPT, tmp_path, env=ENVIRONMENT)
+@pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.thorough)])
+def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path, half):
+    expected = dict([*EXPECTED.items()][half::2])
+    scenarios.check(scenarios.run(SCRIPT, tmp_path, [*expected], ENVIRONMENT), expected, BATCH)
+
+
+@pytest.mark.thorough
+def test_a_late_hook_and_a_stream_of_whole_batches_are_reported(tmp_path):
+    found = scenarios.run(SCRIPT, tmp_path, ["hook between batches", "WebLoader with stages"], ENVIRONMENT)
     (late,) = found.pop("hook between batches").messages
     assert "a hook sets self.weight between the batches" in late
     staged = found.pop("WebLoader with stages")
     assert staged.ours == pytest.approx(staged.plain, abs=1e-4)
     assert "because the stream gives whole batches" in staged.messages[0]
-    scenarios.check(found, EXPECTED, BATCH)

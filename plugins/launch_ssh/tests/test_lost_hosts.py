@@ -30,6 +30,7 @@ def on(hosts: Hosts, names: str, folder: Path, private: Path | None = None) -> l
 
 
 @pytest.mark.clock
+@pytest.mark.thorough
 def test_a_job_survives_the_loss_of_its_submitting_host_its_leader_and_a_worker(tmp_path: Path) -> None:
     with Hosts("abcdefz") as hosts, Launched(hosts["a"], tmp_path) as job:
         lost_hosts.submit(job, *on(hosts, "bcdef", tmp_path))
