@@ -34,4 +34,4 @@ def test_a_job_under_random_faults_finishes_unattended_with_the_undisturbed_weig
         pytest.skip(reason)
     result = run_trial(tmp_path, seed=0, duration_s=15, mode=Mode.PLAIN)
     assert result["violation"] is None, (tmp_path / "log").read_text()
-    assert result["faults"] == 3
+    assert (result["faults"], result["needed_attach"]) == (3, False)
