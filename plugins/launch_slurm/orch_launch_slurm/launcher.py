@@ -34,6 +34,7 @@ ASK_S = 3.0  # polling more often would burden the Slurm controller
 QUIET_S, SLOWEST = 60.0, 10  # the interval grows by ASK_S for each QUIET_S without a change, up to so many times
 SPREAD_S = 10.0  # how long a job waits for a node of its own before it may take any
 NOT_FOR_NODES = ("Assoc", "BeginTime", "Dependency", "JobHeld", "PartitionDown", "PartitionInactive", "QOS")  # reasons
+TOO_LARGE = re.compile(r"PartitionConfig|PartitionNodeLimit|Max\w*PerJob")  # reasons for which a job waits for ever
 UNLISTED_S = 20.0  # a submitted job that squeue has not shown for this long has failed
 
 logger = logging.getLogger(__name__)
@@ -55,6 +56,7 @@ class Slurm(GroupLauncher):
         self._restricted: dict[str, float] = {}  # when each job's excluded nodes were chosen
         self._set_aside: Collection[str] = ()
         self._dead: set[str] = set()
+        self._group_requests: dict[str, tuple[int, int]] = {}  # the arguments of `start_group`, by job number
 
     def room(self, workers: int) -> int:
         """Return the default number of workers per agent: as many as its GPUs can hold, or 1 without GPUs."""
@@ -105,7 +107,8 @@ class Slurm(GroupLauncher):
         if self._can_group(placement, count):
             self._list.refresh()
             try:
-                self._submit(placement, workers, placement.lasting_exclusion(self._list.agents.values())[0], count)
+                excluded, _ = placement.lasting_exclusion(self._list.agents.values())
+                self._group_requests[self._submit(placement, workers, excluded, count)] = count, workers
             except ConfigurationError as error:
                 logger.warning("event=group-refused why=%r", str(error))
             else:
@@ -115,6 +118,7 @@ class Slurm(GroupLauncher):
     def agents(self) -> Mapping[str, AgentState]:
         self._list.refresh(older_than_s=self._interval_s)
         self._cancel_unlisted()
+        self._split_large_groups()
         self._lift_exclusions()
         self._list.tidy_groups()
         states = dict.fromkeys([*self._list.unlisted, *self._just_submitted], AgentState.PENDING)
@@ -213,6 +217,8 @@ class Slurm(GroupLauncher):
         """Return whether a job with `count` nodes could start. Slurm may queue one for ever that could not."""
         if any(name.startswith("container") for name in self._options):  # srun is not in the container
             return False
+        if self._options.keys() & {"nodelist", "nodefile"}:  # Slurm would add nodes that the user has not named
+            return False
         try:
             return placement.has_nodes(count)
         except (OrchError, ValueError):
@@ -239,8 +245,8 @@ class Slurm(GroupLauncher):
                     self._restricted[number] = time.monotonic()
         return exclusions[len(waiting) :]
 
-    def _submit(self, placement: Placement, workers: int, excluded: Sequence[str], size: int = 0) -> None:
-        """Submit the job of one agent, or of a group of `size` agents."""
+    def _submit(self, placement: Placement, workers: int, excluded: Sequence[str], size: int = 0) -> str:
+        """Submit the job of one agent, or of a group of `size` agents, and return its number."""
         more = {"exclude": ",".join(excluded)} if excluded else {}
         printed = self._commands.run(*self._sbatch(placement, workers, more, size))
         if not (found := re.search(r"^(\d+)(?:;\S+)?$", printed, re.MULTILINE)):
@@ -248,6 +254,7 @@ class Slurm(GroupLauncher):
         if excluded:
             self._restricted[found[1]] = time.monotonic()
         self._just_submitted.update(self._list.add(found[1], size))
+        return found[1]
 
     def _sbatch(self, placement: Placement, workers: int, more: Mapping[str, str], size: int = 0) -> Sequence[str]:
         """Return the sbatch command for one agent, or for a group of `size` agents, with `more` options."""
@@ -303,13 +310,29 @@ class Slurm(GroupLauncher):
         """Cancel the jobs that squeue has never shown, and leave the reason as their last output."""
         for one in [one for one, at in self._list.unlisted.items() if self._list.asked_at - at >= UNLISTED_S]:
             self._list.cancel([one])
-            with (self._agent.outputs / f"{PREFIX}{one}.out").open("a") as output:
-                print(
-                    f"sbatch accepted job {job_of(one)}, but `squeue --me --all` does not list it, so it was "
-                    f"cancelled: check that both programs use the same cluster",
-                    file=output,
-                )
+            self._explain(
+                one,
+                f"sbatch accepted job {job_of(one)}, but `squeue --me --all` does not list it, so it was "
+                f"cancelled: check that both programs use the same cluster",
+            )
             del self._list.unlisted[one]
+
+    def _split_large_groups(self) -> None:
+        """Replace each group that exceeds a limit for one job by single jobs. By default sbatch accepts such a job."""
+        for number in self._group_requests.keys() & self._list.jobs.keys():
+            job = self._list.jobs[number]
+            if job.state == "PD" and TOO_LARGE.search(job.reason):
+                self._list.cancel([number])
+                count, workers = self._group_requests.pop(number)
+                why = f"Slurm would never start {count} hosts as one job ({job.reason}), so each is a job of its own"
+                for index in range(count):
+                    self._explain(f"{number}-{index}", why)
+                self.start(count, workers)
+
+    def _explain(self, agent: str, why: str) -> None:
+        """Leave the reason for an agent's cancellation as its last output."""
+        with (self._agent.outputs / f"{PREFIX}{agent}.out").open("a") as output:
+            print(why, file=output)
 
     def _lift_exclusions(self) -> None:
         """Let the jobs that have waited SPREAD_S for a node of their own take any node that is usable."""

@@ -32,6 +32,7 @@ class Node:
     idle_cpus: int  # 0 if Slurm knows that the node is down, or if it lacks the free GPUs for an agent
     cpus: int
     gpus: int  # 0 if that is unknown, or if agents ask for none
+    is_in_service: bool  # it is neither down nor drained
 
 
 class Placement:
@@ -61,11 +62,16 @@ class Placement:
         return max(processes, min([CPUS_PER_GPU * wanted, *shares]))
 
     def has_nodes(self, count: int) -> bool:
-        """Return whether `count` different nodes could ever get an agent. True if sinfo shows none."""
+        """Return whether `count` different nodes could get an agent. True if sinfo shows none.
+
+        A node that is out of service counts only if an agent fills it, since single jobs would then wait for it, too.
+        """
         nodes, unwanted, wanted = self._nodes(), self.unwanted(), gpus(self._options)
         if not any(node.gpus for node in nodes.values()):
             wanted = 0
-        return not nodes or sum(node.gpus >= wanted and name not in unwanted for name, node in nodes.items()) >= count
+        fit = [node for name, node in nodes.items() if node.gpus >= wanted and name not in unwanted]
+        is_whole = self._options.get("exclusive") == ""
+        return not nodes or sum(node.is_in_service or is_whole or node.gpus < 2 * wanted for node in fit) >= count
 
     def unwanted(self) -> Sequence[str]:
         """Return the nodes that every job must exclude: those that the user excludes, and those that are set aside."""
@@ -108,10 +114,13 @@ class Placement:
         counts = {name: (gpus_in(total), gpus_in(used)) for name, total, used in rows}
         for name, address, partition, state, cpus in self._commands.table("sinfo", "--Node", fields="NoPtC"):
             if partition.rstrip("*") in self._partitions if self._partitions else partition.endswith("*"):
-                _, idle, _, total = map(int, cpus.split("/"))  # allocated/idle/other/total
+                _, idle, other, total = map(int, cpus.split("/"))  # allocated/idle/other/total
                 has, used = counts.get(name, (0, 0))
                 is_unfit = "*" in state or (name in counts and has - used < wanted)
-                yield name, Node(address, 0 if is_unfit else idle, total, has)
+                yield (
+                    name,
+                    Node(address, 0 if is_unfit else idle, total, has, is_in_service=not other and "*" not in state),
+                )
 
     def _excluded_by_user(self) -> Sequence[str]:
         given = self._options.get("exclude")

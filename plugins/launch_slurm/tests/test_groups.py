@@ -42,6 +42,7 @@ GresTypes=gpu
 SlurmdParameters=config_overrides
 DefMemPerCPU=4000
 PartitionName=gpu Nodes=ALL DefCpuPerGPU=12
+PartitionName=small Nodes=ALL MaxNodes=1
 """
 AGENT = """#!/bin/sh
 trap 'sleep 1; echo left; exit' TERM
@@ -179,6 +180,17 @@ def test_agents_get_processors_and_memory_for_their_gpus_and_avoid_a_node_that_i
 
     found = hosts["a"].call(lambda: [granted(), granted(partition="gpu"), granted(**{"cpus-per-gpu": "10"})])
     assert found == [("32", 32 * 4000), ("96", 96 * 4000), ("80", 80 * 4000)]
+
+
+def test_a_job_starts_in_a_partition_that_allows_one_node_for_each_job(hosts: Hosts, tmp_path: Path) -> None:
+    with Launched(hosts["a"], tmp_path, os.environ) as job:
+        where = ("--on", "slurm", "--on-opt", "partition=small")
+        job.start(*where, "--workers", "2", "--min-workers", "2", "--coordinators", "1")
+        begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
+        assert {worker["host"] for worker in begun["workers"]} == {"slurm-2", "slurm-3"}
+        job.orch("stop")
+        assert job.end() == 0, job.output()
+        job.until(lambda: not job.run("squeue", "--noheader").strip())
 
 
 def test_slurm_accepts_the_examples_of_the_readme(hosts: Hosts, tmp_path: Path) -> None:

@@ -414,6 +414,32 @@ def test_a_group_that_could_never_start_becomes_single_jobs(site: Site, count: i
     assert [*slurm.agents()] == [f"slurm-{101 + index}" for index in range(count)]
 
 
+@pytest.mark.parametrize(
+    ("reason", "is_split"), [("PartitionNodeLimit", True), ("QOSMaxGRESPerJob", True), ("QOSMaxGRESPerUser", False)]
+)
+def test_a_group_that_exceeds_a_limit_for_one_job_becomes_single_jobs(site: Site, reason: str, is_split: bool) -> None:
+    slurm = site.launcher()
+    slurm.start_group(2, 1)
+    site.queue(f"101|PD||{reason}")
+    assert ({"slurm-102", "slurm-103"} <= slurm.agents().keys()) == is_split
+    slurm.agents()
+    assert site.typed("scancel") == ["scancel --quiet 101"] * is_split
+    assert len(site.typed("sbatch")) == 1 + 2 * is_split
+
+
+@pytest.mark.parametrize(("options", "jobs"), [({}, 2), ({"gpus": "4"}, 2), ({"gpus": "8"}, 1), ({"exclusive": ""}, 1)])
+def test_agents_that_can_share_a_node_do_not_wait_for_a_drained_one(site: Site, options, jobs: int) -> None:
+    site.write(nodes="a||main*|idle|0/8/0/8\nb||main*|drain|0/0/8/8\n", gres="a gpu:8 gpu:0\nb gpu:8 gpu:0\n")
+    site.launcher(options).start_group(2, 1)
+    assert len(site.typed("sbatch")) == jobs
+
+
+def test_agents_stay_on_the_node_that_the_user_names(site: Site) -> None:
+    site.nodes(a="", b="")
+    site.launcher({"nodelist": "a"}).start_group(2, 1)
+    assert ["--nodes=1" in typed for typed in site.typed("sbatch")] == [True, True]
+
+
 def test_the_members_of_a_group_start_and_end_one_by_one(site: Site, monkeypatch) -> None:
     monkeypatch.setattr(launcher, "ASK_S", 0.0)
     site.write(queue=f"7|R|n1,n2,n3|None|{site.job_name()}-x3\n", steps="7.batch|n1|batch\n7.1|n1|orch-0\n")

@@ -90,6 +90,30 @@ def test_a_job_outlives_the_time_limit_of_all_its_hosts(hosts: Hosts, job: Launc
 
 
 @pytest.mark.thorough
+def test_a_job_without_its_submitting_host_outlives_the_time_limit_of_its_group(hosts: Hosts, job: Launched) -> None:
+    def trains_without(status: Status, old: str) -> bool:
+        rows = (*status["workers"], *status["coordinators"])
+        return len(members(status)) == 2 and status["survives"] == 1 and all(old not in row["host"] for row in rows)
+
+    options = ("--on-opt", "time=60", "--min-workers", "2", "--spare-hosts", "1")
+    lost_hosts.submit(job, "--on", "slurm", *options, workers=2)
+    job.move_to(hosts["z"])
+    job.wait_for(lambda status: status["survives"] == 1 and len(status["hosts"]) == 3)
+    lost_hosts.power_off(hosts, set(), hosts["a"])
+    job.wait_for(lambda status: trains_without(status, "slurm-0") and "c0" not in str(status["coordinators"]))
+
+    job.run("scontrol", "update", "PartitionName=main", "State=DOWN")  # a queue that is longer than the warning
+    for number in allocations(job, "R"):
+        job.run("scontrol", "update", f"JobId={number}", "EndTime=now+90")
+    job.until(lambda: not allocations(job, "R,CG"))
+    job.run("scontrol", "update", "PartitionName=main", "State=UP")
+    job.wait_for(lambda status: trains_without(status, "slurm-1-"))
+
+    lost_hosts.finish(job, workers=2)
+    job.until(lambda: not allocations(job, "PD,R,CG"))
+
+
+@pytest.mark.thorough
 def test_an_update_keeps_the_allocations_and_gives_the_weights_of_a_resume(job: Launched) -> None:
     script, changed = (
         job.folder / "updated.py",
