@@ -247,8 +247,9 @@ class Kubernetes(GroupLauncher):
         for name, agent in ended.items():  # what stays in the cluster must not hold a node
             stays = agent.group in needed or (self._has_taken_over and name not in done)
             if stays and (agent.holds_node or not agent.has_output) and agent.pod not in self._expired:
-                self._expire(agent.pod)
-                self._expired.add(agent.pod)
+                with suppress(ConfigurationError):  # a user who may not patch pods must still get replacements
+                    self._expire(agent.pod)
+                    self._expired.add(agent.pod)
 
     def _unless_hopeless(self, name: str, agent: Agent) -> Agent:
         """Return `agent`, as ended if its container has failed to start for RETRY_S, or if a queue has evicted it."""

@@ -29,6 +29,7 @@ case "$*" in
 *"get jobs,pods"*) cat objects;;
 *"get events"*) cat events;;
 *"patch --local"*) cat merged;;
+"patch pod"*) [ ! -e no-patch ];;
 *"get nodes"*) echo 10.0.0.7 10.0.0.8;;
 *"get secret"*) cat secret;;
 *"create --validate"*) cat allowed;;
@@ -537,3 +538,12 @@ def test_a_group_that_waits_or_that_a_queue_has_evicted_is_deleted_as_a_whole(si
     site.has(group(2, conditions=[{"type": "Suspended"}]))
     assert not kubernetes.agents()
     assert changes(site) == ["delete jobs g --ignore-not-found --wait=false"] * 2
+
+
+def test_a_group_is_listed_for_a_user_who_may_not_patch_pods(site: Site) -> None:
+    (site.folder / "no-patch").touch()
+    stuck = member(1, "Pending")
+    stuck["metadata"]["deletionTimestamp"] = "now"
+    site.has(group(2), stuck)
+    assert site.make().agents() == {"g-0": AgentState.PENDING}
+    assert changes(site) == [f"patch pod g-1-x7k2p {EXPIRE}"]
