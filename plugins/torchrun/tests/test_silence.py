@@ -61,6 +61,19 @@ def test_an_agent_may_be_silent_during_an_evaluation(fault, seconds):
     assert (job.generation.number, job.generation.ending) == (1, None)
 
 
+def test_a_paused_agent_is_awaited_while_its_ranks_are_the_last_to_end():
+    job = training("ab")
+    job._train = lambda _: None
+    for rank in (2, 3):
+        job.exit(rank, 0)
+    job.run(lambda: job.generation.completed)
+    job.agents["a"].is_paused = True
+    job.wait(120)
+    assert (job.generation.number, job.generation.ending) == (1, None)
+    job.agents["a"].is_up = False
+    job.run(lambda: job.generation.ending, ticks=2)
+
+
 def test_a_short_pause_of_the_steps_does_not_end_a_long_silence():
     job = training()
     job.agents["b"].is_cut_off = True
@@ -90,7 +103,8 @@ def test_ranks_that_wait_for_a_paused_agent_are_restarted_like_any_that_hang(ste
     assert seconds <= seconds_until_restart(job) <= seconds + 1
 
 
-def test_probes_tell_a_store_that_answers_from_one_that_is_frozen_or_gone(monkeypatch):
+@pytest.mark.parametrize("completed", [(), ("own",)], ids=["training", "completed"])
+def test_probes_tell_a_store_that_answers_from_one_that_is_frozen_or_gone(monkeypatch, completed):
     monkeypatch.setattr(probes, "TIMEOUT_S", 60)
 
     async def answer(listener):
@@ -101,7 +115,8 @@ def test_probes_tell_a_store_that_answers_from_one_that_is_frozen_or_gone(monkey
         async with asyncio.timeout(60):
             silent = [Member(name, "", name, "127.0.0.1", 0, 1, one.getsockname()[1]) for name, one in sockets.items()]
             own = probes.Probes("own", valid_s=60)
-            own.follow(Generation(1, (Member("own", "", "", "", 0, 1), *silent), 0, 0.0, silent=tuple(sockets)))
+            members = Member("own", "", "", "", 0, 1), *silent
+            own.follow(Generation(1, members, 0, 0.0, completed=completed, silent=tuple(sockets)))
             await answer(sockets["alive"])
             while not (own.answering and own.refusing):  # noqa: ASYNC110 - the agent polls, too
                 await asyncio.sleep(0.01)

@@ -15,7 +15,7 @@ from orch_core.contracts.ids import AgentId
 from orch_core.network import links
 from orch_torchrun.state import Generation, Member
 
-PROBERS = 3  # the first members that are not silent
+PROBERS = 3  # the first members that are not silent; those that have completed the script come last
 TIMEOUT_S, PAUSE_S = 2.0, 0.5
 
 
@@ -43,7 +43,8 @@ class Probes:
         """Probe the silent members of a running generation, and no others. None ends all probes."""
         wanted: list[Member] = []
         if generation is not None and generation.silent and generation.ending is None:
-            probers = [one.agent for one in generation.needed if one.agent not in generation.silent][:PROBERS]
+            members = (*generation.needed, *(one for one in generation.members if one.agent in generation.completed))
+            probers = [one.agent for one in members if one.agent not in generation.silent][:PROBERS]
             silent = [one for one in generation.members if one.agent in generation.silent and one.probe_port]
             wanted = silent if self._own in probers else []
         for member in self._tasks.keys() - wanted:

@@ -38,7 +38,7 @@ def record(draft: Draft) -> None:
 
 def is_lost(draft: Draft, member: Member) -> bool:
     """Return whether the generation must be ended because of a member that is silent."""
-    present = [draft.report_of(one) for one in draft.generation.needed if draft.presence(one) is Presence.PRESENT]
+    present = [draft.report_of(one) for one in draft.generation.members if draft.presence(one) is Presence.PRESENT]
     if None in present or _has_just_returned(draft):
         return False
     reports, settings = [report for report in present if report is not None], draft.settings
