@@ -107,6 +107,20 @@ def test_the_job_at_the_endpoint_is_joined_under_any_name_but_not_from_another_s
         meet(monkeypatch, False, {ENDPOINT: job})
 
 
+@pytest.mark.parametrize(("started_at", "is_taken_over"), [(5.0, True), (9.0, False)], ids=["same run", "next run"])
+def test_a_host_takes_over_its_old_folder_only_for_the_run_that_has_left_it(
+    monkeypatch, tmp_path, started_at, is_taken_over
+):
+    leave_folder(tmp_path, socket.gethostname(), endpoint=ENDPOINT, status=JobStatus.RUNNING)
+    status = {"job": "101", "status": "running", "finished": None, "failure": None, "started_at": started_at}
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    monkeypatch.setattr(peer_host.client, "inspect", lambda *_: status)
+    monkeypatch.setattr(peer_host.EarlierAgent, "take_ports", lambda *_, **__: (MOVED, MOVED))
+    with contextlib.ExitStack() as stack:
+        resumed = peer_host.PeerHost(SPEC, 1, ENDPOINT, None, "token", insecure=False)._resume(stack)
+    assert (resumed is not None) == is_taken_over
+
+
 @pytest.fixture
 def free_endpoint():
     with socket.create_server(("127.0.0.1", 0)) as held:

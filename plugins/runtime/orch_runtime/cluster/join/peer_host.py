@@ -145,13 +145,17 @@ class PeerHost:
     def _resume(self, stack: contextlib.ExitStack) -> _Resumed | None:
         """Take over the coordinator that an earlier command has left on this host, if its job still runs.
 
-        Another coordinator of that job must answer. If all have ended, the user may mean to start a new job.
+        Another coordinator of that run must answer. If all have ended, the user may mean to start a new job, and the
+        first host may have founded it at the same address already, as in a requeued Slurm job.
         """
         for name in _host_names():
             if not (folder.home() / f"{self.spec.name}@{name}").exists():
                 break
             earlier = EarlierAgent.find(name, self._is_own_job)
-            if earlier is None or not self._status([one.address for one in earlier.job.coordinators]):
+            if earlier is None:
+                continue
+            status = self._status([one.address for one in earlier.job.coordinators])
+            if status is None or status["started_at"] != earlier.job.started_at:
                 continue
             with contextlib.ExitStack() as attempt, contextlib.suppress(folder.InUse):
                 claimed = attempt.enter_context(contextlib.closing(earlier.claim()))
