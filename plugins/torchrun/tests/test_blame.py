@@ -57,6 +57,18 @@ def test_a_failure_that_follows_its_rank_to_a_second_host_is_the_scripts(rank, h
     assert job.cluster.failure.message.startswith(f"rank {rank} raised ValueError")
 
 
+@pytest.mark.parametrize(("limit", "restarts"), [(0, 1), (None, 7)])
+def test_a_script_that_always_fails_after_hours_costs_one_host_and_then_ends_the_job(limit, restarts):
+    job = started("abcdefgh", high=2, every=0, restart_limit=limit)
+    for _ in range(restarts + 1):
+        job.run_to(15)
+        job.now += 7200
+        job.elect()
+        job.exit(0, 1, *BAD)
+        job.wait(2)
+    assert (job.cluster.status, len(set_aside(job)), job.cluster.restarts) == ("failed", 1, restarts)
+
+
 def test_no_host_is_blamed_for_an_error_that_several_raise_at_once():
     job = started("abc", high=2, restart_limit=0)
     job.run_to(5)

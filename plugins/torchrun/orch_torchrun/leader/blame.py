@@ -41,7 +41,7 @@ def is_excused(draft: Draft, first: FirstFailure | None, *, is_last: bool) -> bo
     if machine in verdicts or not first.is_local:
         return verdicts.get(machine, False)
     evidence = HostFailure(machine, failure.worker, first.cause, failure.message, draft.wall, first.signature)
-    return _judge(draft, evidence, is_last=is_last)
+    return _judge(draft, evidence, is_last=is_last and not _was_excused_long_ago(draft, evidence))
 
 
 def is_agent_excused(draft: Draft, agent: AgentId, failure: Failure) -> bool:
@@ -53,6 +53,16 @@ def is_agent_excused(draft: Draft, agent: AgentId, failure: Failure) -> bool:
     if agent not in draft.reports or draft.cluster.job.cluster is None:
         return False
     return _judge(draft, HostFailure(machine, None, "exit", failure.message, draft.wall, "agent"), is_last=True)
+
+
+def _was_excused_long_ago(draft: Draft, failure: HostFailure) -> bool:
+    """Return whether a host was set aside for such a failure before the time that the rule remembers.
+
+    A script may need hours to get from its checkpoint to its fault. The rule then never sees the failure follow its
+    slot, and would set one more host aside each time that the job should end.
+    """
+    earlier = (one for host in draft.cluster.bad_hosts for one in host.evidence)
+    return any(one.signature == failure.signature and failure.at - one.at >= bad_hosts.MEMORY_S for one in earlier)
 
 
 def _judge(draft: Draft, failure: HostFailure, *, is_last: bool = False) -> bool:
