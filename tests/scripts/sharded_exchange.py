@@ -65,10 +65,16 @@ def cheat():
 
 def await_peers():
     """Give the other worker time to reach its last pass, so that some step makes a call before this one ends."""
-    ordered, group = reducer().transport.ordered, reducer().transport.group
-    until = time.monotonic() + 0.2 * ("x" not in calls)
-    while ordered and not (ordered.held or group.aborted) and time.monotonic() < until:
-        time.sleep(0.002)
+    transport = reducer().transport
+
+    def wait(is_done, seconds):
+        until = time.monotonic() + seconds
+        while not (is_done() or transport.group.aborted) and time.monotonic() < until:
+            time.sleep(0.002)
+
+    if transport.ordered and "x" not in calls:
+        wait(lambda: not transport._island._absent, 10)  # a whole pass of the other worker may come first
+        wait(lambda: transport.ordered.held, 0.2)  # in vain if the first bucket is not filled yet
 
 
 def after_step(*_):
