@@ -231,7 +231,8 @@ def test_a_sharded_worker_takes_a_sites_network_as_a_whole_or_not_at_all(nccl, m
     monkeypatch.setattr(dist, "TCPStore", lambda *_, master_listen_fd, **__: os.close(master_listen_fd) or "a store")
     monkeypatch.setattr(dist, "init_process_group", lambda *_, **__: seen.update(os.environ))
     LocalMesh(LocalRanks(), across_hosts=insecure)._init_process_group(torch.device("cuda"))
-    expected = {**(site if insecure else backends.HOST_ONLY), "NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
+    order = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1", "NCCL_LAUNCH_RACE_FATAL": "0"}
+    expected = {**(site if insecure else backends.HOST_ONLY), **order}
     assert {name: value for name, value in seen.items() if name.startswith("NCCL_")} == expected
 
 

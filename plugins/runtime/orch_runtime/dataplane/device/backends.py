@@ -35,8 +35,10 @@ HOST_ONLY = {
     "NCCL_MNNVL_ENABLE": "0",
 }
 
-#: Makes NCCL 2.26 and later start the kernels of a GPU's communicators in the order of their calls.
-LAUNCH_ORDER = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
+#: Makes NCCL 2.26 and later start the kernels of a GPU's communicators in the order of their calls. By default it
+#: then fails a call during which another thread makes one. That happens when a view ends, because the script does not
+#: wait for a call of the abandoned group, and an error in FSDP's call would end a surviving worker.
+LAUNCH_ORDER = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1", "NCCL_LAUNCH_RACE_FATAL": "0"}
 
 #: These would override the communicator's non-blocking mode, and make all groups meet at one fixed address.
 UNSET = ("NCCL_COMM_BLOCKING", "NCCL_COMM_ID")
