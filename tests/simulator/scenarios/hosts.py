@@ -139,6 +139,6 @@ def the_job_is_not_left_to_a_member_that_trains_unheard(play: Play) -> None:
     play.when(
         play.applies("w1.1", 3),
         lambda: _cut_from_leader(play, "w1", 50.0),
-        play.later(4.0, play.ask_to_leave("w0.1"), lambda: play.has_ended() or play.reached()),
+        play.later(4.0, play.ask_to_leave("w0.1"), lambda: None if play.has_ended() else play.reached()),
     )
     play.expect("it is never the only member", lambda: all(v.workers != ("w1.1",) for v in play.checks.views.values()))
