@@ -17,7 +17,7 @@ from tests.campaign.schedule import HOSTS, Layout, Mode
 
 NAME = "campaign"
 SHARDS = 6
-PACE_S = 0.1  # of a pass
+PACE_S = 0.15  # of a pass
 ORCH = (sys.executable, "-m", "orch_core.cli.main")
 
 Status = dict[str, Any]

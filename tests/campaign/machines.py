@@ -88,9 +88,12 @@ class Machine:
         return found
 
     def signal_all(self, number: signal.Signals) -> None:
-        """Send a signal to all of the host's processes, including those that are being forked."""
+        """Send a signal to all of the host's processes, including those that are being forked.
+
+        That includes `nsenter`, which stops itself when its command is stopped.
+        """
         reached: set[int] = set()
-        while pids := {process.pid for process in self.processes()} - reached:
+        while pids := {*self._host.pids()} - reached:
             for pid in pids:
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)

@@ -34,9 +34,9 @@ log = logging.getLogger(__name__)
 
 PATIENCE_S = 180.0
 LEADERLESS_S = 60.0  # after this time, the job is taken to need the submitting host's coordinator
-POLL_S = 2.0
+POLL_S = 3.0
 RECENT_S = 3.0  # within this time, every member makes a step
-LAST_STEPS = 15  # so that every process learns of the end before it gets there
+LAST_STEPS = 10  # so that every process learns of the end before it gets there
 
 
 def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
