@@ -123,7 +123,8 @@ def create(hosts: Hosts, top: Path, *, shared_folder: bool) -> dict[str, Machine
     """Boot a machine on each of `hosts`, with its files under `top`, and return the machines by name."""
     (top / "work").mkdir()
     subprocess.run(["ssh-keygen", "-qt", "ed25519", "-N", "", "-f", top / "key"], check=True)
-    (top / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{host.address} {host.name}\n" for host in hosts))
+    names = {"127.0.0.1": f"localhost {os.uname().nodename}", **{host.address: host.name for host in hosts}}
+    (top / "hosts").write_text("".join(f"{address} {name}\n" for address, name in names.items()))
     subprocess.run(["mount", "--bind", top / "hosts", "/etc/hosts"], check=True)
     machines = {
         host.name: Machine(host, top, top / "disks" / ("all" if shared_folder else host.name)) for host in hosts
