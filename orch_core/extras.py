@@ -15,7 +15,8 @@ from urllib.parse import unquote, urlsplit
 CORE = "orch-core"
 PARTS = ("runtime", "streams", "testing")  # the extras whose plugins orch-core requires anyway
 _COMMANDS = (
-    "run attach status scale drain evict update stop logs checkpoint dashboard alerts coordinator agent worker doctor"
+    "run attach status scale drain evict restore update stop logs checkpoint dashboard alerts coordinator agent worker "
+    "doctor"
 )
 #: The extra that installs a plugin, by the plugin's kind and name.
 EXTRAS: Mapping[tuple[str, str], str] = {

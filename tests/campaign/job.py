@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 from orch_core.filesystem import write_atomically
-from orch_testing.live import HANG_S
 from tests.campaign.machines import Machine, ssh_options
 from tests.campaign.schedule import HOSTS, Layout, Mode
 
 NAME = "campaign"
 SHARDS = 6
 PACE_S = 0.15  # of a pass
+START_S = 400.0  # every host imports torch, and other jobs may share the processors
 ORCH = (sys.executable, "-m", "orch_core.cli.main")
 
 Status = dict[str, Any]
@@ -58,7 +58,8 @@ class Job:
             words = ["run", "--workers", layout.workers, "--per-host", layout.per_host, "--shards", SHARDS]
             words += ["--sync", layout.sync, "--checkpoint-every", "10s", *self._sharding]
         words += ["--job", NAME, "--detach", "--max-restarts", 50, "--on", f"ssh:{','.join(HOSTS[1:])}"]
-        command = self.machines[HOSTS[0]].orch(*words, *ssh_options(self._top), self._script.name, *self._words(PACE_S))
+        words += [*ssh_options(self._top), self._script.name, *self._words(PACE_S)]
+        command = self.machines[HOSTS[0]].orch(*words, timeout_s=START_S)
         output = command.communicate()[0]
         if command.returncode:
             raise Violation(f"the job does not start: {output}")
@@ -109,7 +110,7 @@ class Job:
                 variables |= {"ORCH_SHARDS": str(SHARDS), "ORCH_SUMMARY": str(summary)}
         shutil.copy(self._script, self._top / "work")
         command = [*program, self._script.name, *self._words(0)]
-        options = {"cwd": self._top / "work", "env": os.environ | variables, "timeout": HANG_S}
+        options = {"cwd": self._top / "work", "env": os.environ | variables, "timeout": START_S}
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, **options)
         if self.layout.mode is Mode.TORCHRUN:
             return (self._top / "undisturbed.txt").read_text()

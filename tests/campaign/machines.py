@@ -114,7 +114,7 @@ class Machine:
         pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
         return subprocess.Popen([*map(str, [*enter, *argv])], env=variables, text=True, errors="replace", **pipes)
 
-    def orch(self, *words: object, timeout_s: float = HANG_S) -> subprocess.Popen[str]:
+    def orch(self, *words: object, timeout_s: float) -> subprocess.Popen[str]:
         """Start an orch command on the host."""
         return self.popen(["timeout", "--signal=KILL", timeout_s, sys.executable, "-m", "orch_core.cli.main", *words])
 
