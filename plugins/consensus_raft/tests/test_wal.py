@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -289,15 +290,17 @@ def crash_before_line(number: int, act: Callable[[], Any]) -> bool:
                 raise Crashed
         return trace
 
-    old = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        act()
-    except Crashed:
-        return True
-    finally:
-        sys.settrace(old)
-    return False
+    def crashes() -> bool:
+        sys.settrace(trace)
+        try:
+            act()
+        except Crashed:
+            return True
+        return False
+
+    # A crash inside a handler can leave its exception in the thread's `sys.exc_info()` for good.
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(crashes).result()
 
 
 @pytest.mark.usefixtures("no_syncs")
