@@ -313,6 +313,7 @@ _SEVERITIES = {
     "refused": _logs.SeverityNumber.WARN,
     "restart": _logs.SeverityNumber.WARN,
     "slow-exchange": _logs.SeverityNumber.WARN,
+    "disk-full": _logs.SeverityNumber.WARN,
     "stuck": _logs.SeverityNumber.WARN,
     "spike": _logs.SeverityNumber.WARN,
     "non-finite": _logs.SeverityNumber.WARN,

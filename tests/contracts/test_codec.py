@@ -33,6 +33,8 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
     origin, args = typing.get_origin(kind), typing.get_args(kind)
     if origin in (typing.Union, types.UnionType):
         return st.one_of(*(st.none() if arg is type(None) else values(arg) for arg in args))
+    if origin is typing.Literal:
+        return st.sampled_from(args)
     if origin is tuple and args[1:] == (Ellipsis,):
         return st.lists(values(args[0]), max_size=2).map(tuple)
     if origin is tuple:

@@ -22,6 +22,7 @@ STRANGERS = {  # these files connect to something other than a process of the jo
     "plugins/runtime/orch_runtime/local/local_ranks.py": {"create_server", "socket"},
     "plugins/runtime/orch_runtime/worker/sharded/local_mesh.py": {"create_server"},
     "plugins/testing/orch_testing/netns.py": {"socket"},  # asks the kernel for its interfaces
+    "plugins/runtime/orch_runtime/local/network_interfaces.py": {"socket"},  # does the same
 }
 OPENS = {
     *("create_connection", "open_connection", "open_unix_connection", "sock_connect", "connect_ex"),
