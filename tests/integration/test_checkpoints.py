@@ -62,6 +62,7 @@ def test_a_job_goes_on_where_it_was_when_all_workers_die_and_when_the_whole_job_
     [(SMALL, "8", 40, (1, 2, 5)), (ROLLOUTS, "6", 27, (2,))],
     ids=["the-same-data", "data-anew-in-each-epoch"],
 )
+@pytest.mark.thorough
 def test_a_job_goes_on_with_any_number_of_workers(tmp_path, script, epochs, steps, sizes):
     options = ["--checkpoint-every", "5", "--coordinators", "1"]
     env = {"EPOCHS": epochs, "PAUSE": "0.01", "CRAWL_AT": str(steps - 10), "GATE": "never-opened"}

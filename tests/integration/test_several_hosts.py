@@ -56,6 +56,7 @@ def test_a_job_of_three_coordinators_and_two_agents_survives_a_worker_and_an_age
     )
 
 
+@pytest.mark.thorough
 def test_a_cluster_that_was_lost_goes_on_from_what_its_hosts_have_stored(tmp_path: Path) -> None:
     with hosts(tmp_path) as job:
         agents = {"a": ["--name", "a", "--places", "w0,w1", "--summary", str(tmp_path / "a.json")]}

@@ -49,16 +49,26 @@ LOOPS = {
 }
 
 
-def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path):
-    found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, env=ENVIRONMENT)
-    random = found.pop("dropout"), found.pop("noise")
-    moves = found.pop("moves weights"), found.pop("moves weights, one sample")
-    scenarios.check(found, TRAINER, BATCH)
+@pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.thorough)])
+def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, half):
+    expected = dict([*TRAINER.items()][half::2])
+    scenarios.check(
+        scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, [*expected], ENVIRONMENT), expected, BATCH
+    )
+
+
+@pytest.mark.thorough
+def test_a_trainer_splits_random_passes_reuses_its_trial_and_refuses_moved_weights(tmp_path):
+    names = ["mean", "dropout", "noise", "moves weights", "moves weights, one sample"]
+    found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, names, ENVIRONMENT)
+    random = found["dropout"], found["noise"]
+    moves = found["moves weights"], found["moves weights, one sample"]
     assert [(one.error, one.messages, one.is_split(BATCH)) for one in random] == [("", [], True)] * 2
     assert found["mean"].sizes[:6] == [BATCH, 3, BATCH - 3] * 2  # the trial reuses the pass of its step
     assert all("the script changes parameters while it computes the loss" in one.error for one in moves)
 
 
+@pytest.mark.thorough
 def test_a_loop_for_accelerate_computes_what_it_computes_under_plain_python(tmp_path):
     found = scenarios.run(SCRIPTS / "loop_scenarios.py", tmp_path, env=ENVIRONMENT)
     cycle, folds = found.pop("cycle"), found.pop("folds")
