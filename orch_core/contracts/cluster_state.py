@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
-from typing import Literal, TypeVar
+from typing import Any, Literal, TypeVar
 
 from orch_core.contracts.address import host_of
 from orch_core.contracts.code_update import CodeUpdate, Hold, UpdateStage
@@ -258,7 +258,7 @@ class Recovery:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """An entry in the job's history, written as one line of events.jsonl."""
+    """An entry in the job's history, written as one line of events.jsonl. Only people read its `text`."""
 
     at: float  # Unix time, seconds
     kind: str
@@ -273,6 +273,11 @@ class Event:
     samples: tuple[int, ...] = ()
     host: str | None = None  # the host that the event is about, or on which its worker ran
     cause: str | None = None  # why it happened, as a fixed word such as "SIGBUS"; each kind has its own causes
+    workers: tuple[WorkerId, ...] = ()  # if it is about several, such as a view's members or a host's workers
+    coordinator: str | None = None
+    checkpoint: str | None = None  # its name
+    lost_steps: int | None = None  # how many steps have to be computed again
+    number: int | None = None  # its position among the leader's events of this run: see `numbered_events`
 
 
 @dataclass(frozen=True, slots=True)
@@ -492,7 +497,9 @@ class ClusterState:
             old = views.pop(0)
             past.append(PastView.of(old, views[0]))
             text = f"view {old.number} has {len(old.members)} members ({old.reason})"
-            events = tuple(replace(e, text=text) if (e.kind, e.view) == ("view", old.number) else e for e in events)
+            events = tuple(
+                replace(e, text=text, workers=()) if (e.kind, e.view) == ("view", old.number) else e for e in events
+            )
         kept = tuple(past[max(0, len(past) + len(views) - VIEWS_KEPT) :])
         return replace(self, views=tuple(views), past_views=kept, views_total=self.views_total + 1, events=events)
 
@@ -507,10 +514,11 @@ class ClusterState:
         took_s: float | None = None,
         stacks: str = "",
         ends: tuple[str, ...] = (),
+        **fields: Any,
     ) -> "ClusterState":
-        """Return a copy of the cluster state with one event appended. `at` is Unix time in seconds."""
+        """Return a copy of the cluster state with one event appended. The arguments are fields of `Event`."""
         kept = tuple(replace(e, stacks="") if e.stacks else e for e in self.events) if stacks else self.events
-        events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends))[-EVENTS_KEPT:]
+        events = (*kept, Event(at, kind, text, worker, view, step, took_s, stacks, ends, **fields))[-EVENTS_KEPT:]
         return replace(self, events=events, events_total=self.events_total + 1)
 
     def with_events(self, events: Sequence[Event]) -> "ClusterState":
@@ -520,6 +528,11 @@ class ClusterState:
         return replace(
             self, events=(*self.events, *events)[-EVENTS_KEPT:], events_total=self.events_total + len(events)
         )
+
+    def numbered_events(self, first: int = 0) -> list[Event]:
+        """Return the events from number `first` on, as far as they are still kept, each with its number."""
+        numbered = enumerate(self.events, self.events_total - len(self.events))
+        return [replace(event, number=number) for number, event in numbered if number >= first]
 
     def had_ended(self, at: float) -> bool:
         """Return whether the job had already ended at Unix time `at`."""

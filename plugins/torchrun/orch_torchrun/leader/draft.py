@@ -53,22 +53,10 @@ class Draft:
         """Replace fields of the core's cluster state."""
         self.cluster = replace(self.cluster, **fields)
 
-    def tell(
-        self,
-        kind: str,
-        text: str,
-        worker: WorkerId | None = None,
-        *,
-        host: str | None = None,
-        cause: str | None = None,
-        **more: Any,
-    ) -> None:
-        """Append an event. `more` has further arguments of `ClusterState.told`."""
+    def tell(self, kind: str, text: str, worker: WorkerId | None = None, **fields: Any) -> None:
+        """Append an event about the newest generation. The arguments are fields of `Event`."""
         view = None if self.state.generation is None else ViewNumber(self.generation.number)
-        cluster = self.cluster.told(self.wall, kind, text, worker, view, **more)
-        self.cluster = replace(
-            cluster, events=(*cluster.events[:-1], replace(cluster.events[-1], host=host, cause=cause))
-        )
+        self.cluster = self.cluster.told(self.wall, kind, text, worker, view, **fields)
 
     def result(self) -> ClusterState:
         """Return the cluster state with all changes."""
