@@ -304,6 +304,8 @@ _SEVERITIES = {
     "device": _logs.SeverityNumber.ERROR,
     "host-set-aside": _logs.SeverityNumber.ERROR,
     "rejected": _logs.SeverityNumber.WARN,
+    "coordinator-died": _logs.SeverityNumber.WARN,
+    "host-silent": _logs.SeverityNumber.WARN,
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,
     "recalled": _logs.SeverityNumber.WARN,

@@ -122,10 +122,10 @@ def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
 
 
 def test_the_page_tells_of_every_event() -> None:
-    folders = [TREE / "plugins/runtime/orch_runtime" / name for name in ("protocol", "coordinator", "cluster")]
+    folders = [TREE / "plugins/runtime/orch_runtime" / name for name in ("protocol", "coordinator", "cluster", "agent")]
     folders.append(TREE / "plugins/torchrun/orch_torchrun/leader")
     code = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
-    literal = set(re.findall(r"(?:(?:\.told|\bEvent)\(\s*(?:wall|time\.time\(\)),|\.tell\()\s*\"([\w-]+)\"", code))
+    literal = set(re.findall(r"(?:(?:\.told|\bEvent)\(\s*[\w.()]+,|\.tell\()\s*\"([\w-]+)\"", code))
     assert len(literal) > 5
     variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}
     variable |= {"update-trial", "update-failed", "host-set-aside", "host-in-service"}

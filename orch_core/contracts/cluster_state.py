@@ -17,7 +17,7 @@ from orch_core.contracts.code_update import CodeUpdate, Hold, UpdateStage
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.device_messages import OutOfService, Rejection
-from orch_core.contracts.host_messages import BadHost, HostFailure
+from orch_core.contracts.host_messages import BadHost, HostFailure, SilentHost
 from orch_core.contracts.ids import (
     LARGE_JOB,
     SUBMITTER,
@@ -290,6 +290,7 @@ class Partition:
 
     ends: tuple[str, ...]
     since: float  # Unix time, seconds: when it was noticed
+    workers: tuple[WorkerId, ...] = ()  # those that filled its slots then
 
 
 @dataclass(frozen=True, slots=True)
@@ -422,6 +423,17 @@ class ClusterState:
     full_disks: tuple[str, ...] = ()  # the hosts whose agents report a full disk
     has_slow_exchange: bool = False  # the event `slow-exchange` has been added
     hardware: tuple[str, ...] = ()  # each `WorkerStatus.hardware` of a member so far, if there are several
+    silent_hosts: tuple[SilentHost, ...] = ()  # the newest ones
+
+    @property
+    def reached_step(self) -> GlobalStep:
+        """The global step that corresponds to `reached`."""
+        return GlobalStep(self.reached - self.reached_evaluations)
+
+    @property
+    def active_at(self) -> float:
+        """The Unix time at which a leader last recorded an event or a step."""
+        return max(self.started_at, self.reached_at, *(event.at for event in self.events[-1:]))
 
     @property
     def is_large(self) -> bool:
@@ -528,6 +540,11 @@ class ClusterState:
         return replace(
             self, events=(*self.events, *events)[-EVENTS_KEPT:], events_total=self.events_total + len(events)
         )
+
+    def waiting(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> "ClusterState":
+        """Return the cluster state with an event of the kind "waiting", unless it has one for this cause and worker."""
+        is_known = any((one.kind, one.cause, one.worker) == ("waiting", cause, worker) for one in self.events)
+        return self if is_known else self.told(at, "waiting", text, worker, cause=cause)
 
     def numbered_events(self, first: int = 0) -> list[Event]:
         """Return the events from number `first` on, as far as they are still kept, each with its number."""

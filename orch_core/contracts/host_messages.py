@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,3 +29,12 @@ class BadHost:
     evidence: tuple[HostFailure, ...] = ()
     replaced_at: float | None = None  # when other hosts had taken its workers
     missed_since: float | None = None  # since when workers have had no host, with none on its way
+
+
+@dataclass(frozen=True, slots=True)
+class SilentHost:
+    """A host from which the leader receives no status."""
+
+    agent: AgentId
+    host: str
+    since: float  # Unix time, seconds

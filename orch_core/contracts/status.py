@@ -155,6 +155,8 @@ class ProcessReport:
     generation: int = 0  # see `WorkerStatus`
     cause: str = ""  # `HostFailure.cause`, if its end counts against the restart limit
     why: str = ""  # the error with which it has aborted
+    step: GlobalStep | None = None  # for a dead worker: the step of its last pass
+    death: str = ""  # for a dead worker: the `Event.cause` of its end, if its exit code is not the cause
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +196,7 @@ class AgentStatus:
     machine: str = ""  # the launcher backend's name for its host; if empty, `host`
     health: str | None = ""  # why the site's health check has failed; None until it has a result
     disk_is_full: bool = False  # the one with its job folder
+    started_at: float = 0.0  # Unix time, seconds
 
 
 Status: TypeAlias = WorkerStatus | AgentStatus
@@ -251,3 +254,6 @@ class Progress:
     agents: tuple[AgentProgress, ...] = ()  # none in a job with one agent
     unhosted: int = 0  # workers that wait for a host, in a job on several
     version: Literal[1] = 1
+    stepped_at: float | None = None  # Unix time of the last step; None if there was none after `watched_since`
+    watched_since: float | None = None
+    usual_step_s: float | None = None

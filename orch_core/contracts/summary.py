@@ -20,6 +20,21 @@ class ViewSummary:
 
 
 @dataclass(frozen=True, slots=True)
+class HistoryCounts:
+    """The totals of a job's history, over all its runs and hosts."""
+
+    runs: int = 0
+    incidents: int = 0
+    failures: int = 0  # lost workers, and runs that were killed as a whole or have failed without losing one
+    lost_workers: int = 0
+    lost_hosts: int = 0
+    lost_steps: int = 0  # that were computed again, as far as that is known
+    leader_changes: int = 0
+    checkpoints: int = 0
+    missing_events: int = 0  # that have not reached this host, so the other counts may be too low
+
+
+@dataclass(frozen=True, slots=True)
 class Summary:
     """The outcome and statistics of a job that has ended."""
 
@@ -57,3 +72,4 @@ class Summary:
     skipped_steps: str | None = None  # in the format of --skip-steps; None unless training has ended
     rollbacks: int = 0  # after the workers' states had differed; `lost_steps` includes the repeated steps
     update: UpdateReport | None = None  # the last `orch update` of this run
+    history: HistoryCounts | None = None  # unlike the other fields, it includes the runs that this one has resumed

@@ -34,7 +34,7 @@ def test_a_new_version_reaches_an_agent_through_the_coordinators(tmp_path, monke
         async with ControlPlane(folder=tmp_path) as plane:
             job = replace(plane.job, spec=replace(SPEC, code=old))
             keeper = CodeKeeper(
-                host, job, lambda: None, lambda kind, *_: events.append(kind), lambda f, *a: f(*a), watches=False
+                host, job, lambda: None, lambda one: events.append(one.kind), lambda f, *a: f(*a), watches=False
             )
             keeper.follow(ClusterState(replace(SPEC, code=new, args=("--lr", "1")), 1.0))
             await until(lambda: bool(events))

@@ -26,6 +26,7 @@ from orch_runtime.cli.output import display
 from orch_runtime.cli.output.display import Display, StatusFormatter, failure_text, summary_text
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.protocol.job_summary import summarize
+from orch_runtime.protocol.leader.event_recorder import recovery_event
 from tests.support.small_disk import fill, make_room, small_disk
 
 SPEC = JobSpec(name="job", workers=2)
@@ -37,8 +38,12 @@ DOCUMENT = ClusterState(
     status=JobStatus.RUNNING,
     views=(VIEW,),
     recoveries=(RECOVERY,),
-    events=(Event(1.0, "view", "view 1: w0.1, w1.1 (all are\x1b[2J ready)"), Event(1.1, "formed", "view 1 is formed")),
-    events_total=2,
+    events=(
+        Event(1.0, "view", "view 1: w0.1, w1.1 (all are\x1b[2J ready)"),
+        Event(1.1, "formed", "view 1 is formed"),
+        recovery_event(RECOVERY, 1.2),
+    ),
+    events_total=3,
 )
 PROGRESS = Progress(step=12, means={"loss": 0.34567, "odd": None}, samples_per_s=1234.5, training=Training(2, 240, 24))
 
@@ -191,8 +196,8 @@ def test_of_a_job_that_continues_only_what_is_new_is_told():
     assert len(StatusFormatter().new_messages(snapshot())) == 2
     story = StatusFormatter(since=2.0)
     assert story.new_messages(snapshot()) == []
-    events = (*DOCUMENT.events, Event(3.0, "died", "w1.1 died"))
-    newer = replace(DOCUMENT, events=events, events_total=3, recoveries=(RECOVERY, replace(RECOVERY, view=3)))
+    events = (*DOCUMENT.events, Event(3.0, "died", "w1.1 died"), recovery_event(RECOVERY, 3.1))
+    newer = replace(DOCUMENT, events=events, events_total=5)
     assert [line.split()[0] for line in story.new_messages(snapshot(cluster_state=newer))] == ["w1.1", "recovered"]
 
 
@@ -334,8 +339,10 @@ def test_of_the_checkpoints_after_short_epochs_two_a_minute_are_told():
 def test_recoveries_are_still_printed_when_the_cluster_state_drops_the_oldest():
     formatter, printed = StatusFormatter(), []
     for newest in range(2, 12):
-        kept = tuple(replace(RECOVERY, view=view) for view in range(2, newest + 1))[-3:]
-        printed += formatter.new_messages(snapshot(cluster_state=replace(DOCUMENT, events=(), recoveries=kept)))
+        kept = tuple(recovery_event(replace(RECOVERY, view=view), view) for view in range(2, newest + 1))[-3:]
+        printed += formatter.new_messages(
+            snapshot(cluster_state=replace(DOCUMENT, events=kept, events_total=newest - 1))
+        )
     assert len(printed) == 10
 
 

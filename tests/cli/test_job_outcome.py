@@ -58,14 +58,14 @@ def test_what_happened_before_a_job_was_killed_is_told_without_what_is_routine(m
     )
     _, out, _ = orch("status")
     assert "checkpoint 0" not in out
-    assert out.index("training began\n") < out.index("w1.1 died\n") < out.index("it ended")
+    assert out.index("the job was started\n") < out.index("w1.1 died") < out.index("it ended")
     assert json.loads(orch("status", "--json")[1])["events"][0]["text"] == "checkpoint 0"
 
 
 def test_what_is_saved_in_a_bucket_is_known_without_asking_it(mine, orch):
     path = mine(checkpoint="s3://bucket/runs")
     text = "checkpoint 1a28fd39f93-step-000000040-3 is complete"
-    (path / "events.jsonl").write_text(f"{json.dumps({'kind': 'checkpoint', 'text': text})}\n")
+    (path / "events.jsonl").write_text(f"{json.dumps({'at': 1, 'kind': 'checkpoint', 'text': text})}\n")
     assert "saved: step 40\nto continue: orch run --resume --job mine " in orch("status")[1]
 
 

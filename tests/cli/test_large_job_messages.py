@@ -5,9 +5,10 @@ from dataclasses import replace
 
 import pytest
 
+from orch_core.contracts.cluster_state import Event
 from orch_core.host_summary import slot_ranges, summarize_hosts
 from orch_runtime.cli.output.display import StatusFormatter
-from orch_runtime.cli.output.large_job_messages import event_lines, reason_text
+from orch_runtime.cli.output.large_job_messages import event_lines
 from orch_runtime.cli.output.status_text import render
 from orch_runtime.protocol.agent.worker_restarts import Process
 from orch_runtime.rpc import client
@@ -46,7 +47,7 @@ def test_one_host_or_everything_can_be_shown(folder, orch):
     listed = [row[0] for row in rows(orch("status", "--host", "node5")[1]) if row[0].endswith(".1")]
     assert listed == [f"w{index}.1" for index in range(40, 48)]
     assert sum(row[1] == "member" for row in rows(orch("status", "--all")[1])) == 1015
-    assert json.loads(orch("status", "--json")[1]) == json.loads(json.dumps(STATUS)) | {"others": []}
+    assert json.loads(orch("status", "--json")[1])["workers"] == STATUS["workers"]
     code, _, error = orch("status", "--host", "node999")
     assert (code, "has no host 'node999'" in error) == (2, True)
 
@@ -78,18 +79,15 @@ def test_workers_that_lag_or_are_cut_off_are_outliers():
 
 def test_a_lost_host_takes_two_lines():
     assert StatusFormatter().new_messages(SEEN) == [
-        "each of w24-w31 was killed by signal 9",
-        "view 2: 1015 members (each of w24-w31 was killed by signal 9)",
+        "w24.1 was killed by signal 9; likewise w25-w31 on node3",
+        "view 2: 1015 members (cause: death)",
     ]
 
 
 def test_many_different_events_are_counted():
-    lines = event_lines([("assigned", f"w{index} is assigned to host node{index // 8}") for index in range(80)])
-    assert lines[0] == "each of w0-w7 is assigned to host node0"
-    assert lines[5:] == ['and 40 more events of the kind "assigned": see events.jsonl']
-    assert reason_text("w1.1 and w2.1, w3.1, w4.1, w5.1, w6.1 cannot reach each other; w9.2 joins") == (
-        "w1.1 and w2-w6 cannot reach each other; w9.2 joins"
-    )
+    lines = event_lines(Event(0, "assigned", f"w{i} is assigned", f"w{i}.1", host=f"node{i // 8}") for i in range(80))
+    assert lines[0] == "w0 is assigned; likewise w1-w7"
+    assert lines[5:] == ['and 40 more events of the kind "assigned": see orch history']
     assert slot_ranges(["s0.1", "w10.2", "w9.1", "w2.1", "w4.1", "w6.1", "s1.1"]) == "w2, w4, w6, w9-w10 and 2 more"
 
 

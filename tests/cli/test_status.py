@@ -5,7 +5,7 @@ import pytest
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, Term
 from orch_runtime.agent import folder as folders
-from orch_runtime.cli.commands import status
+from orch_runtime.cli import job_status
 from orch_runtime.coordinator.status_document import status_json
 from orch_runtime.rpc import client
 
@@ -24,6 +24,8 @@ LIVE = {
     "checkpoints": [],
     "means": {"loss": 0.5, "bad": None},
     "training": {"epochs": 2, "samples": 240, "batch_size": 24},
+    "first_step_at": 1.0,
+    "progress": {"idle_s": 0.2, "is_lower_bound": False, "usual_step_s": 0.1},
     "events": [{"text": "view 2"}],
 }
 
@@ -32,7 +34,7 @@ def test_json_is_what_the_coordinators_say(folder, orch, monkeypatch):
     monkeypatch.setattr(client, "inspect", lambda *_: LIVE)
     code, out, _ = orch("status", "--json")
     assert code == 0
-    assert json.loads(out) == LIVE | {"others": []}
+    assert [name for name in LIVE if json.loads(out)[name] != LIVE[name]] == ["progress"]  # which gains a verdict
 
 
 @pytest.mark.parametrize("columns", ["20", "200"])
@@ -57,7 +59,7 @@ def test_people_see_what_was_evaluated_and_how_long_training_will_take(folder, o
     monkeypatch.setattr(client, "inspect", lambda *_: told)
     lines = orch("status")[1].splitlines()
     assert lines[0] == "job job: running, step 12 of 20, 2 h left, loss 0.5"
-    assert lines[1] == "evaluated after step 10: loss 0.25, accuracy 0.9"
+    assert lines[2] == "evaluated after step 10: loss 0.25, accuracy 0.9"
 
 
 def test_people_see_who_waits_for_a_host_and_which_hosts_have_room(folder, orch, monkeypatch):
@@ -67,21 +69,21 @@ def test_people_see_who_waits_for_a_host_and_which_hosts_have_room(folder, orch,
     }
     monkeypatch.setattr(client, "inspect", lambda *_: told)
     lines = [line.rstrip() for line in orch("status")[1].splitlines()]
-    assert "1 worker waits for a host" in lines
+    assert "problem: 1 worker waits for a host" in lines
     assert "gpu-7 | 1       | 3           | 10.0.0.7" in lines
     monkeypatch.setattr(client, "inspect", lambda *_: told | {"unhosted": 2})
     assert "2 workers wait for a host" in orch("status")[1]
 
 
 def test_a_job_without_quorum_says_what_that_means(folder, orch, monkeypatch):
-    monkeypatch.setattr(client, "inspect", lambda *_: {**LIVE, "quorum": False})
-    assert "NO QUORUM: training continues" in orch("status")[1]
-    monkeypatch.setattr(client, "inspect", lambda *_: {**LIVE, "quorum": False, "stale": True, "survives": 0})
-    assert "if hosts have restarted: orch attach" in orch("status")[1]
+    monkeypatch.setattr(client, "inspect", lambda *_: {**LIVE, "quorum": False, "stale": True, "age_s": 70})
+    out = orch("status")[1]
+    for words in ("state unknown, step 12", "is 70 s old", "NO QUORUM", "orch stop --job job", "w0.1   | unknown"):
+        assert words in out
 
 
 def test_a_job_that_has_only_just_begun_is_starting(folder):
-    told = status.read(folder.path)
+    told = job_status.read(folder.path)
     assert told["status"] == "starting"
     assert told["leader"] is None
     assert told["quorum"] is False
@@ -105,7 +107,7 @@ def test_a_job_whose_agent_was_killed_says_so(folder, orch):
 
 def test_a_job_that_trains_on_without_any_coordinator_is_running(folder):
     (folder.path / "events.jsonl").write_text("{}\n")
-    told = status.read(folder.path)
+    told = job_status.read(folder.path)
     assert told["status"] == "running"
     assert told["stale"] is True
 
@@ -114,16 +116,34 @@ def test_whoever_tells_tells_every_name(folder):
     """A script that polls a job from start to end relies on fields such as `restarts` always being present."""
     job = folders.read_description(folder.path)
     leader = ConsensusStatus(CoordinatorId("c0"), "leader", Term(1), CoordinatorId("c0"), quorum=True)
-    names = status_json(job, 7, leader, None, None, 0.0).keys()
-    starting = status.read(folder.path)
+    names = status_json(job, 7, leader, None, None, 0.0).keys() | {"history", "problems", "silent_workers", "story"}
+    starting = job_status.read(folder.path)
     assert starting.keys() == names
     assert starting["restarts"] == 0
     (folder.path / "events.jsonl").write_text("{}\n")
-    leaderless = status.read(folder.path)
+    leaderless = job_status.read(folder.path)
     assert leaderless.keys() == names
     assert leaderless["restarts"] is None
     (folder.path / "summary.json").write_text('{"status": "finished", "restarts": 2, "views": [{"number": 3}]}')
     folder.close()
-    over = status.read(folder.path)
+    over = job_status.read(folder.path)
     assert over.keys() >= names
     assert (over["restarts"], over["views"]) == (2, 3)
+
+
+@pytest.mark.parametrize(
+    ("idle_s", "is_lower_bound", "state", "code"),
+    [(35, False, "advancing", 0), (40, False, "stalled", 0), (95, False, "stalled", 3), (1, True, "unknown", 3)],
+)
+def test_progress_is_claimed_only_for_a_recent_step(folder, orch, monkeypatch, idle_s, is_lower_bound, state, code):
+    progress = {"idle_s": idle_s, "is_lower_bound": is_lower_bound, "usual_step_s": 30}
+    monkeypatch.setattr(client, "inspect", lambda *_: LIVE | {"progress": progress})
+    found, out, _ = orch("status", "--json", "--require-progress", "60")
+    assert (json.loads(out)["progress"]["state"], found) == (state, code)
+
+
+@pytest.mark.parametrize(("how", "code"), [("finished", 0), ("failed", 3), ("stopped", 3)])
+def test_of_the_jobs_that_have_ended_only_a_finished_one_satisfies_a_monitor(folder, orch, how, code):
+    (folder.path / "summary.json").write_text(json.dumps({"status": how}))
+    folder.close()
+    assert orch("status", "--require-progress", "60")[0] == code

@@ -46,7 +46,7 @@ NARROW = "tc qdisc replace dev eth0 root tbf rate 400mbit burst 256kb latency 50
 ASK = """
 import json, sys
 from orch_runtime.agent import folder
-from orch_runtime.cli.commands.status import read
+from orch_runtime.cli.job_status import read
 from orch_core.contracts.errors import OrchError
 for _ in sys.stdin:
     try:

@@ -864,9 +864,18 @@ def test_a_host_that_is_cut_off_is_told_and_so_is_its_return_with_the_time_that_
     job.goes_on(A, B2)
     assert job.members == (A, B2)
     kind, text, took_s = partitions(job)[-1]
-    assert (kind, text) == ("healed", f"w1 is back after {took_s:.1f} s")
+    assert (kind, text) == ("healed", f"w1.2 has replaced w1.1 after {took_s:.1f} s")
     assert took_s == pytest.approx(3.0, abs=0.6)
     assert job.cluster_state.partitions == ()
+
+
+def test_a_new_leader_does_not_take_a_worker_that_it_has_not_missed_yet_to_be_back():
+    job = running(A).decides(after=3.0)
+    job.unheard = frozenset({"c1"})
+    assert [kind for kind, _, _ in partitions(job.decides())] == ["partition", "partition"]
+    job.statuses, job.agents, job.now, job.unheard = {}, {}, 0.0, frozenset()
+    assert len(partitions(job.decides())) == 2
+    assert [text.partition(" after")[0] for _, text, _ in partitions(job.goes_on(A))[2:]] == ["w0 is back"]
 
 
 def test_people_hear_what_to_type_if_the_last_holders_of_the_state_are_cut_off():
@@ -903,7 +912,7 @@ def test_progress_has_each_ones_own_word_on_whom_it_reaches():
 def test_a_coordinator_that_does_not_answer_is_told():
     job = running(A, B)
     job.unheard = frozenset({CoordinatorId("c2")})
-    job.decides()
+    job.decides(after=1.0)
     job.unheard = frozenset()
     job.says(A, view=ViewNumber(1)).says(B, view=ViewNumber(1)).decides(after=1.0)
     told = partitions(job)

@@ -54,8 +54,10 @@ def snapshot(workers: int) -> JobSnapshot:
     state = replace(ClusterState(spec, 1.0), status=JobStatus.RUNNING, places=slots, views=(view,), views_total=2)
     state = replace(state, wanted=workers)
     for worker in dead:
-        state = state.told(10.0, "died", f"{worker} {KILLED}", worker)
-    state = state.told(10.0, "view", f"view 2: {', '.join(members)} ({reason})")
+        state = state.told(10.0, "died", f"{worker} {KILLED}", worker, host=f"node{DEAD_HOST}", cause="SIGKILL")
+    state = state.told(
+        10.0, "view", f"view 2: {', '.join(members)} ({reason})", view=view.number, cause="death", workers=view.workers
+    )
     agents = tuple(AgentProgress(host, PER_HOST, PER_HOST) for host in dict.fromkeys(row.host for row in rows))
     progress = Progress(STEP, means={"loss": 1.5}, samples_per_s=65e3, steps_per_s=2.0, workers=rows, agents=agents)
     return JobSnapshot(spec, 1.0, state, progress, Term(1), "c0", (), stopping=False)

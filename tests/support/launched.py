@@ -46,7 +46,7 @@ for epoch in run.epochs(int(sys.argv[1]) // 100):
 ASK = f"""
 import json, sys
 from orch_runtime.agent import folder
-from orch_runtime.cli.commands.status import read
+from orch_runtime.cli.job_status import read
 from orch_core.contracts.errors import OrchError
 for _ in sys.stdin:
     try:

@@ -1,8 +1,6 @@
 """The description of one job, read from its folders: its state, results, failures and curves."""
 
 import re
-import sys
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -12,11 +10,12 @@ import numpy as np
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobStatus
+from orch_core.contracts.summary import HistoryCounts
 from orch_core.curves import reader
 from orch_core.curves.reader import Curve, Curves
 from orch_jobs import settings
 from orch_jobs.curve_table import EVALUATED, Table, columns
-from orch_runtime.api.jobs import folder, job_history, job_outcome
+from orch_runtime.api.jobs import History, folder, job_history, job_outcome, wording
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -63,10 +62,11 @@ class Job:
     settings: Mapping[str, str] = field(default_factory=dict)  # the script's arguments and orch's options
     error: str = ""  # why the job has failed, or is unreadable
     parts: tuple[Path, ...] = ()  # the visible folders of its other hosts
+    counts: HistoryCounts = field(default_factory=HistoryCounts)
 
     @property
     def failures(self) -> int:
-        """The number of workers that have died, plus the runs that were killed as a whole or failed otherwise."""
+        """The number of workers that were lost, plus the runs that were killed as a whole or failed otherwise."""
         return sum(mark.kind == "failure" for mark in self.marks)
 
     def curves(self) -> "pd.DataFrame":
@@ -97,14 +97,12 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
     state = end.how
     if summary is None or summary.get("left"):
         state = RUNNING if any(map(folder.is_living, (path, *parts))) else DETACHED if described.on else state
-    earlier = [*job_history.continued(path)]
-    runs = [*(_Run.of(run) for run in reversed(earlier)), _Run.of(path, is_over=state not in (RUNNING, DETACHED))]
-    longest = max(recorded.steps.values(), key=lambda curve: len(curve.step), default=None)
+    files = job_history.HistoryReader(path)
+    history = files.running() if state in (RUNNING, DETACHED) else files.ended(summary)
     steps = end.step or 0
     if summary is None:
         steps = max([steps, *(int(curve.step[-1]) + 1 for curve in recorded.steps.values())])
-    marks = [mark for run in runs for mark in run.failures(longest)]
-    marks += [mark for run in runs for mark in run.bad_steps()]
+    marks = [*_marks(history)]
     marks += [Mark("resume", one.step, one.time, f"resumed from step {one.step}") for one in recorded.resumes]
     metrics = {name: _metric(name, curve, described.spec.keep_best) for name, curve in columns(recorded).items()}
     return Job(
@@ -112,13 +110,14 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
         path,
         state,
         steps,
-        runs[0].started_at,
-        sum(run.duration_s for run in runs),
+        history.runs[0].started_at,
+        round(sum(max(0.0, run.until - run.started_at) for run in history.runs), 3),
         metrics or _final_values(summary or {}),
         tuple(sorted(marks, key=lambda mark: mark.time)),
         settings.of(described.spec),
         end.why if state == JobStatus.FAILED else "",
         parts,
+        history.counts(),
     )
 
 
@@ -134,41 +133,15 @@ def read_curves(path: Path, parts: Sequence[Path] = ()) -> Curves:
     return reader.read([path, *parts], described.started_at, asked=asked)
 
 
-@dataclass(frozen=True, slots=True)
-class _Run:
-    """A run of a job, from a start or resume to its end. `end` is None while the run may be in progress."""
-
-    path: Path
-    started_at: float
-    duration_s: float
-    end: job_outcome.End | None
-
-    @classmethod
-    def of(cls, path: Path, *, is_over: bool = True) -> "_Run":
-        started_at = folder.read_description(path).started_at
-        if not is_over:
-            return cls(path, started_at, time.time() - started_at, None)
-        summary = job_outcome.read_summary(path)
-        end = job_outcome.outcome(path, summary)
-        return cls(path, started_at, float((summary or {}).get("wall_s", max(0.0, end.at - started_at))), end)
-
-    def bad_steps(self) -> Iterator[Mark]:
-        """Yield the run's spikes, non-finite steps and skipped steps."""
+def _marks(history: History) -> Iterator[Mark]:
+    """Yield a mark for each failure, and for the steps that the guard has reported."""
+    names_hosts = history.names_hosts
+    for run in history.runs:
+        for one in run.failures:
+            yield Mark("failure", one.step or 0, one.at, wording.title(one, names_hosts=names_hosts))
         for kind in ("spike", "non-finite", "skipped"):
-            for event in job_outcome.last_events(self.path, BAD_STEPS_MARKED, kind):
-                yield Mark(kind, int(event["step"]), float(event["at"]), str(event["text"]))
-
-    def failures(self, curve: Curve | None) -> Iterator[Mark]:
-        """Yield the run's failures. The step of a worker's death is looked up by its time in `curve`."""
-        deaths = job_outcome.last_events(self.path, sys.maxsize, "died")
-        for death in deaths:
-            done = 0 if curve is None else int(np.searchsorted(curve.time, death["at"]))
-            step = int(curve.step[done - 1]) + 1 if curve is not None and done else 0
-            yield Mark("failure", step, float(death["at"]), str(death["text"]))
-        if self.end is not None and self.end.how == job_outcome.KILLED:
-            yield Mark("failure", self.end.step or 0, self.end.at, "all processes were killed")
-        elif self.end is not None and self.end.how == JobStatus.FAILED and not deaths:
-            yield Mark("failure", self.end.step or 0, self.end.at, self.end.why)
+            events = [event for event in run.events if event.kind == kind][-BAD_STEPS_MARKED:]
+            yield from (Mark(kind, event.step or 0, event.at, event.text) for event in events)
 
 
 def _metric(name: str, curve: Curve, keep_best: str) -> Metric:

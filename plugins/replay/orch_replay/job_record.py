@@ -81,7 +81,7 @@ def read(job: str | None) -> JobRecord:
         stretches,
         line,
         curves,
-        {event.get("step", -1) for event in job_history.logged(path, {"skipped"})},
+        {event.step or 0 for event in job_history.read(path).runs[-1].events if event.kind == "skipped"},
         _doubts(path, newest, summary),
     )
 
@@ -185,7 +185,7 @@ def _doubts(path: Path, newest: Mapping[str, Any] | None, summary: Mapping[str, 
     if inexact := summary.get("inexact") or (newest and newest["header"].get("inexact")):
         found.append(f"the job is not bit-exact, because {inexact}")
     recorded_until = 0.0 if newest is None else newest["written_at"]
-    changes = [entry.until or entry.at for entry in job_history.read(path) if entry.kind in ("recut", "scale")]
+    changes = [event.at for event in job_history.read(path).events("recut", "scale")]
     if "@" not in summary.get("cuts", "") and any(at > recorded_until for at in changes):
         found.append("the number of shards may have changed after the newest checkpoint, which is not recorded yet")
     return found

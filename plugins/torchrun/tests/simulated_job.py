@@ -8,6 +8,7 @@ from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.ids import AgentId, JobName
 from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer
+from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.leader import commands, generations
@@ -58,6 +59,7 @@ class Job:
         )
         self.cluster = initial_cluster_state(spec, 0.0)
         self.agents, self.heard, self.leading_since = {}, {}, 0.0
+        self.recorder = EventRecorder(self.cluster)
         self.generations, self.step_of = {}, {}  # by number
         self.saved, self.computed, self.completed = 0, 0, set()
         self.is_evaluating = False  # the script is healthy, but makes no steps
@@ -90,6 +92,7 @@ class Job:
 
     def elect(self):
         self.heard, self.leading_since = {}, self.now
+        self.recorder = EventRecorder(self.cluster)
 
     def exit(self, rank, code, error="", traceback=""):
         agent = next(one for one in self.agents.values() if rank in one.living and one.seen == self.generation.number)
@@ -119,7 +122,8 @@ class Job:
                 self._report(agent)
         observed = Observed({}, self.heard, self.leading_since)
         for _ in range(10):
-            if (new := generations.decide(self.cluster, observed, self.now, self.now).cluster_state) is None:
+            new = generations.decide(self.cluster, observed, self.now, self.now).cluster_state or self.cluster
+            if (new := self.recorder.record(self.cluster, new, observed, self.now, self.now)) is self.cluster:
                 return
             self.cluster = new
             self._check()

@@ -102,7 +102,7 @@ class Night:
                 self._misfortune("disk full", "Another program fills the disk with the checkpoints.", UNWRITTEN)
                 self.disk.fill()
                 failures = partial(job.events, "checkpoint-failed")  # the hang may have made one late
-                job.until("a checkpoint fails", lambda: any(UNWRITTEN in one["text"] for one in failures()))
+                job.until("a checkpoint fails", lambda: any(one["cause"] == "unwritten" for one in failures()))
                 self._calm(job)
             self._misfortune("power cut", "The power fails: every process of the job is killed.", "power cut")
 

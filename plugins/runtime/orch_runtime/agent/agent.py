@@ -16,10 +16,10 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from orch_core import plugins, telemetry
-from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.ids import AgentId, CoordinatorId, GlobalStep, WorkerId
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import MACHINE
@@ -30,12 +30,14 @@ from orch_runtime.agent import health_check
 from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
-from orch_runtime.agent.folder import HOST, JobFolder
+from orch_runtime.agent.folder import HOST, STOP_REQUEST, JobFolder
 from orch_runtime.agent.folder_upkeep import FolderUpkeep
 from orch_runtime.agent.leader_connection import Connect, LeaderConnection
+from orch_runtime.agent.report import leaderless_report
 from orch_runtime.agent.report.curve_keeper import CurveKeeper
 from orch_runtime.agent.report.display_interface import JobDisplay, JobSnapshot
 from orch_runtime.agent.report.event_reporter import EventReporter
+from orch_runtime.agent.report.leaderless_report import LeaderlessWatch
 from orch_runtime.agent.report.reporter import EventLog, Reporter, first_failure, stamped
 from orch_runtime.agent.spawn.environment import (
     COLD_START,
@@ -56,6 +58,7 @@ from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherit
 from orch_runtime.protocol.job_summary import exit_code, summarize
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.full_disks import disk_event
+from orch_runtime.protocol.leader.worker_lifecycle import exit_event
 from orch_runtime.rpc.leader_stream import LeaderStream, Whereabouts
 from orch_runtime.rpc.wire import MAIN_AGENT
 
@@ -173,6 +176,11 @@ class Agent:
         self._closing = Shutdown(job.spec.grace_s, leaders.values(), led_at=time.monotonic())
         events = EventLog(folder.path / "events.jsonl", display.announce, self._upkeep.found_full)
         self._event_reporter = EventReporter(job, events, part.agent, part.exports)
+        self._host, self._coordinators.report = part.host or socket.gethostname(), self._report_event
+        self._leaderless = LeaderlessWatch(
+            folder.path, self._host, lambda: self._reporter.read_steps(), self.in_background
+        )
+        self._reported_deaths: set[WorkerId] = set()
         self._wakeup = asyncio.Event()
         self._refreshed_at = float("-inf")
 
@@ -242,17 +250,25 @@ class Agent:
 
     def _on_signal(self, number: int) -> None:
         if self._closing.interrupt(time.monotonic(), time.time()):
-            self.announce(f"interrupted: {self._begin_to_stop()}; press Ctrl-C again to kill everything at once")
+            if number == signal.SIGINT and os.path.exists(self._folder.path / STOP_REQUEST):
+                self._closing.how = JobStatus.STOPPED
+            self.announce(
+                f"{self._closing.how}: {self._begin_to_stop()}; press Ctrl-C again to kill everything at once"
+            )
         self.changed()
 
     def _begin_to_stop(self) -> str:
         """Handle the first signal, and return a description of its effect."""
         return "the script receives SIGTERM" if self._job.spec.mode else "the job ends after this step"
 
-    def _report_event(self, kind: str, text: str, took_s: float | None) -> None:
-        """Print and record an event that only this agent has observed."""
-        self.announce(text)
-        self._event_reporter.report_local(kind, text, self._leader_connection.step, took_s)
+    def _report_event(self, event: Event) -> None:
+        """Print and record an event that only this agent has observed. Any thread may call this."""
+        step = self._leader_connection.step if event.step is None else event.step
+        self.announce(event.text)
+        self._record(replace(event, step=step, host=event.host or self._host))
+
+    def _record(self, event: Event) -> None:
+        self._event_reporter.add(event)
 
     # ---------------------------------------------------------------- the loop
 
@@ -291,6 +307,7 @@ class Agent:
         if self._leader_connection.is_led:
             closing.led_at = now
         self._leader_connection.look(now, self._report_event)
+        self._report_without_leader(now)
         self._look_at_disk(now)
         if cluster_state is not None:
             self._follow_code(cluster_state)
@@ -312,6 +329,17 @@ class Agent:
         self._display.show(self._snapshot())
         return [due for due in dues if due is not None]
 
+    def _report_without_leader(self, now: float) -> None:
+        """Report the workers' steps and deaths, if there is no leader to do so."""
+        connection, processes = self._leader_connection, self._workers.processes
+        self._leaderless.look(now, processes, connection.progress, is_led=connection.is_led)
+        if not connection.is_missed or (state := connection.cluster_state) is None or state.job.mode:
+            return
+        dead = {one.worker: one for one in processes if one.cause and one.worker in state.living_members}
+        for worker in sorted(dead.keys() - self._reported_deaths):
+            self._report_event(exit_event(self._reporter.report_on(dead[worker]), state, time.time()))
+        self._reported_deaths = {*dead}
+
     def _look_at_disk(self, now: float) -> None:
         """Report that the disk has become full or has room again: through the leader, if the job has other hosts."""
         self._upkeep.look(now)
@@ -320,9 +348,7 @@ class Agent:
         self._disk_was_full, is_alone = is_full, self._part.agent is None
         self._reporter.disk_is_full = is_full and not is_alone
         if is_alone or not self._leader_connection.is_led:
-            event = disk_event(self._part.host or socket.gethostname(), time.time(), is_full=is_full)
-            self.announce(event.text)
-            self._event_reporter.add(event)
+            self._report_event(disk_event(self._host, time.time(), is_full=is_full))
 
     def _check_health(self, now: float) -> None:
         """Run the site's health check until it passes. A job that has only this host fails with it."""
@@ -352,13 +378,13 @@ class Agent:
         failure = self._coordinators.failure(begun=cluster_state is not None)
         is_news, fails = self._closing.judge_coordinators(failure, cluster_state, now)
         if failure is not None and is_news:
-            self.announce(f"{failure.message}; training continues, but dead workers cannot be replaced")
+            self.announce(f"{failure.message}; without a leader, training stands still if a worker is lost")
         if failure is not None and fails:
             self.failed(failure, own=True)
 
     def _report(self, now: float, elsewhere: Sequence[Process] = ()) -> None:
         """Send this agent's status to the leader, with its own workers and those `elsewhere`."""
-        stop = "interrupted" if self._closing.is_asked and not self._closing.leaves else ""
+        stop = self._closing.how.value if self._closing.is_asked and not self._closing.leaves else ""
         self._leader_connection.report((*self._workers.processes, *elsewhere), self._closing.reported, stop, now)
 
     def _snapshot(self) -> JobSnapshot:
@@ -395,6 +421,8 @@ class Agent:
     def _outcome(self) -> Outcome | None:
         closing, connection = self._closing, self._leader_connection
         cluster_state, progress = closing.completed(connection.cluster_state, connection.progress)
+        if cluster_state is not None and progress is not None and cluster_state.finished is None:
+            progress = leaderless_report.completed(progress, self._folder.path, cluster_state)
         failure = first_failure(cluster_state, closing.failures)
         status = closing.status(cluster_state, failure)
         job_continues = cluster_state is not None and not cluster_state.status.final

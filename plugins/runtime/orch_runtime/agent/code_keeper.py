@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_runtime.local import code_versions
@@ -22,7 +22,7 @@ CLOSE_S = 0.5  # the disk may hang
 LOOK_S = 2.0  # the least time between two looks at the files
 IDLE_RATIO = 100  # the pause after a look, as a multiple of its duration: a network file system may be slow
 
-ReportEvent = Callable[[str, str, float | None], None]
+ReportEvent = Callable[[Event], None]
 
 logger = logging.getLogger(__name__)
 
@@ -108,7 +108,7 @@ class CodeKeeper:
                 self._present.add(code.digest)
             except ConfigurationError as error:
                 if not is_reported:
-                    self._report("code-missing", f"{error}; no worker starts here until it arrives", None)
+                    self._report(Event(time.time(), "code-missing", f"{error}; no worker starts here until it arrives"))
                 is_reported = True
                 await asyncio.sleep(RETRY_S)
         self._watch()
@@ -147,7 +147,7 @@ class CodeKeeper:
             "Python files outside the script's folder, are not pinned"
         )
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(lambda: stop.is_set() or self._report("code-changed", text, None))
+            loop.call_soon_threadsafe(lambda: stop.is_set() or self._report(Event(time.time(), "code-changed", text)))
 
 
 class EditedFiles:

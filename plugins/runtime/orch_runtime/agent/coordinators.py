@@ -14,14 +14,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.cluster_state import Event, Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId, WorkerId
 from orch_core.filesystem import free_bytes
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.agent.spawn.process import Child, Spawner
-from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.protocol.exit_codes import cause_of, how_it_ended
 
 STEADY_S = 5.0  # a process that exits sooner than this counts as a failed start
 FIRST_DELAY_S, LONGEST_DELAY_S = 0.1, 5.0
@@ -74,6 +74,7 @@ class Coordinators:
         self._environment = environment
         self._changed = changed
         self._ending = False
+        self.report: Callable[[Event], None] | None = None  # receives the coordinators' deaths
 
     @property
     def alive(self) -> bool:
@@ -97,6 +98,7 @@ class Coordinators:
     def take_over(self, earlier: "Coordinators") -> None:
         """Supervise the coordinators that `earlier` has started in this process, and no others."""
         self._replicas, earlier._replicas, earlier._changed = earlier._replicas, [], self._changed
+        earlier._report_death = self._report_death  # type: ignore[method-assign]  # it still watches the processes
 
     def reconcile(self, now: float) -> float | None:
         """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
@@ -169,6 +171,7 @@ class Coordinators:
     def _ended(self, replica: _Replica, child: Child) -> None:
         self._spawner.forget(child)
         logger.info("event=coordinator-ended coordinator=%s exit_code=%s", replica.id, child.exit_code)
+        self._report_death(replica, child.exit_code)
         if time.monotonic() - child.started_at >= STEADY_S:
             replica.failed_starts = 0
             replica.due_at = float("-inf")
@@ -176,6 +179,13 @@ class Coordinators:
         else:
             self._failed(replica, child.exit_code)
         self._changed()
+
+    def _report_death(self, replica: _Replica, exit_code: int | None) -> None:
+        """Report an exit that nobody has asked for, unless the coordinator keeps failing to start."""
+        is_repeated = replica.failed_starts >= HOPELESS_STARTS and exit_code == replica.exit_code
+        if self.report is not None and exit_code and replica.id in self.ids and not (self._ending or is_repeated):
+            text = f"coordinator {replica.id} {how_it_ended(exit_code)}"
+            self.report(Event(time.time(), "coordinator-died", text, cause=cause_of(exit_code), coordinator=replica.id))
 
     def _failed(self, replica: _Replica, exit_code: int | None) -> None:
         """Count a failed start and schedule the next attempt, with exponential backoff.

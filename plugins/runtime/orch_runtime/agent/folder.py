@@ -28,6 +28,7 @@ from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_runtime.local import proc
 
 LOCK, COLLECTING = "lock", "collecting.lock"
+STOP_REQUEST = "stop-request"  # a file that marks the next SIGINT as coming from `orch stop`
 CHECKPOINTS = "checkpoints"  # default subfolder for checkpoints
 IDENTITY_BYTES = 8  # of the first field in the lock file; the PID namespace follows
 LOGS = "logs"
@@ -217,6 +218,7 @@ def reclaim(path: Path) -> JobFolder:
         os.close(lock)
         raise InUse(f"job {path.name} is running, and was submitted on another host: orch attach --job {path.name}", "")
     _sign(lock)
+    (path / STOP_REQUEST).unlink(missing_ok=True)
     with collecting(path):  # waits for a command that is updating the folder
         return JobFolder(path, lock, is_reattached=True)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import GlobalStep, Term
 from orch_core.contracts.status import AgentStatus, Progress
@@ -37,7 +37,6 @@ class Line(Protocol):
 
 Connect = Callable[[Sequence[str], str, str, str, Whereabouts], AbstractAsyncContextManager[Line]]
 OnUpdate = Callable[[ClusterState | None, Progress | None], None]  # receives what the leader has just sent
-OnEvent = Callable[[str, str, float | None], None]  # (event kind, text, duration in seconds)
 
 
 class LeaderConnection:
@@ -71,6 +70,11 @@ class LeaderConnection:
         return self.line is not None and self.line.leader is not None
 
     @property
+    def is_missed(self) -> bool:
+        """Whether there has been no leader for longer than an election takes."""
+        return self._absence.is_reported
+
+    @property
     def step(self) -> GlobalStep | None:
         """The latest global step that the leader has reported, or None before its first progress report."""
         return None if self.progress is None else self.progress.step
@@ -90,7 +94,7 @@ class LeaderConnection:
             self.term, self.heard_at = update.term, time.monotonic()
             on_update(cluster_state, progress)
 
-    def look(self, now: float, on_event: OnEvent) -> None:
+    def look(self, now: float, on_event: Callable[[Event], None]) -> None:
         """Call `on_event` when the leader becomes unreachable, is reachable again, or has lost the job's state.
 
         The agent reports these events itself, because coordinators without a quorum cannot commit them.
@@ -99,16 +103,17 @@ class LeaderConnection:
             return
         match self._absence.look(self.line.leader is not None, now):
             case Missed():
-                on_event("partition", leader_outage.WITHOUT, None)
+                on_event(Event(time.time(), "partition", leader_outage.WITHOUT, cause="no-leader"))
             case Back(took_s):
-                on_event("healed", f"{leader_outage.AGAIN} after {took_s:.1f} s", took_s)
+                text = f"{leader_outage.AGAIN} after {took_s:.1f} s"
+                on_event(Event(time.time(), "healed", text, took_s=took_s, cause="no-leader"))
         if not self.line.has_forgotten:
             self._forgotten_at = None
         elif self._forgotten_at is None:
             self._forgotten_at = now
         elif now - self._forgotten_at >= leader_outage.FORGOTTEN_S:
             self._forgotten_at = math.inf  # report it only once
-            on_event("refused", leader_outage.FORGOTTEN, None)
+            on_event(Event(time.time(), "refused", leader_outage.FORGOTTEN, cause="lost-log"))
 
     def report(self, processes: Iterable[Process], failure: Failure | None, stop: str, now: float) -> None:
         """Send the agent's status to the leader if it has changed or a heartbeat is due."""

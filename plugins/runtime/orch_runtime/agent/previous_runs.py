@@ -3,7 +3,7 @@
 ::
 
     previous/             the previous run's logs, events and summary
-    previous-1/ -2/ ...   the runs before that, oldest first; deleted after a run has finished
+    previous-1/ -2/ ...   the runs before that, oldest first; after a run has finished, only its history stays
     previous.new/         staging directory that becomes previous/
 
 The logs of a job that is interrupted repeatedly are thus kept until it finishes, but not orch's own larger files.
@@ -23,8 +23,10 @@ from orch_runtime.local.code_versions import FOLDER as CODE
 from orch_runtime.local.crash_note import last_step
 
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
+REMOTE_EVENTS = "remote-events.jsonl"  # those that other hosts have printed, with repetitions
 OUTCOME = "outcome.json"  # the summary as far as an `orch coordinator` process knows it
 PREVIOUS, LEAVING = "previous", "previous.new"
+HISTORY = (DESCRIPTION, EVENTS, REMOTE_EVENTS, SUMMARY, "notes")
 THINNED = (
     "coordinator-*", "stacks", "saves", "main-first", "agent.log.1", "dashboard.log.1", "revived-*.json", SAVED_STATE,
 )  # fmt: skip
@@ -53,9 +55,10 @@ def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Pa
             os.replace(entry, leaving / entry.name)
     numbers = sorted(int(entry.name.partition("-")[2]) for entry in path.glob(f"{PREVIOUS}-*"))
     if _has_finished(leaving) or _has_finished(previous):
-        for entry in (previous, *(path / f"{PREVIOUS}-{number}" for number in numbers)):
-            shutil.rmtree(entry, ignore_errors=True)
-    elif previous.exists():
+        runs = [previous, *(path / f"{PREVIOUS}-{number}" for number in numbers)]
+        is_continued = _has_resumed(leaving)
+        _delete((one for run in runs for one in run.glob("*") if one.name not in HISTORY) if is_continued else runs)
+    if previous.exists():
         _thin_out(previous)
         os.replace(previous, path / f"{PREVIOUS}-{max(numbers, default=0) + 1}")
     _delete(one for one in leaving.glob("coordinator-*/*") if one.stem != "log")  # no coordinator reads them again
@@ -100,6 +103,13 @@ def _merge(source: Path, target: Path) -> None:
 def _has_checkpoints(entry: Path) -> bool:
     """Return whether `entry` is a directory with a checkpoint manifest at any depth, whatever its name."""
     return entry.is_dir() and next(entry.rglob(MANIFEST), None) is not None
+
+
+def _has_resumed(path: Path) -> bool:
+    try:
+        return bool(json.loads((path / DESCRIPTION).read_bytes())["spec"]["resume"])
+    except (OSError, ValueError, LookupError, TypeError):
+        return False
 
 
 def _has_finished(path: Path) -> bool:

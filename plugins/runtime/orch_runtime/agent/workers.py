@@ -35,7 +35,7 @@ from orch_runtime.agent.stack_collector import StackCollector
 from orch_runtime.agent.worker_group import WorkerGroup
 from orch_runtime.agent.worker_interface import Situation, Supervisor
 from orch_runtime.curves.shared_buffer import VARIABLE as CURVES
-from orch_runtime.local.crash_note import read_note, read_view
+from orch_runtime.local.crash_note import last_step, read_note, read_view
 from orch_runtime.local.exit_report import VARIABLE as EXIT_REPORT
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.step_journal import VARIABLE as JOURNAL
@@ -98,6 +98,7 @@ class Workers:
         self._refreshed_at = float("inf")
         self._stack_collector = StackCollector(folder.path, self._captured, job.spec.procs_per_worker)
         self.journals = Journals(job.job, job.started_at)
+        reporter.read_steps = self._read_steps
 
     @property
     def busy(self) -> bool:
@@ -149,6 +150,11 @@ class Workers:
                 self._devices.retire(rejection.worker, rejection.why)
                 self.dies(self._groups[rejection.worker], signal.SIGKILL)
         return due
+
+    def _read_steps(self) -> dict[str, int]:
+        """Return the step of each live member's last pass. Blocks, and may be called from any thread."""
+        members = (one.worker for one in self.processes if not one.ended and one.joined is not None)
+        return {one: step for one in members if (step := last_step(self._folder.path / "notes" / one)) is not None}
 
     def _watch_device(self, group: WorkerGroup) -> None:
         """Kill a worker whose device check has timed out."""
@@ -334,11 +340,12 @@ class Workers:
         self._read_device_report(worker)
         self._change(process, device_failed=self._devices.is_blamed(worker), local_rank=group.ended_by)
         notes = self._folder.path / "notes"
-        note, saw = read_note(notes / group.names[group.ended_by or 0]), read_view(notes / f"{worker}.view")
+        file, saw = notes / group.names[group.ended_by or 0], read_view(notes / f"{worker}.view")
         failure = first_failure(None, filter(None, (read_failure(self._folder.path, name) for name in group.names)))
         if failure is not None and process.asked_at is not None:
             failure = None  # it was signaled to exit, which can raise an exception anywhere
-        self._reporter.heard(worker, ExitRecord(note, failure, None if saw is None else ViewNumber(saw)))
+        record = ExitRecord(read_note(file), failure, None if saw is None else ViewNumber(saw), last_step(file))
+        self._reporter.heard(worker, record)
         return process, failure
 
     def _read_exit_report(self, process: Process) -> LeaderlessEnd:

@@ -7,6 +7,7 @@ import logging.handlers
 import queue
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -105,6 +106,7 @@ def supervise(
     Returns None, without saving a summary, if the submitting host's agent exits while the job continues.
     """
     from orch_runtime.agent.report.reporter import write_summary
+    from orch_runtime.cli.output.job_history import with_counts
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
@@ -113,6 +115,7 @@ def supervise(
     with plugins.exporting(exporter, FLUSH_S):
         if (outcome := run(agent.run())) is None:
             return None
+        outcome = replace(outcome, summary=with_counts(outcome.summary, folder.path))
         for path in filter(None, (folder.path / "summary.json", summary_path)):
             try:
                 write_summary(outcome.summary, path)

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Replica
+from orch_core.contracts.cluster_state import ClusterState, Failure, Replica
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SUBMITTER, CoordinatorId
 from orch_core.contracts.job import JobFile
@@ -67,7 +67,7 @@ class ClusterAgent(Agent):
         self._kept: tuple[Replica, ...] = ()  # the coordinators whose folders the last deletion has kept
         self._retry_at = math.inf
         self._quorum_watch = QuorumWatch(
-            folder.path, job, self._reporter.agent, self._state_without_leader, duties.make_launcher, self._add_event
+            folder.path, job, self._reporter.agent, self._state_without_leader, duties.make_launcher, self._report_event
         )
         if duties.resumed is not None:
             self._coordinators.take_over(duties.resumed)
@@ -91,11 +91,6 @@ class ClusterAgent(Agent):
     def _state_without_leader(self) -> ClusterState | None:
         """Return the newest cluster state if this agent has no leader and is not about to exit, and otherwise None."""
         return None if self._leader_connection.is_led or self._closing.is_asked else self._cluster_state
-
-    def _add_event(self, event: Event) -> None:
-        """Print and record an event of this agent. Any thread may call this."""
-        self.announce(event.text)
-        self._event_reporter.add(event)
 
     def _on_update(self, cluster_state: ClusterState | None, progress: Progress | None) -> None:
         super()._on_update(cluster_state, progress)

@@ -19,9 +19,10 @@ from orch_core.curves import file_format
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
-from orch_runtime.agent.report import curve_keeper
+from orch_runtime.agent.report import curve_keeper, leaderless_report
 from orch_runtime.agent.report.reporter import write_summary
 from orch_runtime.cli.options.shared import DashboardOptions
+from orch_runtime.cli.output.job_history import with_counts
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.coordinator.status_document import unheard
@@ -77,7 +78,7 @@ def abandon(path: Path, *, answers: bool) -> None:
         if not answers and not launcher_factory.reaches(launcher, hosts):
             raise Unreachable(f"neither the coordinators nor the hosts of job {job.job} answer: check the network")
         launcher.close()
-        progress = None if state is None else unheard(state)
+        progress = None if state is None else leaderless_report.completed(unheard(state), path, state)
         _end(path, summarize(job.spec, state, progress, JobStatus.STOPPED, job.started_at, time.time()))
 
 
@@ -113,6 +114,7 @@ def _backend(path: Path) -> Iterator[tuple[JobFile, Launcher] | None]:
 
 
 def _end(path: Path, summary: Summary) -> None:
+    summary = with_counts(summary, path)
     write_summary(summary, path / SUMMARY)
     if copy := read(path).summary:
         write_summary(summary, Path(copy))

@@ -32,7 +32,8 @@ class ConsensusMembership:
                     continue
                 if not change.event:
                     return None
-                new = cluster_state.told(wall, "coordinator", change.event)
+                cause = "removed" if change.verb is Verb.REMOVE else "promoted"
+                new = cluster_state.told(wall, "coordinator", change.event, coordinator=change.replica.id, cause=cause)
                 new = without(new, change.replica) if change.verb is Verb.REMOVE else new
             else:
                 new = change

@@ -26,8 +26,10 @@ class ElectionMonitor:
     def __init__(self, consensus: Consensus, obstacles: "Obstacles | None" = None) -> None:
         self._consensus = consensus
         self._obstacles = obstacles
+        self.has_taken_over = False  # this replica leads, and has committed its first cluster state
         self._absence = Absence()  # tracks the loss of a quorum
         self.began_ns = time.time_ns()  # Unix time at which the current election began
+        self.led_at: float | None = None  # Unix time at which this process last knew of a leader with a quorum
 
     async def watch(self) -> None:
         """Poll the consensus status until cancelled, updating the Raft metrics and logging changes."""
@@ -36,6 +38,8 @@ class ElectionMonitor:
             status = self._consensus.status()
             if status.leader not in (None, status.id):
                 self.began_ns = time.time_ns()
+            if status.quorum and status.leader is not None and (status.leader != status.id or self.has_taken_over):
+                self.led_at = time.time()
             telemetry.RAFT_TERM.set(status.term)
             telemetry.RAFT_QUORUM.set(int(status.quorum))
             telemetry.RAFT_COMMIT_INDEX.set(status.commit_index)

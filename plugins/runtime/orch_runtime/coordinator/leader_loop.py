@@ -111,7 +111,10 @@ class Leader:
             try:
                 async with asyncio.TaskGroup() as group:
                     group.create_task(_until_lost(leadership), name="until-lost")
-                    cluster_state = await leader_term.begin(self._first, self._spec, self._started_at)
+                    cluster_state = await leader_term.begin(
+                        self._first, self._spec, self._started_at, self._elections.led_at
+                    )
+                    self._elections.has_taken_over = True
                     telemetry.past_span(
                         telemetry.ELECTION, began_ns, time.time_ns(), attributes={"term": leadership.term}
                     )
@@ -124,7 +127,7 @@ class Leader:
                 self._leader_term = None
                 self._resigned = self._resigned + 1 if leader_term.resigned else 0
                 self._board.close()
-                self._elections.began_ns = time.time_ns()
+                self._elections.began_ns, self._elections.has_taken_over = time.time_ns(), False
                 leader_term.end()
 
     def post(self, status: Status) -> None:
@@ -217,13 +220,13 @@ class _LeaderLoop:
 
     # ------------------------------------------------------------------------------------------------ the loop
 
-    async def begin(self, first: ClusterState, spec: JobSpec, started_at: float) -> ClusterState:
+    async def begin(self, first: ClusterState, spec: JobSpec, started_at: float, led_at: float | None) -> ClusterState:
         """Take over the existing cluster state, or else `first`, then commit and return it."""
         term, known = self._leadership.term, self._leadership.document
         cluster_state = first if known is None else codec.decode(ClusterState, known)
         cluster_state = next_cluster_state.next_run(cluster_state, spec, started_at) or cluster_state
         name = secrets.token_hex(4) if self._leader_state.alone else ""
-        return await self._commit(next_cluster_state.took_over(cluster_state, term, self._wall(), name))
+        return await self._commit(next_cluster_state.took_over(cluster_state, term, self._wall(), name, led_at))
 
     async def run_loop(self) -> None:
         """Collect statuses, execute commands, commit decisions and publish progress until the term ends."""
@@ -300,7 +303,7 @@ class _LeaderLoop:
         if name == "evict" and "coordinator" in args:
             await self._leadership.replace(CoordinatorId(args["coordinator"]))
         if cluster_state.revision != self._state.revision:
-            await self._publish(cluster_state)
+            await self._publish(self._leader_state.recorded(cluster_state, self._wall()))
         logger.info("event=command name=%s args=%r", name, dict(args))
         return cluster_state.revision
 
@@ -310,7 +313,7 @@ class _LeaderLoop:
         if self.membership is not None and not self._state.status.final:
             new = await self.membership.step(self._state, leader_state.observed, leader_state.now, self._wall())
             if new is not None:
-                await self._publish(new)
+                await self._publish(leader_state.recorded(new, self._wall()))
 
     async def _replace_lost_replicas(self) -> None:
         """Evict replicas that have lost their logs, if a single agent runs all coordinators.
@@ -357,7 +360,7 @@ class _LeaderLoop:
         if to_workers:
             self._showed_workers_at = now
         progress = self.rules.progress(self._state, self._leader_state.observed, self._leader_state.now)
-        self._board.show(progress, to_workers=to_workers)
+        self._board.show(self._leader_state.timed(progress, self._wall()), to_workers=to_workers)
         self._measure(self._state, now)
 
     def _measure(self, cluster_state: ClusterState, now: float) -> None:

@@ -26,7 +26,17 @@ from orch_runtime.rpc.wire import Update
 
 ADVANCES_S = 30.0  # the agents' copies count the lost steps if all coordinators are lost together with the members
 _ADVANCES = ("revision", "reached", "reached_evaluations", "reached_at")
-_MINOR = (*_ADVANCES, "places", "assignments", "restarts", "partitions", "recoveries", "events", "events_total")
+_MINOR = (
+    *_ADVANCES,
+    "places",
+    "assignments",
+    "restarts",
+    "partitions",
+    "recoveries",
+    "events",
+    "events_total",
+    "silent_hosts",
+)
 
 
 class Audience(Enum):
@@ -138,6 +148,7 @@ def for_workers(cluster_state: ClusterState) -> ClusterState:
         events=(),
         recoveries=(),
         deaths=(),
+        silent_hosts=(),
         dashboard=None,
     )
 

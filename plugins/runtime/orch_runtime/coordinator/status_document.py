@@ -20,6 +20,7 @@ from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_stat
 from orch_runtime.protocol.time_estimate import remaining_s
 
 EVENTS_SHOWN = 10
+RECENT_EVENTS = "recent_events"  # a key of the coordinator's answer, which `orch status` merges into the history
 FINAL = ("finished", "stopped", "failed", "interrupted")  # the values of "status" for a job that has ended
 
 
@@ -58,8 +59,20 @@ def status_json(
         "dashboard": None if cluster_state.dashboard is None else cluster_state.dashboard.agent,
         "mode": job.spec.mode,
         "procs_per_worker": job.spec.procs_per_worker,
+        "age_s": None if progress is not None and consensus.quorum else max(0.0, wall - cluster_state.active_at),
+        "progress": None
+        if progress is None
+        else step_times(progress.stepped_at, progress.watched_since, progress.usual_step_s, wall),
         "end": None,  # `orch status` fills this in when the job is over
     }
+
+
+def step_times(
+    stepped_at: float | None, watched_since: float | None, usual_s: float | None, wall: float
+) -> dict[str, Any]:
+    """Return the measurements from which `orch status` judges whether training advances. See `Progress`."""
+    since = stepped_at or watched_since or wall
+    return {"idle_s": round(max(0.0, wall - since), 3), "is_lower_bound": stepped_at is None, "usual_step_s": usual_s}
 
 
 def coordinators(job: JobFile, cluster_state: ClusterState | None) -> Sequence[CoordinatorAddress | Replica]:
@@ -121,6 +134,7 @@ def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
         "checkpoints": list(cluster_state.named_checkpoints),
         "revision": cluster_state.revision,
         "started_at": cluster_state.started_at,
+        "reached_at": cluster_state.reached_at or None,
         "wanted": cluster_state.wanted,
         "min_workers": cluster_state.job.min_workers,
         "max_workers": cluster_state.job.max_workers,
@@ -169,7 +183,8 @@ def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Pr
     """
     view, checkpoints = cluster_state.view, cluster_state.named_checkpoints
     saved = manifests.step_of(checkpoints[-1]) if checkpoints else None
-    step = cluster_state.finished.steps if cluster_state.finished else max(view.at_step if view else 0, saved or 0)
+    step = max(view.at_step if view else 0, saved or 0, cluster_state.reached_step)
+    step = cluster_state.finished.steps if cluster_state.finished else step
     known = progress or Progress(workers=tuple(_worker(slot) for slot in cluster_state.filled))
     return Progress(
         GlobalStep(step),

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 PATIENCE_S = 0.8  # longer than a normal election
 
-WITHOUT = "no leading coordinator can be reached: training continues, but dead workers cannot be replaced"
+WITHOUT = "no leading coordinator can be reached: until one can, training stands still if a worker is lost"
 AGAIN = "a leader answers again"
 
 FORGOTTEN_S = 3.0  # a leader that was just deposed also lacks the newest cluster state, but only briefly
@@ -46,7 +46,7 @@ class Absence:
 
     def __init__(self) -> None:
         self._seen_at: float | None = None
-        self._reported = False
+        self.is_reported = False
 
     def look(self, leads: bool, now: float) -> Missed | Back | None:
         """Record whether a leader is reachable (`leads`), and return a notification if an outage has begun or ended.
@@ -54,10 +54,10 @@ class Absence:
         `now` is monotonic time in seconds.
         """
         if not leads:
-            if self._reported or self._seen_at is None or now - self._seen_at < PATIENCE_S:
+            if self.is_reported or self._seen_at is None or now - self._seen_at < PATIENCE_S:
                 return None
-            self._reported = True
+            self.is_reported = True
             return Missed()
-        since, said = self._seen_at, self._reported
-        self._seen_at, self._reported = now, False
+        since, said = self._seen_at, self.is_reported
+        self._seen_at, self.is_reported = now, False
         return Back(round(now - since, 3)) if said and since is not None else None

@@ -110,7 +110,10 @@ class LocalRanks:
         if continues and not (self._fork_server is not None and self._fork_server.is_warming(now)):
             dues.append(self._stores.reconcile(now))
             self._is_warm |= bool(self._stores.port)
-        self._host.reporter.mode_report = self._report().encode()
+        report, steps = self._report(), dict[str, int]()
+        if generation is not None and generation.number == report.generation and generation.first_step is not None:
+            steps = {generation.worker(one.rank): generation.first_step + one.steps for one in report.ranks}
+        self._host.reporter.mode_report, self._host.reporter.read_steps = report.encode(), steps.copy
         return min((due for due in dues if due is not None), default=None)
 
     def close(self) -> None:

@@ -153,7 +153,11 @@ def _waits_for_all(draft: Draft) -> bool:
     draft.change_cluster(status=JobStatus.WAITING if waits else JobStatus.RUNNING)
     if waits and status is not JobStatus.WAITING:
         hint = f"if they are gone for good, run orch evict {generation.worker(0)} --dead"
-        draft.tell("waiting", f"none of the script's hosts answers, and they may still be training: {hint}")
+        draft.tell(
+            "waiting",
+            f"none of the script's hosts answers, and they may still be training: {hint}",
+            cause="last-holder",
+        )
     return waits
 
 
@@ -190,7 +194,9 @@ def _account_for_end(draft: Draft) -> None:
         first = first_failure.FirstFailure(ending.hang, "hang", cause="stuck", is_local=ending.is_local_hang)
     elif ending.is_absence:
         worker, kind = generation.worker(ending.absent_rank), "died" if ending.cause.is_failure else "drain"
-        draft.tell(kind, ending.reason, host=generation.member_of(worker).name, cause=ending.cause.value)
+        absent = generation.member_of(worker)
+        workers = tuple(map(generation.worker, absent.ranks))
+        draft.tell(kind, ending.reason, host=absent.name, cause=ending.cause.value, workers=workers)
         if ending.cause.is_failure and draft.settings.restart_limit is not None:
             first = first_failure.FirstFailure(Failure(worker, "host", ending.reason, at=ending.at), "")
     draft.change_generation(ending=ending)

@@ -113,7 +113,7 @@ def _wait_for_hosts(draft: Draft, ready: int) -> None:
         draft.change(short_since=draft.wall, spare_since=None)
         if draft.state.generation is not None:
             draft.change_cluster(status=JobStatus.WAITING)
-            draft.tell("waiting", f"{lack}: it waits for more")
+            draft.tell("waiting", f"{lack}: it waits for more", cause="hosts")
     elif limit_s is not None and draft.wall - since >= limit_s:
         is_launched = draft.cluster.job.cluster is not None and draft.cluster.job.cluster.backend
         advice = "ask for fewer hosts" if is_launched else "start the command on each host"
@@ -153,7 +153,13 @@ def _show_as_view(draft: Draft, cause: Cause, reason: str) -> None:
         assignments=() if cluster.job.cluster is None else tuple(assignments),
         dead=(),
     )
-    draft.tell("view", f"view {number}: {', '.join(view.workers)} ({reason})", step=step)
+    draft.tell(
+        "view",
+        f"view {number}: {', '.join(view.workers)} ({reason})",
+        step=step,
+        cause=cause.value,
+        workers=view.workers,
+    )
 
 
 def _hosts(count: int) -> str:

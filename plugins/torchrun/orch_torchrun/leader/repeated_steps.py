@@ -89,7 +89,13 @@ def _record_recovery(draft: Draft, step: int | None, repeated: int | None, forke
     if step is not None:
         cost = f"it resumed at step {step}, and repeats {repeated} step{'' if repeated == 1 else 's'}"
     took_s = recovery.total_ms / 1000
-    draft.tell("restart", f"the script trains again after {took_s:.1f} s: {cost}", step=step, took_s=took_s)
+    draft.tell(
+        "restart",
+        f"the script trains again after {took_s:.1f} s: {cost}",
+        step=step,
+        took_s=took_s,
+        lost_steps=repeated,
+    )
 
 
 def _ms(start: float, end: float) -> float:

@@ -22,17 +22,12 @@ from orch_torchrun.state import Member
 
 
 def record(draft: Draft) -> None:
-    """Record which members of the running generation are silent, with an event for each change."""
+    """Record which members of the running generation are silent."""
     generation, silent = draft.generation, []
     for member in generation.needed:
         was_silent = member.agent in generation.silent
         if draft.presence(member) is Presence.SILENT or (was_silent and member.agent not in draft.observed.agents):
             silent.append(member.agent)
-            if not was_silent:
-                text = f"the agent of host {member.name} is silent: the script continues as long as it makes steps"
-                draft.tell("host-silent", text, host=member.name)
-        elif was_silent and draft.presence(member) is Presence.PRESENT:
-            draft.tell("host-back", f"the agent of host {member.name} answers again", host=member.name)
     draft.change_generation(silent=tuple(silent))
 
 

@@ -12,7 +12,7 @@ from typing import Any, ParamSpec
 
 from orch_core import plugins, telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event, View
-from orch_core.contracts.ids import MAIN, AgentId, GlobalStep, ViewNumber
+from orch_core.contracts.ids import MAIN, AgentId, ViewNumber
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary
@@ -58,10 +58,6 @@ class EventReporter:
 
     def call_hooks(self, hook: str, **arguments: Any) -> None:
         self._hooks.do(plugins.installed().broadcast, hook, **arguments)
-
-    def report_local(self, kind: str, text: str, step: GlobalStep | None, took_s: float | None = None) -> None:
-        """Log and record an event that only this agent has observed."""
-        self.add(Event(time.time(), kind, text, step=step, took_s=took_s))
 
     def add(self, event: Event) -> None:
         """Log and record an event that is not in the cluster state."""

@@ -7,7 +7,7 @@ import os
 import socket
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,7 +17,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.dashboard_messages import DashboardStatus
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
+from orch_core.contracts.ids import AgentId, GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Note, Offer, ProcessReport, ProcessState, Stacks
 from orch_core.contracts.summary import Summary
 from orch_core.filesystem import is_full, write_atomically
@@ -46,6 +46,7 @@ class ExitRecord:
     note: Note | None = None
     failure: Failure | None = None
     saw: ViewNumber | None = None  # the newest view that it knew of
+    step: GlobalStep | None = None  # of its last pass
 
 
 class Reporter:
@@ -63,6 +64,8 @@ class Reporter:
         self.dashboard: DashboardStatus | None = None
         self.mode_report = ""
         self.disk_is_full = False
+        self.read_steps: Callable[[], Mapping[str, int]] = dict  # returns the live workers' step counts; may block
+        self._started_at = time.time()
         self.agent = agent or AgentId(f"agent-{self._host}")
         self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room, machine=machine)
         self._sequence = first_sequence()
@@ -96,7 +99,7 @@ class Reporter:
             agent=self.agent,
             sequence=self._sequence,
             host=self._host,
-            processes=tuple(self._report(p) for p in reported),
+            processes=tuple(self.report_on(p) for p in reported),
             failure=failure,
             stop=stop,
             offer=offer,
@@ -112,9 +115,11 @@ class Reporter:
             machine=self.machine,
             health=self.health,
             disk_is_full=self.disk_is_full,
+            started_at=self._started_at,
         )
 
-    def _report(self, process: Process) -> ProcessReport:
+    def report_on(self, process: Process) -> ProcessReport:
+        """Return what the leader learns about one process."""
         words = self._last_words.get(process.worker, ExitRecord())
         state = ProcessState.STOPPED if process.stopped else ProcessState.RUNNING
         return ProcessReport(
@@ -132,6 +137,8 @@ class Reporter:
             generation=process.generation,
             cause=process.cause,
             why=process.why,
+            step=words.step,
+            death=process.death,
         )
 
 
@@ -173,11 +180,10 @@ class EventLog:
         new = cluster_state.events_total - self._written
         if new <= 0:
             return
+        events = [event for event in cluster_state.numbered_events(self._written) if event.at > self._known_until]
         self._written = cluster_state.events_total
-        events = [event for event in cluster_state.events[-new:] if event.at > self._known_until]
-        if exports:
-            for number, event in enumerate(events, cluster_state.events_total - len(events)):
-                _export(event, number)
+        for event in events if exports else ():
+            _export(event)
         lines = [_line(event) for event in events]
         if new > len(cluster_state.events):
             lines.insert(
@@ -187,13 +193,13 @@ class EventLog:
 
     def add(self, event: Event) -> None:
         """Write and export an event that only this agent has observed. Blocks."""
-        _export(event, None)
+        _export(event)
         self._write([_line(event)])
 
     def _write(self, lines: list[str]) -> None:
         self._unwritten += lines
         try:
-            _append_whole(self._path, "".join(f"{line}\n" for line in self._unwritten).encode(errors="replace"))
+            append_whole(self._path, "".join(f"{line}\n" for line in self._unwritten).encode(errors="replace"))
             self._unwritten.clear()
         except OSError as error:
             if self._on_full is not None and is_full(error):
@@ -205,7 +211,7 @@ class EventLog:
                 )
 
 
-def _append_whole(path: Path, data: bytes) -> None:
+def append_whole(path: Path, data: bytes) -> None:
     """Append all of `data` to a file, or nothing, because half a line would spoil the next one. Raises OSError."""
     size = path.stat().st_size if path.exists() else 0
     try:
@@ -218,10 +224,11 @@ def _append_whole(path: Path, data: bytes) -> None:
 
 
 def _newest(path: Path) -> float:
-    """Return the Unix time of the latest event in an event log, or -inf if there is none or the log is unreadable."""
+    """Return the Unix time of the leader's latest event in a log, or -inf if it has none or is unreadable."""
     try:
         lines = path.read_text(encoding="utf-8", errors="replace").splitlines()
-        return max((float(json.loads(line)["at"]) for line in lines if '"at"' in line), default=-math.inf)
+        events = (json.loads(line) for line in lines if '"at"' in line)
+        return max((float(event["at"]) for event in events if event.get("number", 0) is not None), default=-math.inf)
     except (OSError, ValueError):
         return -math.inf
 
@@ -230,11 +237,7 @@ def _line(event: Event) -> str:
     return json.dumps(codec.to_json(event), ensure_ascii=False)
 
 
-def _export(event: Event, number: int | None) -> None:
-    """Export an event to telemetry.
-
-    `number` is its index among the cluster state's events, or None for a local event.
-    """
+def _export(event: Event) -> None:
     about: dict[str, str | int | float | None] = {
         "worker": event.worker,
         "view": event.view,
@@ -243,9 +246,15 @@ def _export(event: Event, number: int | None) -> None:
         "took_s": event.took_s,
         "stacks": event.stacks or None,
         "ends": ",".join(event.ends) or None,
+        "host": event.host,
+        "cause": event.cause,
+        "workers": ",".join(event.workers) or None,
+        "coordinator": event.coordinator,
+        "checkpoint": event.checkpoint,
+        "lost_steps": event.lost_steps,
     }
     known = {name: value for name, value in about.items() if value is not None}
-    telemetry.event(event.kind, event.text, at_s=event.at, number=number, **known)
+    telemetry.event(event.kind, event.text, at_s=event.at, number=event.number, **known)
 
 
 def write_summary(summary: Summary, path: Path) -> None:

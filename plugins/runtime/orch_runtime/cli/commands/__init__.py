@@ -4,6 +4,7 @@ COMMANDS = {
     "run": "Train a script on several workers, here or on other hosts.",
     "attach": "Show a job on other hosts again, after --detach or a reboot.",
     "status": "Show how a job is doing.",
+    "history": "List what has happened to a job, and where its time went.",
     "scale": "Change the number of workers while a job runs.",
     "drain": "Remove a worker without pausing the others.",
     "evict": "Declare an unreachable worker dead, or a coordinator's disk lost.",

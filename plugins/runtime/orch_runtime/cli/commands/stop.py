@@ -2,6 +2,7 @@
 
 import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -29,11 +30,13 @@ def command(job: str | None) -> None:
 
 
 def _stop_agents(path: Path) -> bool:
-    """End a job of `orch run --on` through its launcher backend, and return whether this host can do that."""
+    """End a job of `orch run` through its agent or its launcher backend, and return whether this host can do that."""
     from orch_runtime.cluster import submit_host_state
 
     path = folder.submitting_folder(path)
-    if folder.is_unfinished(path) and folder.is_held_here(path):
+    if path.name == folder.job_of(path) and folder.is_held_here(path):
+        with suppress(OSError):
+            (path / folder.STOP_REQUEST).touch()
         os.kill(folder.read_description(path).agent_pid, signal.SIGINT)
         return True
     if not folder.is_unattended(path) or folder.read_description(path).spec.cluster is None:

@@ -8,7 +8,6 @@ printed instead of the live line: at each event, and every few seconds.
 
 import io
 import os
-import re
 import select
 import shutil
 import statistics
@@ -21,7 +20,7 @@ from enum import IntEnum, auto
 from pathlib import Path
 from typing import TextIO
 
-from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Recovery
+from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
@@ -31,6 +30,8 @@ from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.cli.output import large_job_messages
 from orch_runtime.cli.output.lost_speed import LostSpeedNotice
+from orch_runtime.history.story import totals
+from orch_runtime.history.wording import counted, lasted
 from orch_runtime.local.priority import lower_priority
 from orch_runtime.protocol.time_estimate import remaining_s
 
@@ -47,9 +48,8 @@ SAMPLES_SHOWN = 20
 MEANS_SHOWN = 3
 WAITS_SHOWN = 3  # in the status line of a large job
 LOG_TAIL, LAST_LINES = 8192, 10
-QUIET_EVENTS = frozenset(
-    {"formed", "ended", "exited", "failed", "finished"}
-)  # these are in the summary, or of no interest
+# These are in the summary or in the reason for a view, or are of no interest.
+QUIET_EVENTS = frozenset({"formed", "ended", "exited", "failed", "finished", "first-step", "removed", "resumed"})
 
 
 class Display:
@@ -224,31 +224,24 @@ class StatusFormatter:
     def __init__(self, since: float = 0.0) -> None:
         self._since = since
         self._events = 0
-        self._recoveries: set[int] = set()  # the views of those that have been reported
         self._saved_at = float("-inf")  # time of the last checkpoint that was printed
         self._doing: dict[WorkerId, tuple[str, float]] = {}  # worker -> (activity, start time)
         self._step: tuple[int, float] | None = None  # (latest step, time when it was first seen)
 
     def new_messages(self, snapshot: JobSnapshot) -> list[str]:
-        """Return messages for the events and recoveries that are new since the previous call."""
+        """Return messages for the events that are new since the previous call."""
         cluster_state = snapshot.cluster_state
         if cluster_state is None:
             return []
-        if not self._events and self._since:
-            self._recoveries = {r.view for r in cluster_state.recoveries}
         new = cluster_state.events_total - self._events
         self._events = max(self._events, cluster_state.events_total)
         events = cluster_state.events[-new:] if new > 0 else ()
-        told = [(event.kind, _one_line(event.text)) for event in events if self._is_news(event, cluster_state.job)]
+        news = [event for event in events if self._is_news(event, cluster_state.job)]
         if not _is_large(cluster_state):
-            news = [text for _, text in told]
-        else:  # at the start, the status line counts the workers instead
-            starts = cluster_state.views_total <= 1
-            news = large_job_messages.event_lines(one for one in told if not (starts and one[0] == "assigned"))
-        if not cluster_state.job.mode:  # a mode describes its recoveries in events
-            news += [recovery_text(r) for r in cluster_state.recoveries if r.view not in self._recoveries]
-        self._recoveries = {r.view for r in cluster_state.recoveries} or self._recoveries
-        return news
+            return [_one_line(event.text) for event in news]
+        starts = cluster_state.views_total <= 1  # then the status line counts the workers instead
+        lines = large_job_messages.event_lines(one for one in news if not (starts and one.kind == "assigned"))
+        return [_one_line(line) for line in lines]
 
     def _is_news(self, event: Event, job: JobSpec) -> bool:
         """Return whether an event should be printed.
@@ -286,7 +279,9 @@ class StatusFormatter:
             if not snapshot.progress.workers and _is_large(snapshot.cluster_state):
                 doing = {}  # only one agent of a large job receives the workers' progress
             for worker in snapshot.progress.workers:
-                if worker.id in doing:
+                if worker.id in doing and snapshot.leader is None:
+                    doing[worker.id] = ""  # the last report is outdated
+                elif worker.id in doing:
                     idle = worker.state in ("starting", "ready")
                     doing[worker.id] = _one_line(worker.doing) or (worker.state if idle else "")
         known = self._doing
@@ -312,22 +307,14 @@ def _is_large(cluster_state: ClusterState | None) -> bool:
 
 
 def _grouped(states: Iterable[tuple[WorkerId, str]]) -> list[str]:
-    """Return one item for each group of workers whose states differ only in numbers, with the state of the first.
-
-    The smallest groups come first, because they are usually those for which the others wait.
-    """
-    groups: dict[str, list[tuple[WorkerId, str]]] = {}
+    """Return items for the smallest groups of workers in the same state, for which the others usually wait."""
+    groups: dict[str, list[WorkerId]] = {}
     for worker, what in states:
-        groups.setdefault(re.sub(r"\d+", "", what), []).append((worker, what))
-    items = []
-    for group in sorted(groups.values(), key=len)[:WAITS_SHOWN]:
-        (first, what), others = group[0], len(group) - 1
-        is_equal = all(state == what for _, state in group)
-        if others and is_equal:
-            items.append(f"{slot_ranges(worker for worker, _ in group)}: {what}")
-        else:
-            items.append(f"{short_id(first)}: {what}" + (f" (and {others} more like it)" if others else ""))
-    return items
+        groups.setdefault(what, []).append(worker)
+    smallest = sorted(groups.items(), key=lambda group: len(group[1]))
+    items = [f"{slot_ranges(workers)}: {what}" for what, workers in smallest[:WAITS_SHOWN]]
+    others = sum(len(workers) for _, workers in smallest[WAITS_SHOWN:])
+    return [*items, f"and {others} more"] if others else items
 
 
 def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
@@ -339,7 +326,9 @@ def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
         parts += [(Weight.MEAN, text) for text in means_text(progress.means)]
         if progress.evaluated:
             parts.append((Weight.EVALUATED, f"evaluated {', '.join(means_text(progress.evaluated))}"))
-        if still_s >= STILL_S:
+        if still_s >= STILL_S and snapshot.leader is None:  # only a leader reports the steps
+            parts.append((Weight.WAIT, f"as of {still_s:.0f} s ago"))
+        elif still_s >= STILL_S:
             parts.append((Weight.WAIT, f"no step for {still_s:.0f} s"))
         elif progress.samples_per_s:
             parts.append((Weight.SPEED, f"{progress.samples_per_s:,.0f} samples/s"))
@@ -360,7 +349,7 @@ def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
     elif snapshot.importing:
         parts.append((Weight.WAIT, "workers are importing torch"))
     if cluster_state is not None and cluster_state.status is JobStatus.WAITING:
-        parts.append((Weight.WAIT, f"waiting for {_count(cluster_state.job.min_workers, 'worker')}"))
+        parts.append((Weight.WAIT, f"waiting for {counted(cluster_state.job.min_workers, 'worker')}"))
     if snapshot.leader:
         parts.append((Weight.LEADER, f"leader {snapshot.leader}"))
     elif cluster_state is not None:
@@ -386,14 +375,6 @@ def means_text(means: Mapping[str, float | None]) -> list[str]:
     return [f"{clean(name)} {_number(value)}" for name, value in list(means.items())[:MEANS_SHOWN]]
 
 
-def recovery_text(recovery: Recovery) -> str:
-    detail = (
-        f"detect {recovery.detect_ms:.0f}, agree {recovery.agree_ms:.0f}, reform {recovery.reform_ms:.0f}, "
-        f"redo {recovery.redo_ms:.0f}"
-    )
-    return f"recovered in {recovery.total_ms:.0f} ms at step {recovery.step}, view {recovery.view} ({detail} ms)"
-
-
 def summary_text(summary: Summary, folder: Path, width: int) -> str:
     """Format the table that is printed when a job ends."""
     how = {
@@ -407,7 +388,7 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     resumed = f", from step {summary.resumed_at} on" if summary.resumed_at else ""
     rows.append(("steps", f"{summary.steps}{resumed}{first}, {summary.steps_per_s:.1f} steps/s"))
     if not summary.mode:
-        rows.append(("samples", f"{summary.samples} in {_count(summary.epochs, 'epoch')}"))
+        rows.append(("samples", f"{summary.samples} in {counted(summary.epochs, 'epoch')}"))
     if summary.final:
         rows.append(("last step", ", ".join(f"{clean(k)} {_number(v)}" for k, v in summary.final.items())))
     if summary.evaluated:
@@ -415,14 +396,16 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         rows.append(("evaluated", f"{found} after step {summary.evaluated_at}"))
     rows.append(("views", _views(summary)))
     rows.append(("recoveries", _recoveries(summary)))
+    if summary.history is not None:
+        rows.append(("history", totals(summary.history)))
     if summary.mode and (summary.recoveries or summary.lost_steps):
         unknown = sum(recovery.repeated_steps is None for recovery in summary.recoveries)
-        more = f", and an unknown number after {_count(unknown, 'restart')}" if unknown else ""
-        known = f"{_count(summary.lost_steps, 'step')}{more}"
+        more = f", and an unknown number after {counted(unknown, 'restart')}" if unknown else ""
+        known = f"{counted(summary.lost_steps, 'step')}{more}"
         rows.append(("repeated", "an unknown number of steps" if unknown and not summary.lost_steps else known))
     elif summary.rollbacks:
-        why = f"after {_count(summary.rollbacks, 'rollback')}, because the workers' states differed"
-        rows.append(("repeated", f"{_count(summary.lost_steps, 'step')}, {why}"))
+        why = f"after {counted(summary.rollbacks, 'rollback')}, because the workers' states differed"
+        rows.append(("repeated", f"{counted(summary.lost_steps, 'step')}, {why}"))
     elif summary.lost_steps:
         rows.append(
             (
@@ -445,8 +428,8 @@ def _views(summary: Summary) -> str:
     # view numbers are skipped if a sole coordinator loses its log
     count = views[0].number - 1 + len(views) if views else 0
     last = f", the last with {_who(views[-1].members)}" if views else ""
-    restarts = f", {_count(summary.restarts, 'restart')}" if summary.restarts else ""
-    leaders = f", {_count(summary.leader_changes, 'change')} of the leader" if summary.leader_changes else ""
+    restarts = f", {counted(summary.restarts, 'restart')}" if summary.restarts else ""
+    leaders = f", {counted(summary.leader_changes, 'change')} of the leader" if summary.leader_changes else ""
     return f"{count}{last}{restarts}{leaders}"
 
 
@@ -516,14 +499,6 @@ def render(rows: Sequence[tuple[str, str]], width: int) -> str:
     return "".join(f"{line.rstrip()}\n" for line in file.getvalue().splitlines())
 
 
-def lasted(seconds: float) -> str:
-    """Format a duration in the largest suitable unit, such as `45 s` or `3 h`."""
-    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{max(0.0, seconds):.0f} s"
-
-
 def short_id(worker: str) -> str:
     """Abbreviate a worker ID for display: ``w2.1`` becomes ``w2``, and later incarnations such as ``w2.3`` stay."""
     try:
@@ -544,11 +519,7 @@ def _clean_lines(text: str) -> str:
 def _who(members: Collection[WorkerId]) -> str:
     workers = workers_in(members)
     servers = len(members) - workers
-    return _count(workers, "worker") + (f" and {_count(servers, 'server')}" if servers else "")
-
-
-def _count(n: int, what: str) -> str:
-    return f"{n} {what}" if n == 1 else f"{n} {what}s"
+    return counted(workers, "worker") + (f" and {counted(servers, 'server')}" if servers else "")
 
 
 def _number(value: float | None) -> str:

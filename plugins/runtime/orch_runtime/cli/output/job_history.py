@@ -1,164 +1,126 @@
-"""A condensed history of a job, across all the runs that have resumed it, for `orch status`.
+"""The reader of a job's history (:mod:`orch_runtime.history`) from the folders of its runs and hosts."""
 
-A night of training produces hundreds of events, of which about a dozen matter. Routine events are omitted, and
-consecutive events of the same kind are merged into one entry.
-"""
-
-import json
-import re
+import glob
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
-from itertools import groupby
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
-from orch_runtime.agent.previous_runs import DESCRIPTION, EVENTS, PREVIOUS
+from orch_runtime.agent.previous_runs import DESCRIPTION, EVENTS, PREVIOUS, REMOTE_EVENTS
+from orch_runtime.agent.report import leaderless_report
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.output import job_outcome
-from orch_runtime.cli.output.job_outcome import KILLED, End
+from orch_runtime.history.event_files import MergedEvents
+from orch_runtime.history.job import History
+from orch_runtime.history.run import Run
 
-BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
-SHOWN_KINDS: Final = frozenset(
-    {
-        "died", "stuck", "lost", "restart", "waiting", "partition", "healed", "refused", "recalled",
-        "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "device", "rejected", "recut",
-        "updated", "update-failed",
-        "excused", "host-set-aside", "host-in-service", "host-silent", "host-back", "disk-full", "disk-freed",
-        "mixed-hardware", "difference", "rollback", "spike", "non-finite", "skipped",
-    }
-)  # fmt: skip
-LIMIT = 50  # maximum number of entries; the oldest are dropped
-LONGEST = 300  # characters
-_KIND: Final = re.compile(r'"kind": ?"([a-z-]+)"')
+FOLDERS_READ = 16  # of other hosts on a shared file system, which all have a copy of the leader's events
 
 
-@dataclass(frozen=True, slots=True)
-class HistoryEntry:
-    """One entry in a job's history: an event, a series of similar events, or the start or end of a run."""
+class HistoryReader:
+    """A reader of the job in the folder `path`, which reads each event once. Its methods raise ConfigurationError."""
 
-    at: float  # Unix time, seconds
-    kind: str  # an event kind, BEGAN or ENDED
-    text: str
-    more: int = 0  # number of further events that were merged into this entry
-    until: float | None = None  # time of the last merged event
+    def __init__(self, path: Path) -> None:
+        self._path = folder.submitting_folder(path)
+        self._events: defaultdict[float, MergedEvents] = defaultdict(MergedEvents)  # by the start of their run
+        self._earlier: dict[float, list[Run]] = {}
 
-    def json(self) -> dict[str, Any]:
-        return asdict(self)
+    def running(self, recent: Iterable[Event] = ()) -> History:
+        """Return the history of a job that has not ended, with the `recent` events that a coordinator has sent."""
+        job = folder.read_description(self._path)
+        events = self._read(self._path, job)
+        events.add(recent)
+        return self._after_earlier(Run(job.spec, job.started_at, time.time(), events.in_order()))
 
-    def words(self) -> str:
-        more = "" if self.until is None else f" ({self.more} more like this until {clock(self.until)})"
-        return self.text + more
+    def ended(self, summary: Mapping[str, Any] | None = None) -> History:
+        """Return the history of a job that has ended. Its summary is read from the folder unless it is given."""
+        return self._after_earlier(self._ended_run(self._path, summary))
+
+    def _after_earlier(self, run: Run) -> History:
+        if run.started_at not in self._earlier:
+            self._earlier = {run.started_at: [self._ended_run(one) for one in reversed([*continued(self._path)])]}
+        return History([*self._earlier[run.started_at], run])
+
+    def _ended_run(self, path: Path, summary: Mapping[str, Any] | None = None) -> Run:
+        job, summary = folder.read_description(path), summary or job_outcome.read_summary(path)
+        end, merged = job_outcome.outcome(path, summary), self._read(path, job)
+        until = job.started_at + summary["wall_s"] if summary and "wall_s" in summary else end.at
+        events = merged.in_order()
+        events += _unreported_checkpoints(self._path, job, events, until)
+        step = next((e.step for e in reversed(events) if e.step is not None), None) if end.step is None else end.step
+        return Run(job.spec, job.started_at, until, events, end.how, end.why, step, _stepped_at(path, events))
+
+    def _read(self, path: Path, job: JobFile) -> MergedEvents:
+        events = self._events[job.started_at]
+        for one in (path, *other_folders(self._path, job)):
+            events.read(one / EVENTS)
+            events.read(one / REMOTE_EVENTS)
+        return events
 
 
-def read(path: Path) -> list[HistoryEntry]:
-    """Return the history of the run in the folder `path` and of the runs that it resumed, without this run's end.
-
-    Raises ConfigurationError if the job's files cannot be read.
-    """
-    earlier, found = _earlier(path)
-    return [*found, *_run(path, earlier)][-LIMIT:]
+def read(path: Path) -> History:
+    """Return the history of the job in the folder `path`, from files only. Raises ConfigurationError."""
+    may_run = job_outcome.read_summary(path) is None and (folder.is_living(path) or folder.is_unfinished(path))
+    return HistoryReader(path).running() if may_run else HistoryReader(path).ended()
 
 
-def before(path: Path) -> list[HistoryEntry]:
-    """Return the history of the earlier runs that the run in the folder `path` resumed. Raises ConfigurationError."""
-    return _earlier(path)[1][-LIMIT:]
+def with_counts(summary: Summary, path: Path) -> Summary:
+    """Return the summary of the job in the folder `path` with its history's totals, if the folder can be read."""
+    try:
+        return replace(summary, history=HistoryReader(path).ended(codec.to_json(summary)).counts())
+    except (ConfigurationError, OSError):
+        return summary
 
 
 def continued(path: Path) -> Iterator[Path]:
     """Yield the folders of the earlier runs that the run in `path` resumed, newest first. Raises ConfigurationError."""
     numbers = sorted((int(one.name.partition("-")[2]) for one in path.glob(f"{PREVIOUS}-*")), reverse=True)
-    run = path
+    job = folder.read_description(path)
     for earlier in (path / PREVIOUS, *(path / f"{PREVIOUS}-{number}" for number in numbers)):
-        spec = folder.read_description(run).spec
-        if not (spec.resume or spec.auto_resume) or not (earlier / DESCRIPTION).exists():
+        if not (job.spec.resume or job.spec.auto_resume) or not (earlier / DESCRIPTION).exists():
             return
-        yield earlier
-        run = earlier
+        later, job = job, folder.read_description(earlier)
+        if job.started_at != later.started_at:  # otherwise this host has joined the same run again
+            yield earlier
 
 
-def _earlier(path: Path) -> tuple[End | None, list[HistoryEntry]]:
-    """Return how the latest of the resumed earlier runs ended, and the combined history of all of them."""
-    ended: End | None = None
-    found: list[HistoryEntry] = []
-    for run in reversed([*continued(path)]):
-        found += _run(run, ended)
-        ended = job_outcome.outcome(run)
-        found.append(_last(ended))
-    return ended, found
+def other_folders(path: Path, job: JobFile) -> list[Path]:
+    """Return folders beside `path` in which agents have recorded the run `job`: the oldest and the newest ones.
 
-
-def clock(at: float) -> str:
-    return time.strftime("%d %b %H:%M", time.localtime(at))
-
-
-def _run(path: Path, earlier: End | None) -> Iterator[HistoryEntry]:
-    described = folder.read_description(path)
-    yield HistoryEntry(described.started_at, BEGAN, _beginning(_begun_at(path, described.spec.resume), earlier))
-    yield from _merged(_events(path))
-
-
-def _begun_at(path: Path, resume: Sequence[str]) -> int | None:
-    """Return the step at which a run started, or None if it is unknown.
-
-    On several hosts only the workers know which checkpoint is newest, so the step is read from the first view event.
+    A submitting host needs none, because it receives its agents' events with their output.
     """
-    if (step := manifests.step_of(resume[-1]) if resume else 0) is not None:
-        return step
-    return next((view.get("step") for view in logged(path, {"view"})), None)
+    found = []
+    for part in () if job.on or "@" not in path.name else path.parent.glob(f"{glob.escape(job.job)}@*"):
+        for run in (part, *part.glob(f"{PREVIOUS}*")):
+            with suppress(OSError, MalformedMessage):
+                if codec.decode(JobFile, (run / DESCRIPTION).read_bytes()).started_at == job.started_at:
+                    found.append(((run / EVENTS).stat().st_mtime, run))
+    runs, half = [run for _, run in sorted(found)], FOLDERS_READ // 2
+    return [*runs[:half], *runs[half:][-half:]]
 
 
-def _beginning(step: int | None, earlier: End | None) -> str:
-    if step is None:
-        return "was started again" if earlier is not None else "was started"
-    again = (earlier.step or 0) - step if earlier is not None else 0
-    lost = f", {again} step{'s' if again > 1 else ''} back" if again > 0 else ""
-    return f"went on from step {step}{lost}" if step else f"training began{lost and ' anew, as nothing was saved'}"
+def _unreported_checkpoints(path: Path, job: JobFile, events: Iterable[Event], until: float) -> list[Event]:
+    """Return events for the checkpoints in the job's folder that a run's workers wrote when no leader was listening."""
+    run, known = manifests.run_of(manifests.name_of(job.started_at, 0, 0)), {event.checkpoint for event in events}
+    names = {file.parent.name for file in path.glob(f"{folder.CHECKPOINTS}/{run}*/{manifests.MANIFEST}")}
+    return [
+        Event(until, "checkpoint", f"checkpoint {name} is complete", checkpoint=name) for name in sorted(names - known)
+    ]
 
 
-def _last(ended: End) -> HistoryEntry:
-    where = "" if ended.step is None else f" at step {ended.step}"
-    if ended.how == KILLED:
-        return HistoryEntry(ended.at, ENDED, f"everything was killed{where}, as by a power cut")
-    return HistoryEntry(ended.at, ENDED, _short(f"{ended.how}{where}" + (f": {ended.why}" if ended.why else "")))
-
-
-def _events(path: Path) -> Iterator[HistoryEntry]:
-    """Yield the noteworthy events from the event log of the run in the folder `path`."""
-    hung = None
-    for event in logged(path, SHOWN_KINDS):
-        with suppress(ValueError, LookupError, TypeError):
-            if event["kind"] == "stuck":
-                hung = event["worker"]
-            elif event["kind"] == "died" and event["worker"] == hung:
-                continue  # it was killed because it hung
-            yield HistoryEntry(float(event["at"]), event["kind"], _short(str(event["text"])))
-
-
-def logged(path: Path, kinds: Collection[str]) -> Iterator[dict[str, Any]]:
-    """Yield the events of the given kinds from the event log of the run in the folder `path`."""
-    with suppress(OSError), (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
-        for line in lines:
-            if (kind := _KIND.search(line)) and kind[1] in kinds:
-                with suppress(ValueError):  # the last line may be truncated
-                    yield json.loads(line)
-
-
-def _merged(entries: Iterable[HistoryEntry]) -> Iterator[HistoryEntry]:
-    """Merge consecutive history entries of the same kind into one entry with a count."""
-    for _, (first, *others) in groupby(entries, _merge_key):
-        yield replace(first, more=len(others), until=others[-1].at) if others else first
-
-
-def _merge_key(one: HistoryEntry) -> tuple[str, bool]:
-    """Return the key by which consecutive history entries are merged.
-
-    Failed checkpoint writes get their own key, so that a warning about a late checkpoint does not hide them.
-    """
-    return one.kind, "could not write" in one.text
-
-
-def _short(text: str) -> str:
-    return text if len(text) <= LONGEST else f"{text[:LONGEST]}..."
+def _stepped_at(path: Path, events: Iterable[Event]) -> float | None:
+    """Return when an ended run made its last step, as far as its crash notes and last reports show."""
+    led_at = max((event.at for event in events if event.number is not None), default=0.0)
+    times = [one.stepped_at for one in leaderless_report.read(path) if one.at > led_at]
+    with suppress(OSError):
+        times = times or [note.stat().st_mtime for note in path.glob("notes/*") if note.suffix != ".view"]
+    return max(filter(None, times), default=None)

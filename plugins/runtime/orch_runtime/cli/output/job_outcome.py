@@ -6,26 +6,25 @@ process: the workers' crash notes, the event log and the checkpoints.
 
 import json
 import time
-from collections import deque
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.output import resume_command
-from orch_runtime.cli.output.display import lasted
 from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.history.event_files import MergedEvents
+from orch_runtime.history.run import KILLED
+from orch_runtime.history.wording import lasted
 from orch_runtime.local.crash_note import last_step
 
-KILLED = "killed"  # all of the job's processes on this host died before writing a summary
-EVENTS_READ = 16  # of each kind, to find the checkpoint to resume from
 LEFT = "left"  # only this host has left the job
 COORDINATOR, LAUNCHER = "coordinator", "launcher"
 # Files that a running job writes. The latest modification time among them counts as the job's end.
@@ -144,19 +143,9 @@ def read_summary(path: Path) -> Mapping[str, Any] | None:
     return found if isinstance(found, dict) else None
 
 
-def last_events(path: Path, count: int, kind: str = "") -> list[dict[str, Any]]:
-    """Return the last `count` events in the job's event log, oldest first, and only those of `kind` if it is given."""
-    wanted = f'"kind": "{kind}' + '"' * bool(kind)
-    try:
-        with (path / EVENTS).open(encoding="utf-8", errors="replace") as lines:
-            newest = deque((line for line in lines if wanted in line), count)
-    except OSError:
-        return []
-    found = []
-    for line in newest:
-        with suppress(ValueError):  # the last line may be truncated
-            found.append(json.loads(line))
-    return found
+def _events(path: Path) -> list[Event]:
+    (events := MergedEvents()).read(path / EVENTS)
+    return events.in_order()
 
 
 def _why(described: JobFile, summary: Mapping[str, Any] | None, path: Path) -> tuple[str, str]:
@@ -184,19 +173,18 @@ def _failure(summary: Mapping[str, Any], path: Path) -> str:
     failure = summary.get("failure")
     if isinstance(failure, dict):
         return f"{failure.get('worker')}: {failure.get('message')}"
-    return "".join(str(event.get("text", "")) for event in last_events(path, 1, "failed"))
+    return next((event.text for event in _events(path) if event.kind == "failed"), "")
 
 
 def _reported_checkpoints(path: Path) -> list[str]:
-    """Return the newest checkpoints in the event log, oldest first, without those that a difference puts in doubt."""
-    differences = last_events(path, EVENTS_READ, "difference")
-    return [
-        word
-        for event in last_events(path, EVENTS_READ, "checkpoint")
-        for word in str(event.get("text", "")).split()
-        if (step := manifests.step_of(word)) is not None
-        and not any(event["at"] <= one["at"] and step > one["step"] for one in differences)
-    ]
+    """Return the checkpoints in the event log, oldest first, without those that a difference puts in doubt."""
+    names: list[str] = []
+    for event in _events(path):
+        if event.kind == "checkpoint" and event.checkpoint:
+            names.append(event.checkpoint)
+        elif event.kind == "difference":
+            names = [name for name in names if (manifests.step_of(name) or 0) <= (event.step or 0)]
+    return names
 
 
 def _saved(path: Path, described: JobFile, *, has_failed: bool, good: bool = False) -> Saved | None:

@@ -2,7 +2,8 @@
 
 import io
 import shutil
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from typing import Any
 
@@ -13,28 +14,25 @@ from rich.text import Text
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Training
-from orch_core.contracts.device_messages import OutOfService
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import LARGE_JOB
+from orch_core.contracts.summary import HistoryCounts
 from orch_core.host_summary import HostSummary, summarize_hosts
 from orch_runtime.agent.spawn.log_pump import clean
-from orch_runtime.cli.output import large_job_messages
-from orch_runtime.cli.output.display import lasted, means_text
-from orch_runtime.cli.output.job_history import HistoryEntry, clock
+from orch_runtime.cli.output.display import means_text
 from orch_runtime.cli.output.job_outcome import End, because
 from orch_runtime.coordinator.status_document import FINAL
+from orch_runtime.history import story
+from orch_runtime.history.wording import counted, lasted
 
-HISTORY_SHOWN = 20
+HISTORY_SHOWN, LARGE_HISTORY_SHOWN = 20, 5
 ROWS_PER_PROBLEM = 3
 HOSTS_SHOWN = 8
 OUTLIER_COLUMNS = ("problem", "host", "workers", "detail")
 HOST_COLUMNS = ("host", "slots", "members", "step", "longest pass", "problems")
 
 StatusJson = dict[str, Any]
-WITHOUT_QUORUM = (
-    "if hosts have restarted: orch attach on the submitting host, or without --on repeat their commands; if they are "
-    "gone for good: orch stop, and resume the job"
-)
+TIME_NAMES = {"recomputed_s": "repeated steps", "between_runs_s": "between runs"}
 
 
 def render(status: StatusJson, host: str | None = None, *, everything: bool = False) -> str:
@@ -43,17 +41,15 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     A large job is summarized, unless `everything` or one `host` is wanted. Raises ConfigurationError for a host that
     the job does not have.
     """
-    file = io.StringIO()
-    width = max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
     view = status.get("view") or {}
     is_large = max(len(status.get("workers", ())), len(view.get("members") or ())) > LARGE_JOB and not everything
     if is_large and view:
-        status = {**status, "view": {**view, "reason": large_job_messages.reason_text(view.get("reason") or "")}}
+        status = {**status, "view": {**view, "reason": f"{len(view['members'])} members"}}
     placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
     coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
     for row in status.get("coordinators", ()):
         _add(coordinators, *(row.get(name) for name in ("id", "role", *placed, "address", "pid")))
-    parts: list[Any] = [Text(line) for line in _headlines(status)]
+    parts: list[Any] = []
     if host is not None:
         parts += _worker_tables(_of_host(status, host))
     elif is_large and status.get("workers"):
@@ -61,13 +57,34 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     else:
         parts += _worker_tables(status)
     parts += [Text(""), coordinators] if status["status"] not in FINAL else []
-    parts += [Text(""), _history_table(status["story"])] if status.get("story") else []
-    events = [] if status.get("end") else [(e.get("kind", ""), _cell(e.get("text"))) for e in status.get("events", ())]
-    texts = large_job_messages.event_lines(events) if is_large else [text for _, text in events]
-    parts += [Text(""), *(Text(f"- {text}") for text in texts)] if texts else []
+    lines = [*_wrapped(map(Text, _headlines(status))), *_problems(status, everything=everything), *_wrapped(parts)]
+    lines += [
+        *_history(status, LARGE_HISTORY_SHOWN if is_large else HISTORY_SHOWN),
+        *_set_aside(status, everything=everything),
+    ]
+    return "".join(f"{line}\n" for line in [*lines, *_end(status)])
+
+
+def render_history(status: StatusJson) -> str:
+    """Format the whole story in a job's status."""
+    lines = [_cell(_headlines(status)[0]), *_history(status, len(status["story"])), *_end(status)]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _wrapped(parts: Iterable[Any]) -> list[str]:
+    """Return the lines that Rich makes of texts and tables on this terminal."""
+    file, width = io.StringIO(), max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
     Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
-    lines = [line.rstrip() for line in file.getvalue().splitlines()]
-    return "".join(f"{line}\n" for line in [*lines, *_set_aside(status, everything=everything), *_end(status)])
+    return [line.rstrip() for line in file.getvalue().splitlines()]
+
+
+def _problems(status: StatusJson, *, everything: bool) -> list[str]:
+    """Return each problem with its remedy. The lines are not wrapped, because they contain commands."""
+    problems = status.get("problems", ())
+    shown = problems if everything else problems[:HOSTS_SHOWN]
+    lines = [line for one in shown for line in (f"problem: {one['text']}", f"  what to do: {one['remedy']}")]
+    lines += [f"and {len(problems) - len(shown)} more: orch status --all"] * (len(problems) > len(shown))
+    return ["", *map(_cell, lines)] if lines else []
 
 
 def _of_host(status: StatusJson, host: str) -> StatusJson:
@@ -146,7 +163,12 @@ def _worker_tables(status: StatusJson) -> list[Any]:
         shards = " ".join(map(str, row.get("shards", ())))
         cost = f"{row['pass_ms']:.3g} ms" if row.get("pass_ms") else ""
         owns = [f"{row.get('owned_bytes', 0) / 1e6:,.1f} MB" for _ in owned]
-        known = (row.get("id"), row.get("state"), row.get("step"), shards, cost, *owns)
+        state = (
+            "silent"
+            if row.get("state") == "member" and row["id"] in status.get("silent_workers", ())
+            else row.get("state")
+        )
+        known = (row.get("id"), state, row.get("step"), shards, cost, *owns)
         pids = " ".join(map(_cell, (row.get("pid"), *row.get("other_pids", ()))))
         _add(workers, *known, *(row.get("host") for _ in where), pids, row.get("doing"))
     hosts = _table(("host", "workers", "free places", "address"))
@@ -173,17 +195,43 @@ def _end(status: StatusJson) -> list[str]:
     if not status.get("end"):
         return []
     end = codec.from_json(End, status["end"])
-    return ["", *(_cell(line) for line in (*because(end), *end.words()))]
+    return ["", *(_cell(line) for line in (*because(end), *_unsaved(end), *end.words()))]
 
 
-def _history_table(entries: Sequence[dict[str, Any]]) -> Table:
-    table = Table.grid(padding=(0, 2, 0, 0))
+def _unsaved(end: End) -> list[str]:
+    """Return a line with the number of steps that a resume has to repeat, if that is known."""
+    if end.step is None or end.checkpoint is None or end.checkpoint.step is None or end.how == "finished":
+        return []
+    return [f"not saved: the last {counted(end.step - end.checkpoint.step, 'step')}"] * (end.step > end.checkpoint.step)
+
+
+def _history(status: StatusJson, limit: int) -> list[str]:
+    """Return the newest lines of the job's story, its totals, and where its time went."""
+    if not status.get("history"):
+        return []
+    table, entries = Table.grid(padding=(0, 2, 0, 0)), status["story"][-limit:]
     table.add_column(no_wrap=True)
-    if (many := len(entries) - HISTORY_SHOWN) > 0:
-        _add(table, "...", f"{many} earlier ones: orch status --json")
-    for one in entries[-HISTORY_SHOWN:]:
-        _add(table, clock(one["at"]), codec.from_json(HistoryEntry, one).words())
-    return table
+    table.add_column(no_wrap=True)
+    table.add_column(overflow="fold")
+    if len(status["story"]) > limit:
+        _add(table, "...", "", "orch history lists the earlier ones")
+    advised = {one["remedy"] for one in status["problems"]} | {""}
+    for one in entries:
+        _add(table, clock(one["at"]), "" if one["step"] is None else f"step {one['step']}", one["text"])
+        if one["remedy"] not in advised:
+            advised.add(one["remedy"])
+            _add(table, "", "", f"hint: {one['remedy']}")
+    counts, spent = codec.from_json(HistoryCounts, status["history"]["counts"]), status["history"]["time"]
+    times = [
+        f"{TIME_NAMES.get(name, name[:-2])} {lasted(seconds)}" for name, seconds in spent.items() if seconds >= 0.5
+    ]
+    totals = [f"in all: {story.totals(counts)}", *[f"time: {', '.join(times)}"] * bool(times)]
+    return _wrapped([Text(""), table, *map(Text, totals)])
+
+
+def clock(at: float) -> str:
+    """Format a Unix time as the local day and time."""
+    return time.strftime("%d %b %H:%M", time.localtime(at))
 
 
 def _table(columns: Sequence[str]) -> Table:
@@ -206,9 +254,15 @@ def _headlines(status: StatusJson) -> list[str]:
     means = ", ".join(f"{k} {v:.4g}" for k, v in (status.get("means") or {}).items() if isinstance(v, int | float))
     view = status.get("view")
     how = end["how"] if end else status["status"]
+    progress = {} if end else status.get("progress") or {}
+    if how == "running":
+        how = {"stalled": "stalled", "unknown": "state unknown"}.get(progress.get("state", ""), how)
     left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
     at = "" if end and end["step"] is None and end["part"] == "launcher" else f", step {status['step']}{steps}"
     lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
+    lines += [progress["text"]] if "text" in progress else []
+    if not end and status.get("age_s") is not None and status["status"] != "starting":
+        lines.append(f"the last news from a leader is {lasted(status['age_s'])} old")
     if found := status.get("evaluated"):
         lines.append(f"evaluated after step {status['evaluated_at']}: {', '.join(means_text(found))}")
     if status.get("others"):
@@ -217,27 +271,19 @@ def _headlines(status: StatusJson) -> list[str]:
         return lines  # the instructions for resuming matter more than the remaining details
     if not end and status.get("message"):
         return [*lines, _cell(status["message"])]
-    if status["status"] == "waiting":
-        lines.append(f"paused until there are at least {status.get('min_workers', 1)} workers")
-    if (many := status.get("unhosted")) and status["status"] not in FINAL:
-        lines.append(f"{many} worker{' waits' if many == 1 else 's wait'} for a host")
-    lines += [_cell(codec.from_json(OutOfService, one).text) for one in status.get("out_of_service", ())]
     if (processes := status.get("procs_per_worker", 1)) > 1:
         lines.append(f"each worker has {processes} processes")
-    if view:
+    if view and not end:
         lines.append(f"view {view.get('number')}: {_cell(view.get('reason'))}")
     if newest := status.get("checkpoint"):
         age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
         lines.append(f"newest checkpoint: step {newest['step']}{age}")
+    elif not end and not status.get("mode") and status["status"] != "starting":
+        lines.append("newest checkpoint: none is known")
     if status["status"] not in FINAL:
-        quorum = (
-            "" if status.get("quorum") else "; NO QUORUM: training continues, but workers cannot join or be replaced"
-        )
-        lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}{quorum}")
+        lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}")
         if (many := status.get("survives")) is not None and not status.get("stale"):
             lines.append(_survival(many, status.get("manager")))
-        elif many is not None and quorum:
-            lines.append(WITHOUT_QUORUM)
     if failure := status.get("failure"):
         lines.append(f"failed: {_cell(failure.get('message'))}")
     return lines

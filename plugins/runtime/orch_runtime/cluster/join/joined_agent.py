@@ -9,7 +9,7 @@ import logging
 import time
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_core.contracts.job import JobFile
@@ -20,9 +20,10 @@ from orch_runtime.agent import saved_states
 from orch_runtime.agent.agent import Part
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.report.display_interface import JobDisplay
+from orch_runtime.agent.report.leaderless_report import LeaderlessReport
 from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
 from orch_runtime.cluster.fleet import Fleet
-from orch_runtime.cluster.output import status_lines
+from orch_runtime.cluster.output import report_lines, status_lines
 from orch_runtime.cluster.output.curve_sender import CurveSender
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.local.priority import carry_data
@@ -48,6 +49,8 @@ class JoinedAgent(ClusterAgent):
         self._caller, self._closing.leaves, self._is_launched = str(part.agent), True, is_launched
         if is_launched:
             self._curves.send = CurveSender(run_folder(folder.path, job.started_at), display.offer).send
+            self._leaderless.send = self._print
+        self._printed_events = 0
         self._met: set[str] = set()  # the agents that the leader has listed so far
         self._switching: asyncio.Task[None] | None = None  # creates or releases the fleet
         self._was_led = False  # when the loop ended
@@ -77,7 +80,19 @@ class JoinedAgent(ClusterAgent):
         has_new_hosts = before is not None and before.hosts_in_use != cluster_state.hosts_in_use
         if self._is_launched and (has_moved or (has_new_hosts and self._own_coordinators(cluster_state))):
             self.announce(status_lines.message(cluster_state))
+        if self._is_launched and self._own_coordinators(cluster_state):
+            for event in cluster_state.numbered_events(self._printed_events):
+                self._print(event)
+            self._printed_events = cluster_state.events_total
         super()._follow(cluster_state)
+
+    def _record(self, event: Event) -> None:
+        super()._record(event)
+        if self._is_launched:
+            self._print(event)
+
+    def _print(self, value: Event | LeaderlessReport) -> None:
+        self.announce(report_lines.message(value, self._job.started_at))
 
     def _begin_to_stop(self) -> str:
         self._reporter.withdraw()

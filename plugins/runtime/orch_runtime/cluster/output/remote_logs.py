@@ -15,7 +15,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import SlotId, process_name, worker_id
 from orch_core.curves.file_format import run_folder
 from orch_runtime.agent.spawn.log_pump import Lines, clean
-from orch_runtime.cluster.output import curve_sender, status_lines
+from orch_runtime.cluster.output import curve_sender, report_lines, status_lines
 from orch_runtime.cluster.output.status_lines import Record
 
 READ_SIZE = 1024 * 1024  # bytes read from each file per call, so that no file delays the others
@@ -67,8 +67,9 @@ class RemoteLogs:
                 more |= is_full
                 self.record = status_lines.newest(self.record, whole, self._started_at)
                 if self._log_of is not None:
+                    report_lines.take(self._folder.parent, whole, self._started_at)
                     self._curves.take(whole)
-                text = curve_sender.LINE.sub(b"", status_lines.LINE.sub(b"", whole))
+                text = curve_sender.LINE.sub(b"", status_lines.LINE.sub(b"", report_lines.LINE.sub(b"", whole)))
                 self._take(path.stem, Lines().feed(text, 0.0))
                 self._read[path.stem] = self._read.get(path.stem, 0) + len(whole)
         if self._read != before:

@@ -55,7 +55,7 @@ class SubmitAgent(ClusterAgent):
         folder, spec, is_new = self._folder, self._job.spec, not self._folder.is_reattached
         launcher = self._duties.make_launcher()
         outputs = RemoteLogs(folder.outputs, folder.log_of, self._job.started_at)
-        self._job_search = JobSearch(folder, self._part.host, self._duties.ports, launcher, outputs, self._add_event)
+        self._job_search = JobSearch(folder, self._part.host, self._duties.ports, launcher, outputs, self._report_event)
         self._fleet = self._make_fleet(launcher, outputs, spec.workers + spec.servers if is_new else 0, self._search)
         self._fleet.manages = is_new
         self._fleet.start()

@@ -38,6 +38,7 @@ class Shutdown:
     failures: list[Failure] = field(default_factory=list)  # all that this agent has seen
     own: Failure | None = None  # the first failure that no worker can report
     interrupted_at: float | None = None  # Unix time
+    how: JobStatus = JobStatus.INTERRUPTED  # STOPPED if the signal has come from `orch stop`, which found no leader
     _ends_alone: bool = False  # no member is left on this host, and no leader ends the job
     _signals: list[float] = field(default_factory=list)
     _failed_at: float | None = None
@@ -198,11 +199,11 @@ class Shutdown:
     def status(self, cluster_state: ClusterState | None, failure: Failure | None) -> JobStatus:
         """Return the job's final status as seen from this host. `failure` is the job's failure, if any."""
         if self.interrupted_at is not None and failure is not None and failure.at >= self.interrupted_at:
-            return JobStatus.INTERRUPTED  # it failed because it was interrupted
+            return self.how  # it failed because it was interrupted
         if cluster_state is not None and cluster_state.status.final:
             return cluster_state.status
         if self._signals:
-            return JobStatus.INTERRUPTED
+            return self.how
         if failure is not None or cluster_state is None:
             return JobStatus.FAILED
         if cluster_state.stop:

@@ -129,6 +129,19 @@ class Process:
         return "stuck" if self.stuck else "collective" if self.why else cause_of(self.code)
 
     @property
+    def death(self) -> str:
+        """The `Event.cause` of the process's end, or "" if it is alive or its exit code is the cause."""
+        causes = (
+            (not self.pid, "host"),  # nobody has seen its exit, so its exit code is made up
+            (self.stuck, "hang"),
+            (self.device_failed, "device"),
+            (self.failed, "exception"),
+            (self.doomed_at is not None or self.asked_at is not None, "removed"),
+            (bool(self.why), "collective"),
+        )
+        return next((cause for applies, cause in causes if applies), "") if self.ended else ""
+
+    @property
     def _has_crashed(self) -> bool:
         return self.doomed_at is None and self.asked_at is None and not self.device_failed and is_failure(self.code)
 

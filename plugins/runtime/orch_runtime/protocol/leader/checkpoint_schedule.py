@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.ids import ViewNumber, WorkerId
 from orch_core.contracts.job import UNHEARD
 from orch_runtime.protocol.leader.failure_detector import Observed
 
@@ -33,7 +33,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if name not in cluster_state.checkpoints and number >= cluster_state.saved:
             names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
             cluster_state = replace(cluster_state, checkpoints=names, saved=number)
-            cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete")
+            cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete", checkpoint=name)
         elif name in cluster_state.checkpoints[-1:] and number > cluster_state.saved:  # the same step was saved again
             cluster_state = replace(cluster_state, saved=number)
     warned: set[str] = set()
@@ -41,11 +41,11 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
             cluster_state = replace(cluster_state, unsaved=status.unsaved[0])
             text = f"{status.worker} could not write its part of a checkpoint: {status.unsaved[1]}"
-            cluster_state = _warn_once(cluster_state, wall, text)
+            cluster_state = _warn_once(cluster_state, wall, text, "unwritten", status.worker)
         for text in status.warnings:
             if text not in warned:
                 warned.add(text)
-                cluster_state = _warn_once(cluster_state, wall, text, "checkpoint-warning")
+                cluster_state = _warn_once(cluster_state, wall, text, kind="checkpoint-warning")
     if (
         cluster_state.job.checkpoint
         and cluster_state.formed
@@ -77,7 +77,7 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
                 return cluster_state, None
             late = f"a checkpoint takes longer than the {job.checkpoint_every_s:g} s between two of them"
             return _warn_once(
-                cluster_state, wall, f"{late}: the next one waits for it"
+                cluster_state, wall, f"{late}: the next one waits for it", "late"
             ), None  # a constant text, so that repeats are suppressed
         due = wall
     if wall < due:
@@ -125,7 +125,14 @@ def has_member_left(cluster_state: ClusterState) -> bool:
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)
 
 
-def _warn_once(cluster_state: ClusterState, wall: float, text: str, kind: str = "checkpoint-failed") -> ClusterState:
+def _warn_once(
+    cluster_state: ClusterState,
+    wall: float,
+    text: str,
+    cause: str | None = None,
+    worker: WorkerId | None = None,
+    kind: str = "checkpoint-failed",
+) -> ClusterState:
     """Add an event, unless an identical one was added within QUIET_S."""
     known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}
-    return cluster_state if text in known else cluster_state.told(wall, kind, text)
+    return cluster_state if text in known else cluster_state.told(wall, kind, text, worker, cause=cause)

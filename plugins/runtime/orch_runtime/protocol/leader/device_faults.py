@@ -48,8 +48,7 @@ def wait_for_main(cluster_state: ClusterState, observed: Observed, now: float, w
     problem = f"training is complete, but no host has a device on which the main worker, {MAIN}, can finish the script"
     if now < max(observed.workers[one].phase_since for one in cluster_state.living_members) + MAIN_PATIENCE_S:
         text = f"{problem}: the job fails unless one joins within {MAIN_PATIENCE_S / 60:.0f} minutes"
-        is_known = any(event.text == text for event in cluster_state.events)
-        return cluster_state if is_known else cluster_state.told(wall, "waiting", text)
+        return cluster_state.waiting(wall, "device", text)
     how = " with --resume" if cluster_state.named_checkpoints else ""
     message = f"{problem}: check the devices with orch doctor, and start the job again{how}"
     worker = cluster_state.out_of_service[-1].worker if cluster_state.out_of_service else WorkerId(MAIN)

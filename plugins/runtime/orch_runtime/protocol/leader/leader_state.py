@@ -25,8 +25,9 @@ from typing import TypeAlias
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import AgentId, CoordinatorId, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import WORKERS_LIMIT
-from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_core.contracts.status import AgentStatus, Progress, Status, WorkerStatus
 from orch_runtime.protocol.leader import full_disks
+from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import (
     LARGE_JOB_SILENCE_S,
     MISSED_S,
@@ -85,6 +86,7 @@ class LeaderState:
         self._posted: dict[WorkerId | AgentId, Status] = {}
         self._again: float | None = None
         self._leading_since = 0.0
+        self._recorder: EventRecorder  # created with the first committed state
 
     @property
     def now(self) -> float:
@@ -165,12 +167,25 @@ class LeaderState:
         assert self.cluster_state is not None
         decision = self._decide(self.cluster_state, self.observed, self.now, wall)
         self._again = decision.look_again_at
-        return decision.cluster_state or full_disks.noted(self.cluster_state, self.observed, wall)
+        new = decision.cluster_state or full_disks.noted(self.cluster_state, self.observed, wall)
+        recorded = self.recorded(new or self.cluster_state, wall)
+        return None if recorded is self.cluster_state else recorded
+
+    def recorded(self, new: ClusterState, wall: float) -> ClusterState:
+        """Return the next cluster state with complete events, which the caller must commit."""
+        assert self.cluster_state is not None
+        return self._recorder.record(self.cluster_state, new, self.observed, self.now, wall)
+
+    def timed(self, progress: Progress, wall: float) -> Progress:
+        """Return `progress` with the time of the last step. Call this at least twice a second."""
+        assert self.cluster_state is not None
+        return self._recorder.timed(progress, self.cluster_state, wall)
 
     def committed(self, cluster_state: ClusterState) -> None:
         """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""
-        if self.cluster_state is None and cluster_state.is_large:
-            self._leading_since = LARGE_JOB_GRACE_S
+        if self.cluster_state is None:
+            self._recorder = EventRecorder(cluster_state)
+            self._leading_since = LARGE_JOB_GRACE_S if cluster_state.is_large else 0.0
         self.cluster_state = cluster_state
         view = cluster_state.view
         present = {p.worker for p in cluster_state.places} | {

@@ -135,10 +135,13 @@ def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> C
     )
 
 
-def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = "") -> ClusterState:
+def took_over(
+    cluster_state: ClusterState, term: Term, wall: float, name: str = "", led_at: float | None = None
+) -> ClusterState:
     """Return the first cluster state that a new leader commits, which records its term.
 
-    If the leader is the only coordinator, `name` is a unique name for this start; see `log_recovery`.
+    If the leader is the only coordinator, `name` is a unique name for this start; see `log_recovery`. `led_at` is
+    the Unix time at which its process last knew of a leader. Without it, the event's duration is only an upper bound.
     """
     if name:
         before = log_recovery.mark(cluster_state) if cluster_state.revision else ()
@@ -146,7 +149,10 @@ def took_over(cluster_state: ClusterState, term: Term, wall: float, name: str = 
     if cluster_state.term == 0:
         return replace(cluster_state, term=term, revision=cluster_state.revision + 1)
     changed = replace(cluster_state, term=term, leader_changes=cluster_state.leader_changes + 1)
-    return _next_revision(cluster_state, changed.told(wall, "leader", f"a new leader has taken over in term {term}"))
+    took_s = round(max(0.0, wall - max(led_at or 0.0, cluster_state.active_at)), 3)
+    text, cause = f"a new leader has taken over in term {term}", "restarted" if led_at is None else "election"
+    changed = changed.told(wall, "leader", text, step=cluster_state.reached_step, took_s=took_s, cause=cause)
+    return _next_revision(cluster_state, changed)
 
 
 def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wall: float) -> ClusterState:
@@ -173,7 +179,8 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     if changed is None:
         return cluster_state
     new, text = changed
-    return _next_revision(cluster_state, new.told(wall, name, text))
+    is_complete = name == "scale" and new.view is not None and new.view.slots >= new.wanted_slot_set
+    return _next_revision(cluster_state, new.told(wall, name, text, cause="complete" if is_complete else None))
 
 
 def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
@@ -194,7 +201,9 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
         again = now + until - wall
     elif new.failure is not None:
-        new = replace(new, status=JobStatus.FAILED).told(wall, "failed", new.failure.message, new.failure.worker)
+        new = replace(new, status=JobStatus.FAILED).told(
+            wall, "failed", new.failure.message, new.failure.worker, step=new.failure.step, cause=new.failure.kind
+        )
     elif new.forgotten is not None and (new.finished is None or _end_is_lost(new)):
         new, due = log_recovery.gather(new, observed, wall)
         again = None if due is None else now + due - wall
@@ -309,6 +318,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
             wall,
             "finished",
             f"training ended after {result.steps} steps",
+            step=result.steps,
         )
     if cluster_state.finished is not None and _end_is_lost(cluster_state):
         steps, cursor = cluster_state.finished.steps, cluster_state.finished.cursor
@@ -426,7 +436,9 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
 
 def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
-    return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(wall, "evict", text, worker)
+    return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(
+        wall, "evict", text, worker, cause="diverged"
+    )
 
 
 def _status(cluster_state: ClusterState) -> JobStatus:

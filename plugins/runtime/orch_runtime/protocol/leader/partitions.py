@@ -14,12 +14,14 @@ can remove the smaller side in one view.
 
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import replace
+from typing import Any
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Partition, View
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, worker_order
 from orch_runtime.protocol.leader.failure_detector import (
     MISSED_S,
     SILENCE_S,
+    STALE_S,
     BrokenLinks,
     Observed,
     broken_links,
@@ -53,23 +55,32 @@ def watch(
         if ends in known:
             continue
         silent = workers[0] if len(workers) == 1 else None
-        cluster_state = replace(cluster_state, partitions=(*cluster_state.partitions, Partition(ends, wall))).told(
-            wall, "partition", _text(ends, workers, before), silent, ends=ends
+        cluster_state = replace(
+            cluster_state, partitions=(*cluster_state.partitions, Partition(ends, wall, workers))
+        ).told(
+            wall,
+            "partition",
+            _text(ends, workers, before),
+            silent,
+            cause=_cause(workers, observed, now),
+            **_subjects(ends, workers),
         )
         view = cluster_state.view
         if silent is not None and silent not in training and view is not None and silent in view.worker_set:
             waits = f"the job waits for {silent}, because it may be the last worker that has the state"
-            cluster_state = cluster_state.told(wall, "waiting", f"{waits}; {evict_hint(silent)}", silent)
+            cluster_state = cluster_state.told(
+                wall, "waiting", f"{waits}; {evict_hint(silent)}", silent, cause="last-holder"
+            )
     opened = cluster_state  # its indexes serve all partitions
     for partition in opened.partitions:
         if partition.ends in present:
             continue
-        if (text := _healed(partition, opened, observed)) is not None:
-            took_s = round(wall - partition.since, 3)
+        if (healed := _healed(partition, opened, observed, now)) is not None:
+            (cause, text), took_s = healed, round(wall - partition.since, 3)
             left = tuple(p for p in cluster_state.partitions if p is not partition)
             event_text = f"{text} after {took_s:.1f} s"
             cluster_state = replace(cluster_state, partitions=left).told(
-                wall, "healed", event_text, took_s=took_s, ends=partition.ends
+                wall, "healed", event_text, took_s=took_s, cause=cause, **_subjects(partition.ends, partition.workers)
             )
     return cluster_state
 
@@ -172,23 +183,48 @@ def _text(ends: Ends, workers: Sequence[WorkerId], cluster_state: ClusterState) 
     return f"{workers[0]}{host} has not reported for {SILENCE_S:.0f} s: its network or its host has failed"
 
 
+def _subjects(ends: Ends, workers: tuple[WorkerId, ...]) -> dict[str, Any]:
+    return {"ends": ends, "workers": workers, "coordinator": None if workers else ends[0]}
+
+
+def _cause(workers: Sequence[WorkerId], observed: Observed, now: float) -> str:
+    """Return "unreachable" for a pair, "host-silence" for a worker whose host is silent too, or else "silence"."""
+    if len(workers) != 1:
+        return "unreachable" if workers else "silence"
+    found = observed.report(workers[0])
+    return "silence" if found and now - observed.host_heard_at(found[1]) < STALE_S else "host-silence"
+
+
 def _is_reporting(worker: WorkerId, observed: Observed, now: float) -> bool:
     return worker in observed.workers and doubtful_until(worker, observed, now) is None
 
 
-def _healed(partition: Partition, cluster_state: ClusterState, observed: Observed) -> str | None:
-    """Return a description of how a partition ended, or None if it persists.
+def _healed(
+    partition: Partition, cluster_state: ClusterState, observed: Observed, now: float
+) -> tuple[str, str] | None:
+    """Return the cause and a description of a partition's end, or None if it persists.
 
-    A partition also ends when one of its slots is no longer wanted.
+    A new leader has not missed anybody yet, so only a sign of life counts. A partition also ends when one of its slots
+    is no longer wanted.
     """
     slots = [SlotId(end) for end in partition.ends if end in cluster_state.slots_by_id]
     if not slots:
-        if cluster_state.coordinators and all(one.id not in partition.ends for one in cluster_state.coordinators):
-            return f"the job continues without coordinator {partition.ends[0]}"
-        return None if set(partition.ends) & observed.unheard else f"coordinator {partition.ends[0]} answers again"
+        coordinator = partition.ends[0]
+        if cluster_state.coordinators and all(one.id != coordinator for one in cluster_state.coordinators):
+            return "removed", f"the job continues without coordinator {coordinator}"
+        is_heard = coordinator not in observed.unheard and now - observed.leading_since >= SILENCE_S
+        return ("returned", f"coordinator {coordinator} answers again") if is_heard else None
     wanted_slots, view = cluster_state.wanted_slot_set, cluster_state.view
     if any(slot not in wanted_slots for slot in slots):
-        return f"{' and '.join(partition.ends)}: the partition ended with the removal of a worker"
-    if view is None or cluster_state.formed != view.number or not view.slots.issuperset(slots):
+        return "removed", f"{' and '.join(partition.ends)}: the partition ended with the removal of a worker"
+    if view is None or cluster_state.formed != view.number:
         return None
-    return f"{slots[0]} is back" if len(slots) == 1 else f"{' and '.join(slots)} can reach each other again"
+    workers = [cluster_state.slots_by_id[slot].worker for slot in slots]
+    if not all(
+        one in view.worker_set and one in observed.workers and one not in cluster_state.dead_set for one in workers
+    ):
+        return None
+    cause = "returned" if {*partition.workers} <= {*workers} else "replaced"
+    if len(slots) > 1:
+        return cause, f"{' and '.join(slots)} can reach each other again"
+    return cause, f"{slots[0]} is back" if cause == "returned" else f"{workers[0]} has replaced {partition.workers[0]}"

@@ -29,7 +29,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
-from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation
+from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.status import AgentProgress, Offer, ProcessState
 from orch_runtime.protocol.leader.bad_hosts import Capacity, is_set_aside, machine_of, set_aside
 from orch_runtime.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
@@ -74,7 +74,7 @@ def assign(
         skipped = held[slot].life if slot in held else 0
         held[slot] = Assignment(slot, agent, max(_incarnation(newest), skipped) + 1)
     if held != cluster_state.assignment_of:
-        events = [Event(wall, "assigned", f"{s} is assigned to host {_host(a, observed)}") for s, a in chosen.items()]
+        events = [_assigned(held[slot], observed, wall) for slot in chosen]
         cluster_state = replace(
             cluster_state.with_events(events),
             places=tuple(_mark_lost(p) if p.id in chosen else p for p in cluster_state.places),
@@ -324,8 +324,9 @@ def _mark_lost(slot: Slot) -> Slot:
     return replace(slot, state=IncarnationState.GONE, why="lost with its host", ended=Ending.DIED)
 
 
-def _host(agent: AgentId, observed: Observed) -> str:
-    return observed.agents[agent].status.host
+def _assigned(assignment: Assignment, observed: Observed, wall: float) -> Event:
+    slot, host = assignment.place, observed.agents[assignment.agent].status.host
+    return Event(wall, "assigned", f"{slot} is assigned to host {host}", worker_id(slot, assignment.life), host=host)
 
 
 def _incarnation(newest: Slot | None) -> int:

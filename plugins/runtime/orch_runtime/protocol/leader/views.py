@@ -151,7 +151,7 @@ def next_view(
             if cluster_state.named_checkpoints
             else "start from the beginning, because there is no checkpoint"
         )
-        cluster_state = cluster_state.told(wall, "lost", f"{gone}: all workers {then}")
+        cluster_state = cluster_state.told(wall, "lost", f"{gone}: all workers {then}", cause="optimizer-state")
     return cluster_state, change.again
 
 
@@ -248,11 +248,7 @@ def _waiting_for_all(cluster_state: ClusterState, wall: float) -> ClusterState:
     """Add the event that the job is waiting for all workers, unless it is already present."""
     wanted = len(cluster_state.wanted_slots)
     text = f"waiting for all {wanted} workers: the host of one that is missing may have a checkpoint"
-    return (
-        cluster_state
-        if any(event.text == text for event in cluster_state.events)
-        else cluster_state.told(wall, "waiting", text)
-    )
+    return cluster_state.waiting(wall, "checkpoint", text)
 
 
 def _nothing_to_resume(worker: WorkerId, unread: str, wall: float) -> Failure:
@@ -500,7 +496,9 @@ def install(
     )
     cluster_state = replace(cluster_state.with_view(view), reached=stands.step, reached_evaluations=stands.evaluations)
     text = f"view {number}: {', '.join(workers)} ({reason})"
-    return cluster_state.told(wall, "view", text, view=number, step=view.at_step)
+    return cluster_state.told(
+        wall, "view", text, view=number, step=view.at_step, cause=view.cause.value, workers=workers
+    )
 
 
 def _next_number(cluster_state: ClusterState) -> ViewNumber:
@@ -541,7 +539,8 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     if lost and not is_rollback:
         text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
         cluster_state = cluster_state.told(wall, "lost", text, view=view.number)
-    return cluster_state.told(wall, "formed", f"view {view.number} is formed", view=view.number)
+    text, cause = f"view {view.number} is formed", "complete" if view.slots >= cluster_state.wanted_slot_set else None
+    return cluster_state.told(wall, "formed", text, view=view.number, cause=cause, lost_steps=lost)
 
 
 def _begins(status: WorkerStatus) -> TrainingPoint:

@@ -21,8 +21,9 @@ from orch_core.contracts.cluster_state import (
     Slot,
     amended,
 )
-from orch_core.contracts.ids import GlobalStep, Shard, WorkerId, slot_and_incarnation, worker_order
+from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId, slot_and_incarnation, worker_order
 from orch_core.contracts.status import Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_runtime.protocol.exit_codes import cause_of
 from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.leader.failure_detector import Observed, death_of, end_of, leaves, reached
 from orch_runtime.protocol.leader.slot_assignment import is_superseded
@@ -128,20 +129,37 @@ def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) 
         if report.worker in dead or report.worker not in relevant:
             continue
         dead[report.worker] = None
-        expected = report.exit_code == 0 or was_sent_away(report.worker, cluster_state)
-        kind = "exited" if expected else "died"
-        events.append(Event(wall, kind, f"{report.worker} {end_of(report)}", report.worker))
+        events.append(exit_event(report, cluster_state, wall))
         if report.exit_code is not None and report.exit_code < 0 and report.note is not None:
             stuck = [s for s in cluster_state.stuck if s.worker == report.worker and s.replaced]
             if not any(s.device for s in stuck):  # `hang_detector` counts those
                 deaths.append(Death(report.worker, report.note.step, report.note.shard, bool(stuck)))
     return amended(
-        cluster_state.with_events(events),
+        _with_last_steps(cluster_state, events, observed).with_events(events),
         finished=finished,
         dead=tuple(w for w in dead if w in relevant),
         deaths=tuple(deaths[-DEATHS_KEPT:]),
         ended=tuple(ended),
     )
+
+
+def exit_event(report: ProcessReport, cluster_state: ClusterState, wall: float) -> Event:
+    """Return the event for a worker's exit. Only a member's last pass shows the job's step."""
+    worker, text = report.worker, f"{report.worker} {end_of(report)}"
+    if report.exit_code == 0 or was_sent_away(worker, cluster_state):
+        return Event(wall, "exited", text, worker)
+    cause = report.death or ("removed" if report.exit_code == EVICTED else cause_of(report.exit_code))
+    return Event(
+        wall, "died", text, worker, step=report.step if worker in _members(cluster_state) else None, cause=cause
+    )
+
+
+def _with_last_steps(cluster_state: ClusterState, exits: Iterable[Event], observed: Observed) -> ClusterState:
+    """Advance `reached` to the last pass of the members that have died, which is newer than their last statuses."""
+    step = max((event.step for event in exits if event.step is not None), default=None)
+    if step is None or cluster_state.loses_steps or step <= (known := reached(cluster_state, observed)).global_step:
+        return cluster_state
+    return replace(cluster_state, reached=Step(step + known.evaluations), reached_evaluations=known.evaluations)
 
 
 def _members(cluster_state: ClusterState) -> frozenset[WorkerId]:
@@ -196,7 +214,9 @@ def _asked_to_stop(cluster_state: ClusterState, observed: Observed, wall: float)
 
 
 def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
-    return replace(cluster_state, stop=how).told(wall, "stop", f"the job ends after its current step ({how})")
+    return replace(cluster_state, stop=how).told(
+        wall, "stop", f"the job ends after its current step ({how})", cause=how
+    )
 
 
 def _recoveries(cluster_state: ClusterState, observed: Observed) -> ClusterState:

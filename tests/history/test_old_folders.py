@@ -1,4 +1,4 @@
-"""Tests of the job history that is reconstructed from the files of a job's runs."""
+"""Tests of the job history over several runs, with events as earlier releases have written them."""
 
 import json
 from contextlib import closing
@@ -9,6 +9,7 @@ from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
 from orch_runtime.cli.output import job_history
+from orch_runtime.history import story
 from orch_runtime.local.crash_note import NoteWriter
 
 
@@ -19,7 +20,10 @@ def run(tmp_path):
     def start(*events, step=0, summary=None, **spec):
         folder = folders.claim(tmp_path, "mine")
         folder.describe(JobSpec(name="mine", script="train.py", **spec), 1)
-        rows = [{"at": at, "kind": kind, "text": text, "worker": text.split()[0]} for at, kind, text in events]
+        rows = [
+            {"at": at, "kind": kind, "text": text, "worker": text[:4] if text[2] == "." else None}
+            for at, kind, text in events
+        ]
         (folder.path / "events.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
         with closing(NoteWriter(folder.path / "notes" / "w0.1")) as notes:
             notes.write(Note(step, 0))
@@ -32,7 +36,7 @@ def run(tmp_path):
 
 
 def words(path):
-    return [one.words() for one in job_history.read(path)]
+    return [one.text.partition("; ")[0] for one in story.entries(job_history.read(path))]
 
 
 def saved(step):
@@ -44,28 +48,28 @@ def test_a_night_is_told_over_all_runs_that_continue_each_other(run):
     run(step=300, resume=saved(88))
     path = run((3, "checkpoint-failed", "w0.1 could not write"), resume=saved(300))
     assert words(path) == [
-        "training began",
+        "the job was started",
         "w1.1 died",
         "everything was killed at step 112, as by a power cut",
-        "went on from step 88, 24 steps back",
+        "resumed from step 88: 24 steps had to be repeated",
         "everything was killed at step 300, as by a power cut",
-        "went on from step 300",
+        "resumed from step 300",
         "w0.1 could not write",
     ]
-    assert [one.text for one in job_history.before(path)] == words(path)[:-2]
+    assert job_history.read(path).counts().lost_steps == 24
 
 
 def test_a_training_that_began_anew_has_nothing_to_do_with_what_was_there_before(run):
     run(step=112)
-    assert words(run()) == ["training began"]
+    assert words(run()) == ["the job was started"]
 
 
 def test_a_job_that_was_killed_before_anything_was_saved_says_what_that_has_cost(run):
     run(step=40, auto_resume=True)
     assert words(run(auto_resume=True)) == [
-        "training began",
+        "the job was started",
         "everything was killed at step 40, as by a power cut",
-        "training began anew, as nothing was saved",
+        "the job was started anew: 40 steps had not been saved",
     ]
 
 
@@ -77,26 +81,44 @@ def test_a_run_that_has_failed_says_why(run):
 def test_what_happens_again_and_again_is_told_once(run):
     failures = [(60.0 * minute, "checkpoint-failed", f"no room at minute {minute}") for minute in range(200)]
     path = run(*failures, (99_999, "died", "w1.1 died"))
-    [began, full, died] = job_history.read(path)
-    assert (full.text, full.more, full.until) == ("no room at minute 0", 199, 60.0 * 199)
-    assert full.words().startswith("no room at minute 0 (199 more like this until ")
-    assert (began.kind, died.kind) == (job_history.BEGAN, "died")
+    assert words(path)[1:] == ["no room at minute 0", "w1.1 died"]
+    assert len(job_history.read(path).runs[0].incidents[0].events) == 200
 
 
 def test_a_late_checkpoint_does_not_hide_a_full_disk(run):
     texts = ["a checkpoint takes longer than the 2 s", "w0.1 could not write its part of a checkpoint"]
-    assert words(run(*((1, "checkpoint-failed", text) for text in texts)))[1:] == texts
+    assert words(run(*((at, "checkpoint-failed", text) for at, text in enumerate(texts))))[1:] == texts
 
 
 def test_a_worker_that_was_killed_because_it_hung_is_told_once(run):
-    path = run((1, "stuck", "w2.1 hangs"), (2, "died", "w2.1 was killed"), (3, "died", "w1.1 was killed"))
-    assert words(path)[1:] == ["w2.1 hangs", "w1.1 was killed"]
+    path = run((1, "stuck", "w2.1 hangs: it is killed"), (2, "died", "w2.1 was killed"), (3, "died", "w1.1 was killed"))
+    assert words(path)[1:] == ["w2.1 hangs: it is killed", "w1.1 was killed"]
 
 
 def test_on_several_hosts_the_first_view_says_where_a_run_went_on(run):
     run(summary={"status": "stopped", "steps": 559})
     path = run(resume=(NEWEST,))
-    assert words(path)[-1] == "was started again"
+    assert words(path)[-1] == "the job was started again"
     views = ({"at": 1, "kind": "view", "text": "", "step": step} for step in (559, 700))
     (path / "events.jsonl").write_text("".join(f"{json.dumps(view)}\n" for view in views))
-    assert words(path)[-1] == "went on from step 559"
+    assert words(path)[-1] == "resumed from step 559"
+
+
+def test_a_lost_host_is_named_with_its_worker_and_its_coordinator(run):
+    path = run(
+        (0, "view", "view 1: w0.1, w1.1 (the first view)"),
+        (1, "partition", "coordinator c1 does not answer the leader: it is dead, or its network has failed"),
+        (2, "partition", "w1.1 on far-4060cf has not reported for 2 s: its network or its host has failed"),
+        (2, "view", "view 2: w0.1 (w1.1 was silent for 2 s)"),
+        (3, "coordinator", "coordinator c1 on far-4060cf is removed: it does not answer"),
+        (4, "healed", "the job continues without coordinator c1 after 3.1 s"),
+        (50, "healed", "w1 is back after 48.7 s"),
+    )
+    assert words(path)[1:] == ["host far-4060cf was lost, with worker w1.1 and coordinator c1 (it is down, or cut off)"]
+
+
+def test_a_finished_job_that_is_continued_keeps_its_whole_history(run):
+    run((1, "died", "w1.1 was killed by signal 9"), step=20)
+    run(resume=saved(20), summary={"status": "finished", "steps": 50})
+    counts = job_history.read(run(resume=saved(50), summary={"status": "finished", "steps": 90})).counts()
+    assert (counts.runs, counts.lost_workers, counts.failures) == (3, 1, 2)

@@ -1,0 +1,98 @@
+"""The report with which an agent that has no leader shows whether its workers are alive and make steps.
+
+Normally `orch status` learns that from the leader. Without one, it reads these reports in the job's folder. An agent
+that a launcher has started also prints its report, and the submitting host stores that beside its own.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from urllib.parse import quote
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.status import Progress
+from orch_runtime.protocol.agent.worker_restarts import Process
+from orch_runtime.protocol.step_clock import StepClock
+
+FOLDER = "leaderless"
+EVERY_S = 1.0
+REPORTS_KEPT = 2048
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderlessReport:
+    """The state of one host's workers. Times are Unix seconds on that host."""
+
+    host: str
+    at: float
+    watched_since: float  # this and the next two: see `Progress`
+    stepped_at: float | None
+    usual_step_s: float | None
+    workers: Mapping[WorkerId, int | None]  # the live ones, each with its step count if that is known
+    step: int | None = None  # the highest count, also if that worker has exited since
+
+
+class LeaderlessWatch:
+    """The writer of one agent's reports.
+
+    `read_steps` returns the step counts of the host's workers. It may block, so it is called through `in_background`.
+    """
+
+    def __init__(
+        self, folder: Path, host: str, read_steps: Callable[[], Mapping[str, int]], in_background: Callable[..., None]
+    ) -> None:
+        self.send: Callable[[LeaderlessReport], None] | None = None
+        self._folder, self._host, self._read_steps, self._in_background = folder, host, read_steps, in_background
+        self._outage: tuple[float, StepClock] | None = None
+        self._due_at = 0.0
+
+    def look(self, now: float, processes: Sequence[Process], progress: Progress | None, *, is_led: bool) -> None:
+        """Queue a report if one is due. `progress` is the last that a leader has sent."""
+        if is_led or progress is None:
+            self._outage = None
+        elif processes and now >= self._due_at:
+            self._outage, self._due_at = self._outage or (time.time(), StepClock()), float("inf")
+            self._in_background(
+                self._report, *self._outage, [one.worker for one in processes if not one.ended], progress
+            )
+
+    def _report(self, since: float, clock: StepClock, workers: Sequence[WorkerId], last: Progress) -> None:
+        self._due_at, steps = time.monotonic() + EVERY_S, self._read_steps()
+        clock.sample(steps, wall := time.time())
+        times = clock.stepped_at or last.stepped_at, clock.usual_s or last.usual_step_s
+        report = LeaderlessReport(
+            self._host, wall, since, *times, {worker: steps.get(worker) for worker in workers}, clock.step
+        )
+        if self.send is not None:
+            self.send(report)
+        store(self._folder, report)
+
+
+def store(folder: Path, report: LeaderlessReport) -> None:
+    """Replace a host's report in a job's folder. After an error, `orch status` shows its workers as unknown."""
+    path = folder / FOLDER / f"{quote(report.host, safe='')}.json"
+    with suppress(OSError):
+        if not path.exists():
+            path.parent.mkdir(exist_ok=True)
+            for old in sorted(path.parent.iterdir(), key=lambda one: one.stat().st_mtime)[:-REPORTS_KEPT]:
+                old.unlink()
+        (new := path.with_suffix(".new")).write_bytes(codec.encode(report))
+        new.replace(path)
+
+
+def completed(progress: Progress, folder: Path, cluster_state: ClusterState) -> Progress:
+    """Return the last leader's progress with the steps that agents have reported since its last cluster state."""
+    step = max((one.step or 0 for one in read(folder) if one.at > cluster_state.active_at), default=0)
+    return replace(progress, step=GlobalStep(step), means={}) if step > progress.step else progress
+
+
+def read(folder: Path) -> Iterator[LeaderlessReport]:
+    """Yield the reports in a job's folder, however old they are."""
+    for path in folder.glob(f"{FOLDER}/*.json"):
+        with suppress(OSError, MalformedMessage):
+            yield codec.decode(LeaderlessReport, path.read_bytes())

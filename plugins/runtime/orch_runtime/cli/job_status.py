@@ -1,0 +1,149 @@
+"""A job's status as `orch status --json` prints it: from its coordinators, its agents' reports and its folder."""
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import Any
+
+from orch_core.contracts import codec
+from orch_core.contracts.checkpoint import scheme_of
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.consensus import ConsensusStatus
+from orch_core.contracts.errors import OrchError, Unreachable
+from orch_core.contracts.ids import CoordinatorId, Term
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import AgentState
+from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent.previous_runs import EVENTS
+from orch_runtime.agent.report import leaderless_report
+from orch_runtime.checkpoints import manifests, runs
+from orch_runtime.cli import job_client
+from orch_runtime.cli.output import job_health, job_history, job_outcome
+from orch_runtime.cli.resume.find_checkpoints import locations, store_of
+from orch_runtime.coordinator.status_document import EVENTS_SHOWN, RECENT_EVENTS, status_json
+from orch_runtime.history import story
+from orch_runtime.history.job import History
+
+ENDING_S = 0.3
+COUNTED = ("restarts", "leader_changes", "lost_steps")
+STORY_LIMIT, HISTORY_LIMIT = 50, 100  # the newest entries; `orch history` has all
+
+StatusJson = dict[str, Any]
+
+
+class StatusReader:
+    """A reader of the job in the folder `path`. `inspect` replaces `client.inspect`."""
+
+    def __init__(self, path: Path, inspect: job_client.Inspect | None = None) -> None:
+        self._path, self._inspect, self._history = path, inspect, job_history.HistoryReader(path)
+        self._may_collect = True
+
+    def read(self) -> tuple[StatusJson, History]:
+        """Return the job's present status, and the history that it summarizes. Raises ConfigurationError."""
+        status = dict(_reported(self._path, self._inspect))
+        if status.get("end"):
+            history = self._history.ended(status.get("summary"))
+            status["events"] = codec.to_json(history.runs[-1].events[-EVENTS_SHOWN:])
+        else:
+            status, history = self._running(status)
+        status["silent_workers"] = sorted(job_health.silent_workers(history))
+        status["progress"] = job_health.progress(status, history)
+        if status["progress"]["state"] in ("stalled", "unknown"):
+            status["remaining_s"] = None
+        status["problems"] = [asdict(one) for one in job_health.problems(status, history)]
+        status["story"] = [asdict(one) for one in [*story.entries(history)][-STORY_LIMIT:]]
+        return status | {"history": history.json(HISTORY_LIMIT)}, history
+
+    def _running(self, status: StatusJson) -> tuple[StatusJson, History]:
+        history = self._history.running(codec.from_json(list[Event], status.pop(RECENT_EVENTS, [])))
+        own = folder.submitting_folder(self._path)
+        if history.runs[-1].missing_events and self._may_collect:
+            self._may_collect = False
+            with suppress(OrchError):
+                job_client.collect(own)
+            history = self._history.running()
+        if status["stale"]:
+            folders = {own, self._path, *job_history.other_folders(own, folder.read_description(own))}
+            reports = [report for one in folders for report in leaderless_report.read(one)]
+            status = job_health.without_leader(status, reports, history, time.time())
+            status["checkpoint"] = status.get("checkpoint") or _last_reported_checkpoint(history)
+        *earlier, run = history.runs
+        stepped_at = run.until - status["progress"]["idle_s"] if status.get("progress") else None
+        history = History([*earlier, replace(run, last_step=status["step"], stepped_at=stepped_at)])
+        return status, history
+
+
+def read(path: Path) -> StatusJson:
+    """Return the present status of the job in the folder `path`. Raises ConfigurationError."""
+    return StatusReader(path).read()[0]
+
+
+def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
+    """Return the coordinators' status, or the folder's if none responds, as when the job has ended or is starting."""
+    described = folder.read_description(path)
+    if folder.is_living(path) or folder.is_unfinished(path):
+        try:
+            return job_client.inspect(path, inspect)
+        except job_client.OnlyAgents as error:
+            return _without_coordinators(path, described, [*error.agents.values()])
+        except Unreachable:
+            time.sleep(ENDING_S)  # when a job ends, its coordinators exit before its agent
+    if (own := folder.submitting_folder(path)) != path and not (folder.is_living(own) and folder.is_living(path)):
+        return _reported(own, None)
+    summary = job_outcome.read_summary(path)
+    if summary is None and folder.is_living(path):
+        return _offline_status(path, described, "running" if (path / EVENTS).exists() else "starting")
+    ended = job_outcome.read(path)
+    known = {"checkpoint": _checkpoint(path), "end": ended.json(), "step": ended.step or 0}
+    if summary is None:
+        return {**_offline_status(path, described, "failed"), **known, "message": ended.why}
+    status = _offline_status(path, described, str(summary.get("status", "failed")))
+    view = (summary.get("views") or [None])[-1]
+    facts = {name: summary.get(name) for name in (*COUNTED, "steps_per_s")}
+    facts |= {"views": view["number"] if view else 0, "view": view, "failure": summary.get("failure")}
+    facts |= {"means": summary.get("final") or {}, "evaluated": summary.get("evaluated") or {}}
+    facts["evaluated_at"] = summary.get("evaluated_at")
+    return {**status, **facts, **known, "summary": summary}
+
+
+def _without_coordinators(path: Path, described: JobFile, agents: Sequence[AgentState]) -> StatusJson:
+    """Build the status of a job of which only the launcher backend knows, for example while its hosts are queued."""
+    queued = agents.count(AgentState.PENDING)
+    status = _offline_status(path, described, "waiting" if queued == len(agents) else "running")
+    message = f"no coordinator answers; {len(agents) - queued} of the job's agents run, and {queued} wait for a host"
+    return {**status, "message": message}
+
+
+def _offline_status(path: Path, described: JobFile, status: str) -> StatusJson:
+    """Build the status for when no coordinator responds: the usual fields, with None for what only they know."""
+    nobody = ConsensusStatus(CoordinatorId(""), "follower", Term(0), leader=None, quorum=False)
+    has_saved = described.spec.cluster is not None and status in ("running", "waiting")
+    saved = saved_states.newest(path, described, saved_states.RECENT) if has_saved else None
+    fields = status_json(described, 0, nobody, saved, None, time.time())
+    fields |= {} if status == "starting" else dict.fromkeys((*COUNTED, "views", "wanted"))
+    fields |= {"age_s": None} if saved is None else {}
+    rows = [row | {"role": "unreachable"} for row in fields["coordinators"]]
+    return {**fields, "by": None, "status": status, "coordinators": rows}
+
+
+def _last_reported_checkpoint(history: History) -> dict[str, Any] | None:
+    for event in [*history.events("checkpoint")][-1:]:
+        name = event.checkpoint or ""
+        return {"name": name, "step": manifests.step_of(name), "age_s": max(0.0, time.time() - event.at)}
+    return None
+
+
+def _checkpoint(path: Path) -> dict[str, Any] | None:
+    """Return the name, step and age of an ended job's newest good checkpoint, or None.
+
+    Only local folders are searched, because a remote store could block on the network.
+    """
+    try:
+        stores = [store_of(path, spec) for spec in locations(path) if not scheme_of(spec.checkpoint)]
+        run = next(filter(None, (runs.read(store).meant for store in stores)))
+    except (OrchError, OSError, StopIteration):
+        return None  # the plugin is not installed, or there is no complete checkpoint
+    age_s = max(0.0, time.time() - run.manifest["written_at"])
+    return {"name": run.latest, "step": manifests.step_of(run.latest), "age_s": age_s}

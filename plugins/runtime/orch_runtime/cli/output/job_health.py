@@ -1,0 +1,170 @@
+"""The verdicts of `orch status` on a running job: whether training advances, what is wrong, and what to do about it."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from orch_core.contracts import codec
+from orch_core.contracts.device_messages import OutOfService
+from orch_core.contracts.status import WorkerProgress
+from orch_core.host_summary import slot_ranges
+from orch_runtime.agent.report.leaderless_report import LeaderlessReport
+from orch_runtime.coordinator.status_document import FINAL, step_times
+from orch_runtime.history import wording
+from orch_runtime.history.incident import Kind
+from orch_runtime.history.job import History
+from orch_runtime.history.wording import counted, lasted, listed
+from orch_runtime.protocol.step_clock import PATIENCE_S
+
+FRESH_S = 5.0  # an older report of an agent says nothing about the present
+# Open incidents of the other kinds show as missing workers or coordinators.
+LASTING = (Kind.HOST_SILENT, Kind.PARTITION, Kind.LOST_LOG, Kind.DISK_FULL, Kind.CHECKPOINT_FAILED)
+
+StatusJson = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Problem:
+    """Something that is wrong with a job right now."""
+
+    kind: str
+    text: str
+    remedy: str
+
+
+def without_leader(
+    status: StatusJson, reports: Sequence[LeaderlessReport], history: History, wall: float
+) -> StatusJson:
+    """Return an outdated status with what the agents report about their workers. All other workers become unknown."""
+    run = history.runs[-1]
+    led_at = max((event.at for event in run.events if event.number is not None), default=None)
+    age_s = status["age_s"] if status.get("age_s") is not None else led_at and max(0.0, wall - led_at)
+    fresh = [one for one in reports if abs(wall - one.at) < FRESH_S]
+    live = {worker: (one.host, step) for one in fresh for worker, step in one.workers.items()}
+    deaths = {event.worker: event.text for event in run.events if event.kind == "died"}
+    members = next((event.workers for event in reversed(run.events) if event.kind == "view"), ())
+    rows = status["workers"] or codec.to_json([WorkerProgress(one, None, "", "member", (), None) for one in members])
+
+    def updated(row: StatusJson) -> StatusJson:
+        if row["id"] in deaths or row["state"] == "gone":
+            return row | {"state": "gone", "pid": None, "doing": deaths.get(row["id"], row["doing"])}
+        if row["id"] in live:
+            return row | {"host": live[row["id"]][0], "step": live[row["id"]][1], "doing": ""}
+        if any(one.host == row["host"] for one in fresh):
+            return row | {"state": "gone", "pid": None, "doing": "has ended"}
+        return row | {"state": "unknown", "doing": "its host does not report"}
+
+    counting = [one for one in fresh if any(step is not None for step in one.workers.values())]
+    newest = max(counting, key=lambda one: one.stepped_at or 0.0, default=None)
+    workers = [updated(row) for row in rows]
+    if newest is None and fresh and all(row["state"] == "gone" for row in workers):
+        newest = fresh[0]
+    steps = [one.step for one in reports if one.at > (led_at or 0.0)]
+    steps += [status["step"], next((event.step for event in reversed(run.events) if event.step is not None), 0)]
+    times = newest and step_times(newest.stepped_at, newest.watched_since, newest.usual_step_s, wall)
+    return status | {"step": max(step or 0 for step in steps), "workers": workers, "progress": times, "age_s": age_s}
+
+
+def progress(status: StatusJson, history: History) -> dict[str, Any]:
+    """Return the status's `progress`: the coordinator's or the agents' measurements, with the verdict on them."""
+    run, times = history.runs[-1], status.get("progress") or {}
+    idle_s, usual_s = times.get("idle_s"), times.get("usual_step_s")
+    members = [row for row in status.get("workers", ()) if row["state"] in ("member", "leaving")]
+    if status["status"] in FINAL:
+        state, text, idle_s = "ended", "the job has ended", None
+    elif status.get("finished"):
+        state, text = "ending", "training is complete, and the script is ending"
+    elif not (status.get("first_step_at") or run.first("first-step")) and (
+        status["status"] == "starting" or not status["stale"]
+    ):
+        idle_s = round(run.until - run.started_at, 3)
+        state, text = "starting", f"no step yet, {lasted(idle_s)} after the start"
+    elif idle_s is None or (
+        members and {row["id"] for row in members} <= silent_workers(history) and not status["stale"]
+    ):
+        state, text = "unknown", "it is UNKNOWN whether training advances: no worker's steps can be seen from here"
+    elif idle_s > (usual_s or 0.0) + PATIENCE_S:
+        usual = "" if usual_s is None else f"; one usually takes {usual_s:.3g} s"
+        at_least = "at least " * times["is_lower_bound"]
+        state, text = "stalled", f"training is NOT ADVANCING: no step for {at_least}{lasted(idle_s)}{usual}"
+    elif times["is_lower_bound"]:
+        state, text = "unknown", f"it is not known yet whether training advances: watched for only {lasted(idle_s)}"
+    else:
+        state, text = "advancing", f"training advances: the last step was {lasted(idle_s)} ago"
+    return {"is_lower_bound": False, **times, "state": state, "idle_s": idle_s, "usual_step_s": usual_s, "text": text}
+
+
+def silent_workers(history: History) -> set[str]:
+    """Return the workers that have stopped reporting, and for which the job still waits."""
+    waiting = (one for one in history.open_incidents if any(token[0] == "host" for token in one.awaited))
+    return {worker for one in waiting for event in one.events if event.host for worker in event.workers}
+
+
+def problems(status: StatusJson, history: History) -> Iterator[Problem]:
+    """Yield what is wrong with a running job, the most urgent first. `status` must have the verdict of `progress`."""
+    state, job, names_hosts = status["progress"]["state"], history.job_option, history.names_hosts
+    if state in ("ended", "ending"):
+        return
+    found = [*_coordinators(status, history)]
+    for one in history.open_incidents:
+        is_slow = one.kind in (Kind.SLOW, Kind.HANG) and state != "advancing" and (one.step or 0) >= status["step"]
+        if one.kind in LASTING or is_slow:
+            remedy, waited_for = wording.remedy(one, job), one.event("waiting")
+            if waited_for is not None:
+                evict = f"orch evict {waited_for.worker} --dead {job}"
+                remedy += f"; the job waits, as only it may have the state. If it is gone for good, type: {evict}"
+            if one.kind is not Kind.HOST_SILENT or one.event("host-back") is None:
+                found.append(Problem(one.kind, wording.title(one, names_hosts=names_hosts), remedy))
+    found += [] if status["stale"] else _missing_workers(status, history)
+    for one in status.get("out_of_service", ()):
+        found.append(Problem(Kind.DEVICE, codec.from_json(OutOfService, one).text, wording.REMEDIES[Kind.DEVICE, ""]))
+    if state == "stalled" and not any(
+        one.kind in (Kind.NO_LEADER, Kind.SLOW, Kind.HANG, Kind.HOST_SILENT) for one in found
+    ):
+        text = "the workers make no step: the script may be evaluating, saving, restarting or hung"
+        found.append(Problem("stalled", text, f"see where they are: orch stacks {job}"))
+    yield from found
+
+
+def _coordinators(status: StatusJson, history: History) -> Iterator[Problem]:
+    rows, spec, job = status.get("coordinators", ()), history.runs[-1].spec, history.job_option
+    absent = [row for row in rows if row["role"] == "unreachable"]
+    names = listed(row["id"] + (f" on {row['host']}" if row.get("host") else "") for row in absent)
+    silent = f"no answer from {len(absent)} of {counted(len(rows), 'coordinator')} ({names})"
+    if spec.cluster is not None and spec.cluster.backend:
+        remedy = f"bring those hosts back, and if the submitting host has restarted, type there: orch attach {job}"
+    elif history.names_hosts:
+        remedy = "bring those hosts back, and repeat their orch commands"
+    else:
+        remedy = "orch restarts dead ones, so look for stopped processes and read coordinator-*/log in the job's folder"
+    if status["status"] == "starting":
+        return
+    if status["stale"] or not status["quorum"]:
+        why = silent if absent else "the coordinators cannot reach each other, or are still electing one"
+        text = f"NO QUORUM, so there is no leader, and no worker can be removed or replaced: {why}"
+        give_up = f"orch stop {job}, and then the command that orch status {job} shows"
+        is_manual = history.names_hosts and not (spec.cluster is not None and spec.cluster.backend)
+        give_up = "end orch on all hosts, and start the job again from its checkpoint" if is_manual else give_up
+        yield Problem(
+            Kind.NO_LEADER, text, f"{remedy}. The job then continues by itself. If that is not possible: {give_up}"
+        )
+    elif absent:
+        yield Problem(
+            Kind.COORDINATOR_LOST, silent, "nothing: orch replaces them" if spec.coordinators_move else remedy
+        )
+
+
+def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
+    job, cluster = history.job_option, history.runs[-1].spec.cluster
+    paused = f"; training is paused until there are at least {counted(status.get('min_workers', 1), 'worker')}"
+    paused = paused if status["status"] == "waiting" and not status.get("mode") else ""
+    slots = [token[1] for one in history.open_incidents for token in one.awaited if token[0] == "slot"]
+    if many := status.get("unhosted"):
+        is_launched = cluster is not None and cluster.backend
+        remedy = f"wait for {cluster} to provide one" if is_launched else "start orch on another host"
+        if (left := (status.get("wanted") or 0) - many) >= status.get("min_workers", 1) and not status.get("mode"):
+            remedy += f", or do without: orch scale {left} {job}"
+        yield Problem("no-host", f"{many} worker{' waits' if many == 1 else 's wait'} for a host{paused}", remedy)
+    elif slots or paused:
+        text = f"the replacement for {slot_ranges(slots) or 'a worker'} has not joined yet{paused}"
+        yield Problem("missing-workers", text, f"nothing, unless it takes long; then see: orch logs {job}")

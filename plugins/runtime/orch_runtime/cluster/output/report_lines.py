@@ -1,0 +1,38 @@
+"""Events and reports in an agent's output, from which the submitting host learns what it has not seen itself.
+
+Every agent prints its own events, and its reports while it has no leader. Agents with a coordinator also print the
+leader's events, so the history is complete after the submitting host has been away.
+"""
+
+import json
+import re
+from contextlib import suppress
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.agent.previous_runs import REMOTE_EVENTS
+from orch_runtime.agent.report import leaderless_report
+from orch_runtime.agent.report.leaderless_report import LeaderlessReport
+from orch_runtime.agent.report.reporter import append_whole
+
+LINE = re.compile(rb"^orch: (event|leaderless) ([0-9.]+) (\{.*\})\r?\n", re.MULTILINE)
+
+
+def message(value: Event | LeaderlessReport, started_at: float) -> str:
+    """Return the message for an agent to print. `started_at` identifies the run."""
+    fields, word = codec.to_json(value), "event" if isinstance(value, Event) else "leaderless"
+    if isinstance(value, Event):
+        fields = {name: one for name, one in fields.items() if one not in (None, "", []) or name == "number"}
+    return f"{word} {started_at:.3f} " + json.dumps(fields, separators=(",", ":")).replace(" ", "\\u0020")
+
+
+def take(folder: Path, output: bytes, started_at: float) -> None:
+    """Store what whole lines of an agent's output say about a run in the job's folder. Raises OSError."""
+    lines = [(word, text) for word, run, text in LINE.findall(output) if run == b"%.3f" % started_at]
+    for text in [text for word, text in lines if word == b"leaderless"][-1:]:
+        with suppress(MalformedMessage):
+            leaderless_report.store(folder, codec.decode(LeaderlessReport, text))
+    if events := b"".join(text + b"\n" for word, text in lines if word == b"event"):
+        append_whole(folder / REMOTE_EVENTS, events)

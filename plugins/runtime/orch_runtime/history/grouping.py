@@ -1,0 +1,430 @@
+"""The grouping of one run's events into incidents.
+
+One fault shows in several ways. When a host loses its power, its workers' links break, its coordinator does not answer,
+its workers are removed, and much later a launcher confirms their death. Three rules make that one incident:
+
+* A worker is lost only once, so later events about it belong to the incident in which it was lost.
+* While a host is silent, the silence of its workers, links and coordinator belongs to the host's incident.
+* Links that fail while others of the same host are down belong to the same partition.
+
+An incident is open until everything that it awaits has happened, such as a new member in each of its workers' slots.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+
+from orch_core.contracts.cluster_state import Event
+from orch_runtime.history import leader_outages
+from orch_runtime.history.incident import Incident, Kind
+
+LAG_S = 3.0  # between two reports of the same moment
+RESTART_S = 15.0  # a coordinator that has died answers again within this time
+RECENT = 64  # so many incidents are considered as the reason for a pause or an election
+PAUSING = (Kind.HOST_LOST, Kind.HOST_SILENT, Kind.PARTITION, Kind.SLOW, Kind.HANG, Kind.DIFFERENCE)
+
+Token = tuple[str, ...]
+
+
+def group(events: Sequence[Event], until: float, *, restarts_all: bool = False) -> list[Incident]:
+    """Return the incidents in a run's events, oldest first.
+
+    The run has lasted until the Unix time `until`. `restarts_all` is true for a mode, such as `orch torchrun`.
+    """
+    grouping = _Grouping(events, restarts_all=restarts_all)
+    outages = [*leader_outages.find(events, until)]
+    taken = {id(event) for outage in outages for event in outage.events}
+    for event in _backdated(events):
+        if event.cause != leader_outages.CAUSE and id(event) not in taken:
+            grouping.take(event)
+    return sorted([*grouping.finish(), *outages], key=lambda incident: incident.at)
+
+
+def _began_at(event: Event) -> float:
+    return event.at - (event.took_s or 0.0) if event.kind == "host-silent" else event.at
+
+
+def _backdated(events: Sequence[Event]) -> list[Event]:
+    """Move each host's silence back to where it began, and so before its first effects."""
+    ordered: list[Event] = []
+    for event in events:
+        index = len(ordered)
+        while event.kind == "host-silent" and index and _began_at(before := ordered[index - 1]) > _began_at(event):
+            if (before.kind, before.host) == ("host-back", event.host):
+                break
+            index -= 1
+        ordered.insert(index, event)
+    return ordered
+
+
+def _slot(worker: str) -> str:
+    return worker.partition(".")[0]
+
+
+def _add(names: list[str], new: Iterable[str | None]) -> None:
+    names += [name for name in dict.fromkeys(new) if name and name not in names]
+
+
+class _Grouping:
+    """The incidents so far, with the indexes by which the next event finds its own."""
+
+    def __init__(self, events: Sequence[Event], *, restarts_all: bool) -> None:
+        self._restarts_all = restarts_all
+        self._host_of: dict[str | None, str] = {e.worker or e.coordinator: e.host for e in events if e.host}
+        self._host_of.pop(None, None)
+        self._incidents: list[Incident] = []
+        self._awaiting: defaultdict[Token, list[Incident]] = defaultdict(list)
+        self._lost: dict[str, Incident] = {}  # by worker
+        self._suspects: dict[str, Incident] = {}  # workers that are silent or unreachable, but not lost yet
+        self._silent: dict[str | None, Incident] = {}  # the newest incident of each host
+        self._members: dict[str, str] = {}  # by slot
+        self._left_in: dict[str, Event] = {}  # the view that has left out each former member
+        self._unrecovered: dict[Incident, float] = {}  # each with the time at which it has last lost a member
+        self._estimated_s: dict[Incident, float] = {}  # pauses that no worker has measured
+
+    def take(self, event: Event) -> None:
+        """Begin an incident with the event, add it to one, or skip it as routine."""
+        host, subject = event.host or "", event.coordinator or ""
+        if event.lost_steps:
+            self._lost_steps(event)
+        match event.kind:
+            case "died" | "excused":
+                self._died(event)
+            case "stuck" if event.cause in ("hang", "device-hang"):
+                self._died(event)
+            case "stuck" | "slow":
+                self._slow(event)
+            case "removed":
+                self._removed(event)
+            case "host-silent":
+                self._host_silent(event)
+            case "agent-restarted":
+                self._of_host(event, "ended")
+            case "host-back":
+                self._host_back(event)
+            case "partition":
+                self._await(self._cut_off(event), "link", *event.ends)
+            case "healed":
+                self._healed(event)
+            case "coordinator-died":
+                self._begin(Kind.COORDINATOR_LOST, event)
+            case "leader" | "coordinator":
+                self._coordinators_changed(event)
+            case "assigned":
+                self._assigned(event)
+            case "view":
+                self._view(event)
+            case "formed" | "scale":
+                self._replaced(event)
+            case "restart" if self._restarts_all:
+                self._recovered(event)
+                self._replaced(event)
+            case "recovered":
+                self._recovered(event)
+            case "resumed":
+                self._resumed(event)
+            case "waiting" if event.worker in self._suspects:
+                self._suspects[event.worker].events.append(event)
+            case "disk-full":
+                self._lasting(Kind.DISK_FULL, event, "disk", host)
+            case "disk-freed":
+                self._resolve(event, "disk", host)
+            case "host-set-aside":
+                self._lasting(Kind.BAD_HOST, event, "service", host)
+            case "host-in-service":
+                self._resolve(event, "service", host)
+            case "checkpoint-failed" if event.cause != "late":
+                self._lasting(Kind.CHECKPOINT_FAILED, event, "checkpoint")
+            case "checkpoint":
+                self._resolve(event, "checkpoint")
+            case "refused":
+                self._lasting(Kind.LOST_LOG, event, "vote", subject)
+            case "recalled":
+                self._begin(Kind.LOST_LOG, event)
+            case "difference" | "rollback":
+                self._lasting(Kind.DIFFERENCE, event, "state")
+            case "quorum-abandoned" | "revived":
+                self._lasting(Kind.ALL_HOSTS_LOST, event, "state")
+            case "device" | "rejected":
+                self._device(event)
+            case "spike" | "non-finite" | "skipped":
+                self._begin(Kind.BAD_STEP, event)
+
+    def finish(self) -> list[Incident]:
+        """Return the incidents, completed with what only all events together show."""
+        for worker, incident in self._suspects.items():
+            if incident.kind is Kind.HOST_LOST and worker not in self._lost:
+                _add(incident.workers, [worker])
+        for incident in self._incidents:
+            views = {view.view or 0: view for worker in incident.workers if (view := self._left_in.get(worker))}
+            incident.views, incident.events = sorted(views), [*incident.events, *views.values()]
+            incident.pause_s = incident.pause_s or self._estimated_s.get(incident)
+            if incident.step is None:  # earlier releases have recorded only the steps of views
+                incident.step = next((view.step for view in views.values()), None)
+        return self._incidents
+
+    # ---------------------------------------------------------------- bookkeeping
+
+    def _begin(self, kind: Kind, event: Event) -> Incident:
+        incident = Incident(kind, event.cause or event.kind, _began_at(event), event.step, ended_at=event.at)
+        self._incidents.append(incident)
+        return self._join(incident, event)
+
+    def _join(self, incident: Incident, event: Event) -> Incident:
+        incident.events.append(event)
+        _add(incident.hosts, [event.host or self._host_of.get(event.worker or event.coordinator)])
+        _add(incident.coordinators, [event.coordinator])
+        return incident
+
+    def _await(self, incident: Incident, *token: str) -> None:
+        if token not in incident.awaited:
+            incident.awaited.add(token)
+            self._awaiting[token].append(incident)
+        incident.ended_at = None
+
+    def _resolve(self, event: Event, *token: str) -> list[Incident]:
+        """Record that the event has brought what some incidents await, and return those."""
+        incidents = self._awaiting.pop(token, [])
+        for incident in incidents:
+            incident.awaited.discard(token)
+            incident.ended_at = None if incident.awaited else event.at
+            if incident.events[-1] is not event:
+                incident.events.append(event)
+        return incidents
+
+    def _awaited(self, what: str) -> list[Token]:
+        return [token for token in self._awaiting if token[0] == what]
+
+    def _lasting(self, kind: Kind, event: Event, *token: str) -> Incident:
+        """Add the event to the incident that awaits `token`, or begin one that does."""
+        known = self._awaiting.get(token)
+        incident = self._join(known[0], event) if known else self._begin(kind, event)
+        self._await(incident, *token)
+        return incident
+
+    # ---------------------------------------------------------------- workers
+
+    def _lose(self, incident: Incident, workers: Iterable[str], event: Event) -> None:
+        for worker in workers:
+            if worker not in self._lost:
+                self._lost[worker] = incident
+                incident.workers.append(worker)
+                self._await(incident, "slot", _slot(worker))
+                if worker in self._left_in or self._members.get(_slot(worker)) == worker:
+                    self._unrecovered[incident] = event.at
+        if incident.kind is Kind.HOST_SILENT and ("host", *incident.hosts[:1]) in incident.awaited:
+            incident.kind = Kind.HOST_LOST
+            self._resolve(event, "host", incident.hosts[0])
+
+    def _died(self, event: Event) -> None:
+        worker = event.worker
+        if worker is None:  # a mode has given up a host
+            self._lose(self._of_host(event, "ended" if event.cause == "death" else ""), event.workers, event)
+        elif (incident := self._lost.get(worker)) is not None:
+            incident.events.append(event)
+            if event.cause == "host" and incident.kind is Kind.HOST_LOST:
+                incident.cause = "ended"
+            elif incident.cause == "unknown" and event.cause not in ("removed", "host"):
+                incident.cause, incident.events = event.cause or "unknown", [event, *incident.events[:-1]]
+        elif event.cause == "host":
+            self._lose(self._of_host(event, "ended"), [worker], event)
+        elif event.cause == "removed":
+            if (incident := self._suspects.get(worker)) is not None:
+                self._lose(self._join(incident, event), [worker], event)
+        elif event.cause != "exception" or event.kind == "excused" or self._restarts_all:  # else the job fails with it
+            self._lose(self._begin(Kind.WORKER_LOST, event), [worker], event)
+
+    def _removed(self, event: Event) -> None:
+        if not (workers := [worker for worker in event.workers if worker not in self._lost]):
+            return
+        known = self._silent_host(event.host, event) or self._suspects.get(workers[0])
+        if event.cause == "SIGTERM" and (known is None or not known.awaited):
+            incident = self._begin(Kind.PREEMPTION, event)
+        elif known is None:
+            incident = self._begin(Kind.PARTITION if event.cause == "unreachable" else Kind.WORKER_LOST, event)
+        elif event.cause == "frozen" and known.kind is Kind.PARTITION:  # that is why its links were quiet
+            incident, known.kind, known.cause, known.hosts = known, Kind.WORKER_LOST, "frozen", []
+            self._join(known, event).events.reverse()
+        else:
+            incident = self._join(known, event)
+        self._lose(incident, workers, event)
+
+    def _device(self, event: Event) -> None:
+        known = self._lost.get(event.worker or "")
+        incident = self._begin(Kind.DEVICE, event) if known is None else self._join(known, event)
+        incident.kind = Kind.DEVICE if incident.cause == "device" else incident.kind
+        self._lose(incident, [event.worker] if event.worker else [], event)
+
+    def _slow(self, event: Event) -> None:
+        kind = Kind.SLOW if event.kind == "slow" else Kind.HANG
+        _add(self._lasting(kind, event, "step", kind, str(event.step), event.worker or "").workers, [event.worker])
+
+    # ---------------------------------------------------------------- hosts, links and coordinators
+
+    def _silent_host(self, host: str | None, event: Event) -> Incident | None:
+        """Return the incident of a host that is silent at the time of the event, or has only just returned."""
+        incident = self._silent.get(host)
+        back = None if incident is None else incident.event("host-back")
+        return incident if back is None or event.at < back.at + LAG_S else None
+
+    def _of_host(self, event: Event, cause: str = "") -> Incident:
+        """Add evidence against a host to its incident, or begin one. A `cause` proves that its processes are gone."""
+        host = event.host or self._host_of.get(event.worker)
+        if (incident := self._silent_host(host, event)) is not None:
+            self._join(incident, event)
+        else:
+            incident = self._begin(Kind.HOST_SILENT, event)
+            incident.cause, self._silent[host or ""] = "silence", incident
+            self._await(incident, "host", host or "")
+        if cause:
+            incident.kind, incident.cause = Kind.HOST_LOST, cause
+            self._resolve(event, "host", host or "")
+        return incident
+
+    def _host_silent(self, event: Event) -> None:
+        if (earlier := self._silent.get(event.host)) is not None and earlier.event("host-silent") is not None:
+            del self._silent[event.host]
+        incident = self._of_host(event)
+        self._suspects |= dict.fromkeys(event.workers, incident)
+        if all(worker in self._lost for worker in event.workers):  # the job has nothing to wait for
+            self._lose(incident, (), event)
+
+    def _host_back(self, event: Event) -> None:
+        if (incident := self._silent.get(event.host)) is None:
+            return
+        self._join(incident, event)
+        self._resolve(event, "host", event.host or "")
+        if event.cause == "restarted":
+            incident.kind, incident.cause = Kind.HOST_LOST, "ended"
+        elif incident.cause != "ended":
+            incident.kind = Kind.HOST_SILENT
+            self._suspects = {worker: one for worker, one in self._suspects.items() if one is not incident}
+
+    def _cut_off(self, event: Event) -> Incident:
+        """Return the incident of a silent worker or coordinator, or of two workers that cannot reach each other."""
+        hosts = [event.host, *map(self._host_of.get, (*event.workers, event.coordinator))]
+        silent = next(filter(None, (self._silent_host(host, event) for host in hosts)), None)
+        known = silent or next(filter(None, map(self._lost.get, event.workers)), None) or self._recent_death(event)
+        if known is None and (known := self._partition_of(hosts, event)) is not None and event.workers:
+            known.kind, known.cause = Kind.PARTITION, event.cause or ""
+            if event.cause == "host-silence" and not known.workers:  # the whole host was the reason for that
+                known.kind, known.cause, self._silent[event.host or ""] = Kind.HOST_SILENT, "silence", known
+                known.hosts = [event.host or ""]
+                self._await(known, "host", *known.hosts)
+        if known is not None:
+            incident = self._join(known, event)
+        elif event.cause == "host-silence":
+            incident = self._of_host(event)
+        else:
+            incident = self._begin(Kind.PARTITION if event.workers else Kind.COORDINATOR_LOST, event)
+        if incident.kind is Kind.PARTITION:
+            _add(incident.hosts, hosts)
+        self._suspects |= {
+            one: incident for one in event.workers if not silent or self._host_of.get(one) in incident.hosts
+        }
+        return incident
+
+    def _recent_death(self, event: Event) -> Incident | None:
+        """Return the incident in which the event's coordinator has just died, if there is one."""
+        recent = (one for one in self._incidents[: -RECENT - 1 : -1] if event.at - one.at < RESTART_S)
+        return next(
+            (one for one in recent if event.coordinator in one.coordinators and one.event("coordinator-died")), None
+        )
+
+    def _partition_of(self, hosts: Sequence[str | None], event: Event) -> Incident | None:
+        """Return the incident in which a link of one of these hosts has just failed, if there is one."""
+        for one in self._incidents[: -RECENT - 1 : -1]:
+            is_link = one.kind is Kind.PARTITION or (one.kind, one.cause) == (Kind.COORDINATOR_LOST, "silence")
+            is_current = event.at - one.at < RESTART_S and (one.awaited or event.at - one.at < 2 * LAG_S)
+            if is_link and is_current and (not {*one.hosts}.isdisjoint(hosts) or (event.workers and not any(hosts))):
+                return one
+        return None
+
+    def _healed(self, event: Event) -> None:
+        token = ("vote", event.coordinator or "") if event.cause == "vote" else ("link", *event.ends)
+        for incident in self._resolve(event, *token):
+            if event.cause == "returned" and event.workers and incident.event("host-silent") is None:
+                for host in [host for host in incident.hosts if self._silent.get(host) is incident]:
+                    del self._silent[host]
+                    self._resolve(event, "host", host)
+            for worker in event.workers if incident.event("host-silent") is None else ():
+                if self._suspects.get(worker) is incident:
+                    del self._suspects[worker]
+
+    def _coordinators_changed(self, event: Event) -> None:
+        """Add an election, or the removal of a coordinator, to the incident that has made it necessary."""
+        for one in self._incidents[: -RECENT - 1 : -1]:
+            is_about = event.coordinator in one.coordinators or (event.kind == "leader" and one.coordinators)
+            if is_about and event.at - one.at < RESTART_S and event.cause != "promoted":
+                one.events.append(event)
+                return
+
+    # ---------------------------------------------------------------- repairs and costs
+
+    def _assigned(self, event: Event) -> None:
+        """Note that a host is in use, and that a worker which was starting in the slot is given up."""
+        if (
+            (own := self._silent.get(event.host)) is not None
+            and own.event("host-back") is None
+            and event.at > own.at + RESTART_S
+        ):
+            del self._silent[event.host]
+        for worker in [
+            one for one in self._suspects if _slot(one) == _slot(event.worker or "") and one != event.worker
+        ]:
+            self._lose(self._suspects.pop(worker), [worker], event)
+
+    def _view(self, event: Event) -> None:
+        if not event.workers:
+            return  # a large job drops the members of old events
+        before, self._members = self._members, {_slot(worker): worker for worker in event.workers}
+        left = [worker for slot, worker in before.items() if self._members.get(slot) != worker]
+        self._left_in |= dict.fromkeys(left, event)
+        for worker in left if event.cause is None else ():  # earlier releases have no event for a removal
+            if worker in self._suspects:
+                self._lose(self._suspects[worker], [worker], event)
+
+    def _replaced(self, event: Event) -> None:
+        """Record which slots have a new member, or are no longer wanted."""
+        for token in self._awaited("slot"):
+            member = self._members.get(token[1])
+            if member is not None and member not in self._lost and event.kind != "scale":
+                for incident in self._resolve(event, *token):
+                    incident.replacements[member] = self._host_of.get(member, "")
+            elif member is None and (event.cause == "complete" or event.kind == "restart"):
+                self._resolve(event, *token)
+        if event.kind != "scale":
+            self._resolve(event, "state")
+
+    def _lost_steps(self, event: Event) -> None:
+        """Charge repeated steps to the newest incident that has not been repaired."""
+        candidates = self._awaiting.get(("state",)) or [*self._unrecovered]
+        for incident in candidates[-1:]:
+            incident.lost_steps = (incident.lost_steps or 0) + (event.lost_steps or 0)
+        if not self._restarts_all:
+            self._unrecovered.clear()  # no worker has survived to measure their recovery
+
+    def _recovered(self, event: Event) -> None:
+        took_s = event.took_s or 0.0
+        for incident, lost_at in [*self._unrecovered.items()]:
+            views = (self._left_in[one].view or 0 for one in incident.workers if one in self._left_in)
+            if any(view <= (event.view or 0) for view in views):
+                del self._unrecovered[incident]
+                if lost_at >= event.at - took_s - LAG_S and incident.kind is not Kind.PREEMPTION:
+                    incident.events.append(event)
+                    incident.pause_s = (incident.pause_s or 0.0) + took_s
+                    if not self._restarts_all or event.lost_steps == 0:
+                        incident.lost_steps = incident.lost_steps or 0
+        self._stepped(event)
+
+    def _resumed(self, event: Event) -> None:
+        took_s = event.took_s or 0.0
+        for one in self._incidents[-RECENT:]:
+            is_cause = one.kind in PAUSING or not self._left_in.keys().isdisjoint(one.workers)
+            if is_cause and one.at >= event.at - took_s - LAG_S:
+                one.events.append(event)
+                self._estimated_s[one] = self._estimated_s.get(one, 0.0) + took_s
+        self._stepped(event)
+
+    def _stepped(self, event: Event) -> None:
+        for token in self._awaited("step"):
+            self._resolve(event, *token)

@@ -1,0 +1,59 @@
+"""An incident: one fault, with its subjects, its consequences and the events that show them."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from orch_core.contracts.cluster_state import Event
+
+
+class Kind(StrEnum):
+    """The kinds of incidents. docs/reference/history.md lists their causes."""
+
+    WORKER_LOST = "worker-lost"
+    PREEMPTION = "preemption"
+    HOST_LOST = "host-lost"
+    HOST_SILENT = "host-silent"  # it has returned with its processes, or the job still waits for it
+    PARTITION = "partition"
+    COORDINATOR_LOST = "coordinator-lost"
+    NO_LEADER = "no-leader"
+    LOST_LOG = "lost-log"
+    ALL_HOSTS_LOST = "all-hosts-lost"
+    BAD_HOST = "bad-host"
+    DEVICE = "device"
+    DISK_FULL = "disk-full"
+    CHECKPOINT_FAILED = "checkpoint-failed"
+    SLOW = "slow"
+    HANG = "hang"  # of a worker that is not killed
+    BAD_STEP = "bad-step"
+    DIFFERENCE = "difference"
+    JOB_KILLED = "job-killed"
+    JOB_FAILED = "job-failed"
+
+
+@dataclass(slots=True, eq=False)
+class Incident:
+    """The facts about one fault. Times are Unix seconds, and None means that something is not known."""
+
+    kind: Kind
+    cause: str
+    at: float
+    step: int | None
+    events: list[Event] = field(default_factory=list)
+    hosts: list[str] = field(default_factory=list)
+    workers: list[str] = field(default_factory=list)  # those that the job has lost, or that are slow
+    coordinators: list[str] = field(default_factory=list)
+    replacements: dict[str, str] = field(default_factory=dict)  # new workers, each with its host or ""
+    views: list[int] = field(default_factory=list)  # those that have left out its workers
+    pause_s: float | None = None  # incidents at the same time have the same pause
+    lost_steps: int | None = None
+    awaited: set[tuple[str, ...]] = field(default_factory=set)  # what has yet to be repaired, such as ("slot", "w1")
+    ended_at: float | None = None
+
+    @property
+    def lost_workers(self) -> list[str]:
+        """The workers that have died or were removed against their will."""
+        return [] if self.kind in (Kind.SLOW, Kind.HANG, Kind.PREEMPTION) else self.workers
+
+    def event(self, kind: str) -> Event | None:
+        """Return the incident's last event of a kind, or None."""
+        return next((event for event in reversed(self.events) if event.kind == kind), None)

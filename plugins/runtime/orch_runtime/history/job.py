@@ -1,0 +1,108 @@
+"""The history of a whole job, with its totals and its JSON form."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, replace
+from itertools import pairwise
+from typing import Any
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.summary import HistoryCounts
+from orch_runtime.checkpoints import manifests
+from orch_runtime.history import wording
+from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.history.run import RUNNING, Run
+from orch_runtime.history.time_spent import time_spent
+
+
+@dataclass(frozen=True, slots=True)
+class History:
+    """The runs of a job, oldest first, of which each has resumed the one before. There is at least one."""
+
+    runs: Sequence[Run]
+
+    @property
+    def job_option(self) -> str:
+        """The option that selects this job in a shell command."""
+        return f"--job {shlex.quote(self.runs[-1].spec.name)}"
+
+    @property
+    def names_hosts(self) -> bool:
+        """Whether the job has used several hosts, so that reports should name them."""
+        hosts = {event.host for event in self.events() if event.host}
+        return len(hosts) > 1 or any(run.spec.cluster is not None for run in self.runs)
+
+    @property
+    def unsaved_steps(self) -> list[int]:
+        """For each run, the number of its steps that the next run had to repeat."""
+        ends = ((earlier.last_step, later.first_step) for earlier, later in pairwise(self.runs))
+        return [*(0 if last is None or first is None else max(0, last - first) for last, first in ends), 0]
+
+    @property
+    def open_incidents(self) -> list[Incident]:
+        """The incidents of a running job that have not been repaired yet."""
+        return [one for one in self.runs[-1].incidents if one.awaited and self.runs[-1].how == RUNNING]
+
+    def events(self, *kinds: str) -> Iterator[Event]:
+        """Yield the events of all runs, or only those of some kinds."""
+        return (event for run in self.runs for event in run.events if not kinds or event.kind in kinds)
+
+    def counts(self) -> HistoryCounts:
+        """Return the totals, which every view of the job shows."""
+        incidents = [one for run in self.runs for one in run.incidents]
+        return HistoryCounts(
+            runs=len(self.runs),
+            incidents=len(incidents),
+            failures=sum(len(run.failures) for run in self.runs),
+            lost_workers=sum(len(one.lost_workers) for one in incidents),
+            lost_hosts=sum(one.kind is Kind.HOST_LOST for one in incidents),
+            lost_steps=sum(run.lost_steps for run in self.runs) + sum(self.unsaved_steps),
+            leader_changes=sum(1 for _ in self.events("leader")),
+            checkpoints=len({event.checkpoint for event in self.events("checkpoint")}),
+            missing_events=sum(run.missing_events for run in self.runs),
+        )
+
+    def json(self, newest: int | None = None) -> dict[str, Any]:
+        """Return the history as `orch history --json` prints it, or without events and with the `newest` entries."""
+        runs, names_hosts, kept = [*enumerate(self.runs, 1)], self.names_hosts, slice(newest and -newest, None)
+        incidents = [*enumerate(((number, one) for number, run in runs for one in run.incidents), 1)]
+        saved = {e.checkpoint: (number, e.at) for number, run in runs for e in run.events if e.kind == "checkpoint"}
+        fields = {
+            "counts": asdict(self.counts()),
+            "time": asdict(time_spent(self.runs, self.unsaved_steps)),
+            "runs": [_run_json(number, run) for number, run in runs[kept]],
+            "incidents": [
+                {"id": key, **self._incident_json(*one, names_hosts=names_hosts)} for key, one in incidents[kept]
+            ],
+            "checkpoints": [
+                {"at": at, "name": name, "step": manifests.step_of(name or ""), "run": number}
+                for name, (number, at) in [*saved.items()][kept]
+            ],
+        }
+        if newest is None:
+            keys = {id(event): key for key, (_, one) in reversed(incidents) for event in one.events}
+            events = ((number, event) for number, run in runs for event in run.events)
+            fields["events"] = [codec.to_json(e) | {"run": number, "incident": keys.get(id(e))} for number, e in events]
+        return fields
+
+    def _incident_json(self, run: int, incident: Incident, *, names_hosts: bool) -> dict[str, Any]:
+        is_open = bool(incident.awaited) and self.runs[run - 1].how == RUNNING
+        if incident.kind in (Kind.JOB_KILLED, Kind.JOB_FAILED) and run < len(self.runs):
+            incident = replace(incident, lost_steps=self.unsaved_steps[run - 1])
+        names = "kind", "cause", "at", "step", "hosts", "workers", "coordinators", "views", "pause_s", "lost_steps"
+        return {
+            "run": run,
+            **{name: getattr(incident, name) for name in names},
+            "replacements": [*incident.replacements],
+            "is_open": is_open,
+            "ended_at": incident.ended_at,
+            "text": wording.title(incident, names_hosts=names_hosts),
+            "outcome": wording.outcome(incident, is_open=is_open),
+            "remedy": wording.remedy(incident, self.job_option),
+        }
+
+
+def _run_json(number: int, run: Run) -> dict[str, Any]:
+    fields = {name: getattr(run, name) for name in ("started_at", "first_step", "last_step", "how", "why")}
+    return {"number": number, **fields, "ended_at": None if run.how == RUNNING else run.until}

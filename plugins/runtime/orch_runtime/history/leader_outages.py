@@ -1,0 +1,39 @@
+"""The periods in which a job had no leader, and so could record nothing itself.
+
+An agent that misses the leader cannot tell whether there is none, or whether its own host is cut off. There was none if
+a new leader says so, or if no leader has recorded anything since.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from orch_core.contracts.cluster_state import Event
+from orch_runtime.history.incident import Incident, Kind
+
+OUTAGE_S = 5.0  # a shorter time is an ordinary election
+CAUSE = "no-leader"  # of the agents' events
+
+
+def find(events: Sequence[Event], until: float) -> Iterator[Incident]:
+    """Yield an incident for each outage in the events of a run that has lasted until the Unix time `until`."""
+    missed: dict[str | None, Event] = {}  # by host, since the last event of a leader
+    for event in events:
+        if event.cause == CAUSE and event.kind == "partition":
+            missed.setdefault(event.host, event)
+        elif event.cause == CAUSE:
+            missed.pop(event.host, None)
+        elif event.kind == "leader":
+            since = event.at - (float("inf") if event.took_s is None else event.took_s)
+            if event.cause != "election":  # its process is new, and knows only when the job was last active
+                since = max(since, min((one.at for one in missed.values()), default=event.at))
+            if event.at - since >= OUTAGE_S:
+                yield Incident(
+                    Kind.NO_LEADER, "no-quorum", since, event.step, [*missed.values(), event], ended_at=event.at
+                )
+            missed.clear()
+        elif event.kind in ("ended", "failed"):
+            return
+        elif event.number is not None:
+            missed.clear()
+    first = next(iter(missed.values()), None)
+    if first is not None and until - first.at >= OUTAGE_S:
+        yield Incident(Kind.NO_LEADER, "unreachable", first.at, first.step, [*missed.values()], awaited={("leader",)})

@@ -1,0 +1,76 @@
+"""The history of one run of a job, from its start or resume to its end."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_runtime.checkpoints import manifests
+from orch_runtime.history.grouping import group
+from orch_runtime.history.incident import Incident, Kind
+
+RUNNING = "running"
+KILLED = "killed"  # all of the job's processes on this host died before writing a summary
+
+
+@dataclass(frozen=True)  # no __slots__, because cached_property needs a __dict__
+class Run:
+    """A run's events, and the facts about it that are no events. Times are Unix seconds."""
+
+    spec: JobSpec
+    started_at: float
+    until: float  # its end, or the present
+    events: Sequence[Event]
+    how: str = RUNNING  # this and `why`: see `job_outcome.End`
+    why: str = ""
+    last_step: int | None = None
+    stepped_at: float | None = None  # when it made its last step, if that is known
+
+    def first(self, kind: str) -> Event | None:
+        """Return the run's first event of a kind, or None."""
+        return next((event for event in self.events if event.kind == kind), None)
+
+    @property
+    def first_step(self) -> int | None:
+        """The step with which the run began, or None. Only the workers know which checkpoint they could read."""
+        event = self.first("first-step" if self.spec.mode else "view")
+        if event is not None and event.step is not None:
+            return event.step
+        return manifests.step_of(self.spec.resume[-1]) if self.spec.resume else 0
+
+    @property
+    def lost_steps(self) -> int:
+        """The number of steps that were repeated within the run."""
+        return sum(event.lost_steps or 0 for event in self.events)
+
+    @property
+    def missing_events(self) -> int:
+        """The number of the leader's events that are known to exist, but have not been read."""
+        numbers = {event.number for event in self.events if event.number is not None}
+        return max(numbers, default=-1) + 1 - len(numbers)
+
+    @cached_property
+    def incidents(self) -> list[Incident]:
+        """The run's incidents, oldest first. An end that nobody has asked for is the last one."""
+        found = group(self.events, self.until, restarts_all=bool(self.spec.mode))
+        if self.how == KILLED:
+            event = Event(self.until, KILLED, "all processes were killed, as by a power cut")
+            found.append(Incident(Kind.JOB_KILLED, "unknown", self.until, self.last_step, [event], ended_at=self.until))
+        elif self.how == JobStatus.FAILED:
+            event = self.first("failed") or Event(self.until, "failed", self.why)
+            step, hosts = self.last_step if event.step is None else event.step, [event.host] if event.host else []
+            found.append(
+                Incident(Kind.JOB_FAILED, event.cause or "unknown", event.at, step, [event], hosts, ended_at=self.until)
+            )
+        return found
+
+    @property
+    def failures(self) -> list[Incident]:
+        """The incident of each lost worker, and of the run's end unless a worker's death explains that."""
+        found = [one for one in self.incidents for _ in one.lost_workers]
+        last = self.incidents[-1:]
+        is_explained = found and (self.spec.mode or last[0].cause not in ("script", "guard", "configuration"))
+        return found + [
+            one for one in last if one.kind is Kind.JOB_KILLED or (one.kind is Kind.JOB_FAILED and not is_explained)
+        ]

@@ -1,0 +1,107 @@
+"""A job's history as a short list of lines: its runs, its incidents, and the changes that were asked for.
+
+A night of training produces hundreds of events, of which about a dozen matter. Routine events are omitted, and a series
+of incidents with the same cause becomes one line.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.summary import HistoryCounts
+from orch_runtime.history import wording
+from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.history.job import History
+from orch_runtime.history.run import KILLED, RUNNING, Run
+from orch_runtime.history.wording import counted
+
+BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
+NOTICES = frozenset(
+    {
+        "lost", "restart", "waiting", "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "recut",
+        "updated", "update-failed", "mixed-hardware", "incomplete", "code-missing", "slow-exchange",
+    }
+)  # fmt: skip
+SERIES = 4  # fewer incidents are listed one by one
+LONGEST = 300  # characters of a text that may come from a script
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One line of the story."""
+
+    at: float  # Unix time, seconds
+    kind: str  # that of its first event, BEGAN or ENDED
+    text: str
+    more: int = 0  # the number of further incidents in a series
+    until: float | None = None  # the time of the last of those
+    step: int | None = None
+    remedy: str = ""
+
+
+def entries(history: History, *, summarizes: bool = True) -> Iterator[Entry]:
+    """Yield the story of all runs, without the end of the last one."""
+    names_hosts = history.names_hosts
+    for index, (run, repeated) in enumerate(zip(history.runs, [0, *history.unsaved_steps], strict=False)):
+        yield Entry(run.started_at, BEGAN, _beginning(run.first_step, repeated, is_first=not index))
+        for _, group in groupby(_items(run), lambda one: id(one) if isinstance(one, Event) else (one.kind, one.cause)):
+            items = [*group]
+            yield from (Entry(e.at, e.kind, _short(e.text), step=e.step) for e in items if isinstance(e, Event))
+            incidents = [one for one in items if isinstance(one, Incident)]
+            for series in [incidents] if summarizes and len(incidents) >= SERIES else ([one] for one in incidents):
+                yield _entry(series, run, history.job_option, names_hosts=names_hosts)
+        if run is not history.runs[-1]:
+            yield Entry(run.until, ENDED, _end(run))
+
+
+def totals(counts: HistoryCounts) -> str:
+    """Return the line with a job's totals."""
+    parts = [counted(counts.incidents, "incident")]
+    parts += [
+        f"{counted(n, noun)} lost" for n, noun in ((counts.lost_workers, "worker"), (counts.lost_hosts, "host")) if n
+    ]
+    parts += [f"{counted(counts.lost_steps, 'step')} repeated", counted(counts.checkpoints, "checkpoint")]
+    parts += [counted(counts.leader_changes, "leader change")] if counts.leader_changes else []
+    parts += [f"in {counts.runs} runs"] if counts.runs > 1 else []
+    missing = counts.missing_events
+    return ", ".join(parts) + (
+        f"; there may be more, as this host lacks {counted(missing, 'event')}" if missing else ""
+    )
+
+
+def _items(run: Run) -> list[Event | Incident]:
+    """Return a run's incidents and noteworthy other events in the order of time."""
+    incidents = [one for one in run.incidents if one.kind not in (Kind.JOB_KILLED, Kind.JOB_FAILED)]
+    told = {id(event) for one in incidents for event in one.events if event.kind != "scale"}
+    items: list[Event | Incident] = [*incidents, *(e for e in run.events if e.kind in NOTICES and id(e) not in told)]
+    return sorted(items, key=lambda one: one.at)
+
+
+def _entry(series: Sequence[Incident], run: Run, job_option: str, *, names_hosts: bool) -> Entry:
+    first, last = series[0], series[-1]
+    kind, remedy = first.events[0].kind, wording.remedy(last, job_option)
+    if first is not last:
+        text = wording.summary(series, names_hosts=names_hosts)
+        return Entry(first.at, kind, text, len(series) - 1, last.at, first.step, remedy)
+    parts = _short(wording.title(first, names_hosts=names_hosts)), wording.outcome(first, is_open=run.how == RUNNING)
+    return Entry(first.at, kind, "; ".join(filter(None, parts)), step=first.step, remedy=remedy)
+
+
+def _beginning(step: int | None, repeated: int, *, is_first: bool) -> str:
+    if step is None:
+        return "the job was started" + ("" if is_first else " again")
+    if not step:
+        return "the job was started" + (f" anew: {counted(repeated, 'step')} had not been saved" if repeated else "")
+    return f"resumed from step {step}" + (f": {counted(repeated, 'step')} had to be repeated" if repeated else "")
+
+
+def _end(run: Run) -> str:
+    where = "" if run.last_step is None else f" at step {run.last_step}"
+    if run.how == KILLED:
+        return f"everything was killed{where}, as by a power cut"
+    return _short(f"{run.how}{where}" + (f": {run.why}" if run.why else ""))
+
+
+def _short(text: str) -> str:
+    return text if len(text) <= LONGEST else f"{text[:LONGEST]}..."

@@ -1,0 +1,107 @@
+"""The division of a job's time into training and what has kept it from training."""
+
+from bisect import bisect
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from orch_runtime.history.incident import Kind
+from orch_runtime.history.run import Run
+from orch_runtime.protocol.step_clock import PATIENCE_S
+
+Span = tuple[float, float]
+
+
+@dataclass(frozen=True, slots=True)
+class TimeSpent:
+    """Seconds, which add up to the time from the job's first start to its end or the present."""
+
+    training_s: float = 0.0  # including evaluations and whatever else the script does after its first step
+    recomputed_s: float = 0.0  # the lost steps' share of the training time
+    recovery_s: float = 0.0
+    waiting_s: float = 0.0  # pauses without a leader, or for a slow worker or a host, and one that has not ended
+    startup_s: float = 0.0  # until the first step of each run
+    queue_s: float = 0.0  # until the hosts of each run's first view had arrived
+    between_runs_s: float = 0.0
+
+
+def time_spent(runs: Sequence[Run], unsaved_steps: Sequence[int]) -> TimeSpent:
+    """Divide the time of consecutive runs. `unsaved_steps` has the number of each run's steps that the next repeats."""
+    parts = [_of_run(run, unsaved) for run, unsaved in zip(runs, unsaved_steps, strict=True)]
+    between_s = sum(max(0.0, later.started_at - earlier.until) for earlier, later in pairwise(runs))
+    totals = {name: round(sum(part[name] for part in parts), 3) for name in parts[0]}
+    return TimeSpent(**totals, between_runs_s=round(between_s, 3))
+
+
+def _of_run(run: Run, unsaved_steps: int) -> dict[str, float]:
+    view, first = run.first("view"), run.first("first-step")
+    if first is None and view is not None and view.number is None:
+        first = view  # earlier releases have not recorded the first step
+    trained_from = max(run.started_at, min(run.until, run.until if first is None else first.at))
+    hosted_at = max(run.started_at, min(trained_from, _hosted_at(run)))
+    pauses = _united(_pauses(run), trained_from, run.until)
+    waits = _united(_waits(run, pauses), trained_from, run.until)
+    paused_s = _length(pauses)
+    waiting_s = paused_s + _length(waits) - _length(_united([*pauses, *waits], trained_from, run.until))
+    busy_s = max(0.0, run.until - trained_from - paused_s)
+    made = (run.last_step or 0) - (run.first_step or 0) + run.lost_steps
+    recomputed_s = busy_s * min(1.0, (run.lost_steps + unsaved_steps) / made) if made > 0 else 0.0
+    return {
+        "training_s": busy_s - recomputed_s,
+        "recomputed_s": recomputed_s,
+        "recovery_s": max(0.0, paused_s - waiting_s),
+        "waiting_s": max(0.0, waiting_s),
+        "startup_s": trained_from - hosted_at,
+        "queue_s": hosted_at - run.started_at,
+    }
+
+
+def _hosted_at(run: Run) -> float:
+    """Return when the last host of the run's first view arrived."""
+    view = run.first("view")
+    until = run.until if view is None else view.at
+    arrivals = [event.at for event in run.events if event.kind == "assigned" and event.at <= until]
+    return max(arrivals, default=run.started_at if run.spec.cluster is None else until)
+
+
+def _pauses(run: Run) -> list[Span]:
+    ends = (event for event in run.events if event.kind in ("recovered", "resumed", "restart"))
+    return [*((event.at - (event.took_s or 0.0), event.at) for event in ends), *_last_pause(run)]
+
+
+def _last_pause(run: Run) -> list[Span]:
+    """Return the time since the last step, if an incident that has not been repaired explains it."""
+    since = run.stepped_at
+    if since is None or run.until - since < PATIENCE_S or run.first("finished") is not None:
+        return []
+    is_explained = any(
+        one.awaited and (one.kind is Kind.NO_LEADER or one.at > since - PATIENCE_S) for one in run.incidents
+    )
+    return [(since, run.until)] if is_explained else []
+
+
+def _waits(run: Run, pauses: Sequence[Span]) -> Iterable[Span]:
+    """Yield the times in which orch could do nothing but wait, whether or not training stood still."""
+    yield from _last_pause(run)
+    yield from ((one.at, one.ended_at or run.until) for one in run.incidents if one.kind is Kind.NO_LEADER)
+    starts = [begin for begin, _ in pauses]
+    for event in run.events:
+        if event.kind in ("slow", "stuck", "waiting", "revived") and (index := bisect(starts, event.at)):
+            begin, end = pauses[index - 1]
+            if event.at <= end:
+                yield begin, event.at if event.kind in ("stuck", "revived") else end
+
+
+def _united(spans: Iterable[Span], first: float, last: float) -> list[Span]:
+    """Return the parts of `spans` between two times, in order and without overlaps."""
+    united: list[Span] = []
+    for begin, end in sorted((max(begin, first), min(end, last)) for begin, end in spans):
+        if united and begin <= united[-1][1]:
+            united[-1] = united[-1][0], max(end, united[-1][1])
+        elif begin < end:
+            united.append((begin, end))
+    return united
+
+
+def _length(spans: Iterable[Span]) -> float:
+    return sum(end - begin for begin, end in spans)

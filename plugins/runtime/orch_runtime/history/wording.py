@@ -1,0 +1,181 @@
+"""The sentences for incidents: what has happened, what it has cost, and what the user can do about it."""
+
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+
+from orch_core.host_summary import slot_ranges
+from orch_runtime.history.incident import Incident, Kind
+
+NAMES_SHOWN = 8
+REMEDIES: dict[tuple[Kind, str], str] = {  # by kind and cause; "" stands for any other cause
+    (Kind.WORKER_LOST, "SIGKILL"): "unless somebody killed it, the host may be out of memory: see dmesg there",
+    (Kind.WORKER_LOST, "SIGBUS"): "check for a full /dev/shm or disk, and see orch logs {worker} {job}",
+    (Kind.WORKER_LOST, "hang"): "see what the script waits for in that line; if it is only slow, raise --step-timeout",
+    (Kind.WORKER_LOST, "frozen"): "",
+    (Kind.WORKER_LOST, ""): "see its last output: orch logs {worker} {job}",
+    (Kind.HOST_LOST, ""): "check that host and its network",
+    (Kind.HOST_SILENT, ""): "check that host's load and network",
+    (Kind.PARTITION, ""): "check the network and the firewalls between them",
+    (Kind.COORDINATOR_LOST, "silence"): "check its host and network; if you started it by hand, start it again",
+    (Kind.NO_LEADER, ""): "keep most coordinators' hosts running and connected",
+    (Kind.LOST_LOG, ""): "keep the coordinators' folders on disks that outlast a restart",
+    (Kind.DEVICE, ""): "run orch doctor on that host",
+    (Kind.BAD_HOST, ""): "repair it, and type: orch restore {job} -- {host}",
+    (Kind.DISK_FULL, ""): "make room on that disk",
+    (
+        Kind.CHECKPOINT_FAILED,
+        "",
+    ): "make room in the checkpoints' store or repair it, and type: orch checkpoint now {job}",
+    (Kind.SLOW, ""): "orch stacks {job} shows where it is; with --step-timeout such a worker is replaced",
+    (Kind.HANG, ""): "orch stacks {job} shows where it is; if it does not continue, stop and resume the job",
+    (Kind.BAD_STEP, ""): "orch replay can find the sample",
+    (Kind.DIFFERENCE, ""): "if this recurs, run orch check on the script, and orch doctor on the hosts",
+}
+PLURALS = {
+    Kind.HOST_LOST: "hosts were lost",
+    Kind.HOST_SILENT: "times a host was silent",
+    Kind.PARTITION: "network partitions",
+    Kind.PREEMPTION: "preemptions",
+    Kind.WORKER_LOST: "times a worker was lost",
+    Kind.COORDINATOR_LOST: "times a coordinator was lost",
+    Kind.SLOW: "times a worker was slow",
+    Kind.BAD_STEP: "bad steps",
+    Kind.CHECKPOINT_FAILED: "times checkpoints could not be written",
+}
+
+
+def lasted(seconds: float) -> str:
+    """Format a duration in the largest suitable unit, such as `45 s` or `3 h`."""
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{max(0.0, seconds):.0f} s"
+
+
+def counted(number: int, noun: str) -> str:
+    """Return a number with a noun whose plural ends in "s", such as `1 step` or `2 steps`."""
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+def worker_names(workers: Sequence[str]) -> str:
+    """List a few workers by their ids, and many by their slots."""
+    return ", ".join(workers) if len(workers) <= NAMES_SHOWN // 2 else slot_ranges(workers)
+
+
+def listed(names: Iterable[str], limit: int = NAMES_SHOWN) -> str:
+    """List the first distinct names, and count the others."""
+    distinct = [*dict.fromkeys(names)]
+    return ", ".join(distinct[:limit]) + (f" and {len(distinct) - limit} more" if len(distinct) > limit else "")
+
+
+def title(incident: Incident, *, names_hosts: bool) -> str:
+    """Return what has happened. `names_hosts` is false for a job on one host."""
+    host, back = listed(incident.hosts) or "(unknown)", incident.event("host-back")
+    match incident.kind:
+        case Kind.HOST_LOST:
+            how = "its processes have ended" if incident.cause == "ended" else "it is down, or cut off"
+            return f"host {host} was lost{_with_processes(incident)} ({how})"
+        case Kind.HOST_SILENT if back is not None:
+            return f"host {host} was paused or cut off for {lasted(back.took_s or 0.0)}"
+        case Kind.HOST_SILENT:
+            workers = [*dict.fromkeys(one for event in incident.events if event.host for one in event.workers)]
+            return f"host {host} fell silent{_with_processes(incident, workers)}"
+        case Kind.NO_LEADER if incident.ended_at is not None:
+            length = lasted(incident.ended_at - incident.at)
+            return f"the job had no leader for {length}: most coordinators were down or cut off"
+        case Kind.NO_LEADER:
+            return "no leader could be reached any more"
+    first = incident.event("device") or incident.events[0]
+    if incident.kind is Kind.PARTITION:
+        first = next((event for event in incident.events if event.workers), first)
+    is_named = not (names_hosts and incident.hosts) or incident.kind in (Kind.DISK_FULL, Kind.BAD_HOST, Kind.DEVICE)
+    return first.text if is_named else f"{first.text} (on {host})"
+
+
+def outcome(incident: Incident, *, is_open: bool) -> str:
+    """Return what an incident has cost and how it has ended, as far as that is known."""
+    return "; ".join([*_costs([incident]), *_repairs(incident, is_open=is_open)])
+
+
+def remedy(incident: Incident, job_option: str) -> str:
+    """Return what the user can do, or "". `job_option` selects the job in a shell command."""
+    text = REMEDIES.get((incident.kind, incident.cause), REMEDIES.get((incident.kind, ""), ""))
+    worker, host = (shlex.quote(next(iter(names), "")) for names in (incident.workers, incident.hosts))
+    return text.format(worker=worker, host=host, job=job_option)
+
+
+def summary(incidents: Sequence[Incident], *, names_hosts: bool) -> str:
+    """Return one sentence for incidents with the same kind and cause, which names their subjects."""
+    kind, cause = incidents[0].kind, incidents[0].cause
+    what = f"{len(incidents)} {PLURALS.get(kind, f'incidents of the kind {kind}')} (cause: {cause})"
+    workers = [worker for one in incidents for worker in one.workers]
+    if len(incidents) <= NAMES_SHOWN:
+        subjects = ", ".join(_subject(one, names_hosts=names_hosts) for one in incidents)
+    else:
+        hosts = listed((host for one in incidents for host in one.hosts if names_hosts), 4 * NAMES_SHOWN)
+        coordinators = listed(name for one in incidents for name in one.coordinators)
+        steps = [one.step for one in incidents if one.step is not None]
+        parts = (
+            slot_ranges(workers),
+            coordinators,
+            hosts and f"on {hosts}",
+            steps and f"steps {min(steps)} to {max(steps)}",
+        )
+        subjects = ", ".join(map(str, filter(None, parts)))
+    slots = [token[1] for one in incidents for token in one.awaited if token[0] == "slot"]
+    repair = (
+        [f"not replaced: {slot_ranges(slots)}"]
+        if slots
+        else ["all were replaced"] * all(one.replacements for one in incidents)
+    )
+    example = (
+        []
+        if workers or kind in (Kind.HOST_LOST, Kind.HOST_SILENT, Kind.COORDINATOR_LOST)
+        else [f"the first: {title(incidents[0], names_hosts=False)}"]
+    )
+    return "; ".join([f"{what}: {subjects}" if subjects else what, *example, *_costs(incidents), *repair])
+
+
+def _subject(incident: Incident, *, names_hosts: bool) -> str:
+    processes = " and ".join(filter(None, (worker_names(incident.workers), *incident.coordinators)))
+    hosts = " and ".join(incident.hosts) if names_hosts else ""
+    step = "" if incident.step is None else f" at step {incident.step}"
+    return (f"{hosts} (with {processes})" if hosts and processes else hosts or processes or "one") + step
+
+
+def _with_processes(incident: Incident, workers: Sequence[str] = ()) -> str:
+    workers = incident.workers or workers
+    parts = [f"worker{'s' * (len(workers) > 1)} {worker_names(workers)}"] if workers else []
+    parts += [f"coordinator {name}" for name in incident.coordinators]
+    return f", with {' and '.join(parts)}" if parts else ""
+
+
+def _costs(incidents: Sequence[Incident]) -> Iterator[str]:
+    if pause_s := max(one.pause_s or 0.0 for one in incidents):
+        length = f"{1000 * pause_s:.0f} ms" if pause_s < 1 else f"{pause_s:.1f} s" if pause_s < 60 else lasted(pause_s)
+        yield f"training paused for {'up to ' * (len(incidents) > 1)}{length}"
+    if lost := sum(one.lost_steps or 0 for one in incidents):
+        yield f"{counted(lost, 'step')} had to be repeated"
+    elif all(one.lost_steps == 0 for one in incidents):
+        yield "no step was lost"
+
+
+def _repairs(incident: Incident, *, is_open: bool) -> Iterator[str]:
+    if incident.kind in (Kind.HOST_SILENT, Kind.PARTITION) and incident.workers:
+        yield f"the job gave up {worker_names(incident.workers)}"
+    if incident.replacements:
+        hosts = listed(host for host in incident.replacements.values() if host and host not in incident.hosts)
+        yield f"replaced by {worker_names([*incident.replacements])}" + (f" on {hosts}" if hosts else "")
+    if slots := [token[1] for token in incident.awaited if token[0] == "slot"]:
+        yield f"no replacement for {slot_ranges(slots)} {'has joined yet' if is_open else 'joined before the end'}"
+    if incident.kind is not Kind.NO_LEADER and incident.event("leader") is not None:
+        yield "a new leader took over"
+    if incident.kind is Kind.COORDINATOR_LOST and (last := incident.event("healed")) is not None:
+        yield last.text
+    elif incident.kind is Kind.COORDINATOR_LOST and incident.cause != "silence":
+        yield "orch restarts coordinators by itself"
+    if (rollback := incident.event("rollback")) is not None:
+        yield rollback.text
+    is_lasting = incident.kind in (Kind.DISK_FULL, Kind.BAD_HOST, Kind.CHECKPOINT_FAILED, Kind.PARTITION)
+    if is_lasting and incident.ended_at is not None:
+        yield f"over after {lasted(incident.ended_at - incident.at)}"

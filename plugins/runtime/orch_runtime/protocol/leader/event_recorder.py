@@ -1,0 +1,129 @@
+"""The leader's record of what its decisions mean for the job's history, in every mode.
+
+A rule adds the event for its own decision. The recorder gives each of those its step and host, and adds what no rule
+decides: the first step, members that were removed, recoveries, pauses and silent hosts. It changes nothing else, so it
+cannot affect training.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recovery
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_core.contracts.status import Progress
+from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
+from orch_runtime.protocol.leader.silent_hosts import SilentHosts
+from orch_runtime.protocol.step_clock import StepClock
+
+PAUSE_S = 2.0  # statuses arrive too irregularly to measure a shorter pause
+# After an event of another kind, a long step is the script's own: an evaluation, for example.
+DISTURBANCES = frozenset({"died", "host-silent", "leader", "partition", "removed", "slow", "stuck", "view", "waiting"})
+REMOVALS = {
+    "frozen": "frozen by a signal, a debugger or a cgroup",
+    "silence": "silent",
+    "unreachable": "out of reach of other workers",
+    "SIGTERM": "asked to leave by SIGTERM, as on preemption",
+    "unknown": "declared dead",
+}
+
+
+class EventRecorder:
+    """The recorder of one leader's term, which begins with `cluster_state`. In all methods, `wall` is Unix time."""
+
+    def __init__(self, cluster_state: ClusterState) -> None:
+        self._clock, self._hosts = StepClock(), SilentHosts(cluster_state)
+        self._last_step: tuple[float, int] = cluster_state.reached_at, cluster_state.reached_step
+        self._watched_since: float | None = None
+        self._resumed: list[Event] = []
+
+    def timed(self, progress: Progress, cluster_state: ClusterState, wall: float) -> Progress:
+        """Sample the members' steps, and return `progress` with the time of the last one."""
+        clock, self._watched_since = self._clock, self._watched_since or wall
+        usual_s = clock.usual_s or (1 / progress.steps_per_s if progress.steps_per_s else None)
+        members = (row for row in progress.workers if row.state in ("member", "leaving"))
+        if clock.sample({row.id: row.step for row in members if row.step is not None}, wall):
+            (since, step), self._last_step = self._last_step, (wall, progress.step)
+            pause_s = wall - since - max(1, progress.step - step) * (usual_s or 0.0)
+            events = (event for event in cluster_state.events if event.at > since - PAUSE_S)
+            if since and pause_s > PAUSE_S and any(event.kind in DISTURBANCES for event in events):
+                text = f"training advances again after a pause of {pause_s:.1f} s"
+                self._resumed = [Event(wall, "resumed", text, took_s=round(pause_s, 3))]
+        return replace(progress, stepped_at=clock.stepped_at, usual_step_s=usual_s, watched_since=self._watched_since)
+
+    def record(
+        self, before: ClusterState, after: ClusterState, observed: Observed, now: float, wall: float
+    ) -> ClusterState:
+        """Return the cluster state `after` with complete events for its differences from `before`."""
+        events, self._resumed = [] if before.status.final else self._resumed, []
+        if after.first_step_at is not None and before.first_step_at is None:
+            events.append(Event(after.first_step_at, "first-step", "the first step is done", step=after.resumed_at))
+        if not after.job.mode:  # a mode restarts all workers, and has its own event for that
+            events += _removals(before, after, observed, now, wall)
+            if after.recoveries is not before.recoveries:
+                known = {one.view for one in before.recoveries}
+                events += [recovery_event(one, wall) for one in after.recoveries if one.view not in known]
+        after = self._hosts.review(after.with_events(events), observed, now, wall, self._clock.step_at)
+        if (new := after.events_total - before.events_total) <= 0:
+            return after
+        is_fresh = self._clock.step is None or after.reached != before.reached
+        step = after.reached_step if is_fresh else GlobalStep(max(after.reached_step, self._clock.step or 0))
+        located = (_located(event, step, before, after) for event in after.events[-new:])
+        return replace(after, events=(*after.events[:-new], *located), revision=before.revision + 1)
+
+
+def recovery_event(recovery: Recovery, wall: float) -> Event:
+    """Return the event that the members have completed a step after a failure."""
+    text = (
+        f"recovered in {recovery.total_ms:.0f} ms at step {recovery.step}, view {recovery.view} (detect "
+        f"{recovery.detect_ms:.0f}, agree {recovery.agree_ms:.0f}, reform {recovery.reform_ms:.0f}, redo "
+        f"{recovery.redo_ms:.0f} ms)"
+    )
+    return Event(wall, "recovered", text, view=recovery.view, step=recovery.step, took_s=recovery.total_ms / 1000)
+
+
+def _located(event: Event, step: GlobalStep, before: ClusterState, after: ClusterState) -> Event:
+    """Return the event with the job's step and its subject's host, unless it has its own."""
+    host = event.host
+    if host is None and event.worker is not None:
+        slot = after.slot_of.get(event.worker) or before.slot_of.get(event.worker)
+        host = None if slot is None else slot.host or None
+    if host is None and event.coordinator is not None:
+        host = next((one.host for one in before.coordinators if one.id == event.coordinator), None)
+    has_step = event.step is not None or after.view is None or event.kind == "restart"  # its step may be unknown
+    return replace(event, host=host, step=event.step if has_step else step)
+
+
+def _removals(
+    before: ClusterState, after: ClusterState, observed: Observed, now: float, wall: float
+) -> Iterator[Event]:
+    """Yield events for the members that a new view omits, unless the job has sent them away or reported their exit."""
+    old, view = before.view, after.view
+    if old is None or view is None or view.number == old.number or after.is_rolling_back:
+        return
+    exited = {event.worker for event in after.events if event.kind in ("died", "excused")}
+    groups: dict[tuple[str, str], list[WorkerId]] = {}
+    for worker in old.workers:
+        if (
+            worker not in view.worker_set
+            and worker not in exited
+            and (cause := _cause(worker, before, after, observed, now))
+        ):
+            slot = before.slot_of.get(worker)
+            groups.setdefault(("" if slot is None else slot.host, cause), []).append(worker)
+    for (host, cause), workers in groups.items():
+        text = f"{', '.join(workers)} {'was' if len(workers) == 1 else 'were'} {REMOVALS[cause]}"
+        yield Event(wall, "removed", text, view=view.number, host=host or None, cause=cause, workers=tuple(workers))
+
+
+def _cause(worker: WorkerId, before: ClusterState, after: ClusterState, observed: Observed, now: float) -> str:
+    """Return why a member was removed, as a key of REMOVALS, or "" if that was the job's own intention."""
+    assert after.view is not None
+    status = observed.status(worker)
+    if after.view.cause is Cause.LEAVE or (status is not None and status.leaving):
+        is_intended = before.sends_away(worker) or before.stop or (status is not None and status.fallback is not None)
+        return "" if is_intended else "SIGTERM"
+    if worker in after.dead_set:
+        return "unknown"
+    return (
+        "frozen" if is_stopped(worker, observed) else "silence" if now >= silent_at(worker, observed) else "unreachable"
+    )

@@ -1,0 +1,90 @@
+"""The events for hosts that fall silent and that report again, in every mode. No decision depends on them."""
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState
+from orch_core.contracts.host_messages import SilentHost
+from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId, worker_id
+from orch_core.contracts.status import ProcessState
+from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, SILENCE_S, STALE_S, Observed
+
+SILENT_KEPT = 256  # most lost hosts never report again
+FIRST_REPORT_S = 6.0  # an agent finds a new leader within this time
+
+
+class SilentHosts:
+    """One leader's watch of the job's hosts, which begins with the first cluster state of its term."""
+
+    def __init__(self, cluster_state: ClusterState) -> None:
+        self._expected = _hosts_in_use(cluster_state)  # those that have not reported to this leader
+        self._reported: set[AgentId] = set()  # including those for which the cluster state has no room
+        election = next((event for event in cluster_state.events[-1:] if event.kind == "leader"), None)
+        self._leaderless_s = (election.took_s or 0.0) if election and election.cause != "restarted" else 0.0
+        self._first_step = cluster_state.reached_step
+
+    def review(
+        self, state: ClusterState, observed: Observed, now: float, wall: float, step_at: Callable[[float], int | None]
+    ) -> ClusterState:
+        """Return the cluster state with an event for each change. `step_at` returns the step at a Unix time."""
+        if state.status.final or state.finished is not None:
+            return state
+        silent, events = {one.agent: one for one in state.silent_hosts}, []
+        for one in state.silent_hosts:
+            if (heard := observed.agents.get(one.agent)) and now - observed.host_heard_at(heard) < STALE_S:
+                events.append(_return_event(silent.pop(one.agent), heard.status.started_at, wall))
+        found = dict(self._silences(state, observed, now))
+        for agent, event in found.items():
+            if agent not in silent and agent not in self._reported:
+                since = wall - (event.took_s or 0.0)
+                silent[agent], step = SilentHost(agent, event.host or "", since), step_at(since + HEARTBEAT_S)
+                events.append(replace(event, at=wall, step=self._first_step if step is None else GlobalStep(step)))
+        self._reported = {*found}
+        return replace(state.with_events(events), silent_hosts=(*silent.values(),)[-SILENT_KEPT:]) if events else state
+
+    def _silences(self, state: ClusterState, observed: Observed, now: float) -> Iterator[tuple[AgentId, Event]]:
+        """Yield each silent agent with its event, unless it has left on purpose."""
+        for agent, heard in observed.agents.items():
+            self._expected.pop(agent, None)
+            if heard.status.offer is None or now - heard.at < SILENCE_S:
+                continue
+            status, silent_s = heard.status, now - observed.host_heard_at(heard)
+            running = (one.worker for one in status.processes if one.state is not ProcessState.EXITED)
+            workers = tuple(one for one in running if not (status.leaving and _has_left(one, state)))
+            if silent_s >= SILENCE_S and (workers or not status.leaving):
+                coordinator = next((one.id for one in state.coordinators if one.agent == agent), None)
+                yield agent, replace(_silence_event(status.host, workers, coordinator), took_s=round(silent_s, 3))
+        if self._expected and now - observed.leading_since >= FIRST_REPORT_S:
+            expected, self._expected = self._expected, {}
+            for agent, event in expected.items():
+                if observed.workers.keys().isdisjoint(event.workers):
+                    yield agent, replace(event, took_s=round(now + self._leaderless_s, 3))
+
+
+def _has_left(worker: WorkerId, state: ClusterState) -> bool:
+    slot = state.slot_of.get(worker)
+    return slot is None or slot.state is not IncarnationState.MEMBER
+
+
+def _hosts_in_use(state: ClusterState) -> dict[AgentId, Event]:
+    """Return the agents that have workers or a coordinator, each with the event for its silence."""
+    names = {one.agent: one.host for one in state.coordinators}
+    coordinators = {one.agent: one.id for one in state.coordinators}
+    workers: dict[AgentId, list[WorkerId]] = {}
+    for one in state.assignments:
+        slot = state.slot_of.get(worker_id(one.place, one.life))
+        if slot is not None and slot.host and slot.state is not IncarnationState.GONE:
+            names[one.agent] = slot.host
+            workers.setdefault(one.agent, []).append(slot.worker)
+    return {one: _silence_event(name, (*workers.get(one, ()),), coordinators.get(one)) for one, name in names.items()}
+
+
+def _silence_event(host: str, workers: tuple[WorkerId, ...], coordinator: str | None) -> Event:
+    text = f"host {host} does not report: it is down or paused, or its network has failed"
+    return Event(0.0, "host-silent", text, host=host, cause="silence", workers=workers, coordinator=coordinator)
+
+
+def _return_event(silent: SilentHost, agent_started_at: float, wall: float) -> Event:
+    took_s, is_new = round(wall - silent.since, 3), agent_started_at > silent.since
+    text = f"host {silent.host} reports again after {took_s:.1f} s" + (", with new processes" if is_new else "")
+    return Event(wall, "host-back", text, took_s=took_s, host=silent.host, cause="restarted" if is_new else "returned")

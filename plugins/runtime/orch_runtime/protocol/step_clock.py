@@ -1,0 +1,49 @@
+"""The measurement of when training last made a step, from the step counts that workers report."""
+
+import statistics
+from collections import deque
+from collections.abc import Mapping
+
+SAMPLES_KEPT = 256
+DURATIONS_KEPT = 7
+PATIENCE_S = 6.0  # beyond a usual step. Reports take a few seconds, and no status may be wrong for more than 10
+
+
+class StepClock:
+    """An observer of workers' step counts, which is sampled regularly. Times are Unix seconds.
+
+    Only a count that has grown between two samples of the same worker proves a step. A worker that reports for the
+    first time, or has read a checkpoint, may have been waiting for hours.
+    """
+
+    def __init__(self) -> None:
+        self.step: int | None = None  # the highest count in the last sample that had any
+        self.stepped_at: float | None = None  # None until a step has been observed
+        self._counts: Mapping[str, int] = {}
+        self._sampled_at = 0.0
+        self._changes: deque[tuple[float, int]] = deque(maxlen=SAMPLES_KEPT)
+        self._durations: deque[float] = deque(maxlen=DURATIONS_KEPT)
+
+    @property
+    def usual_s(self) -> float | None:
+        """The duration of a recent step, which a pause does not distort. None until three steps have been observed."""
+        return statistics.median_low(self._durations) if len(self._durations) > 1 else None
+
+    def sample(self, counts: Mapping[str, int], wall: float) -> bool:
+        """Record the workers' step counts, and return whether training has advanced since the last sample."""
+        before, earliest = self._counts, self._sampled_at  # the observer may have been suspended since then
+        self._counts, self._sampled_at = counts, wall
+        if not counts or (step := max(counts.values())) == self.step:
+            return False
+        made, self.step = step - (self.step or 0), step
+        self._changes.append((wall, step))
+        if made <= 0 or not any(before.get(worker, step) < count == step for worker, count in counts.items()):
+            return False
+        if self.stepped_at is not None:
+            self._durations.append((earliest - self.stepped_at) / made)
+        self.stepped_at = earliest
+        return True
+
+    def step_at(self, wall: float) -> int | None:
+        """Return the step count at a recent time, or None if it is not known."""
+        return next((step for at, step in reversed(self._changes) if at <= wall), None)

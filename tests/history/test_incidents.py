@@ -1,0 +1,144 @@
+"""Tests of the grouping of events into incidents, and of what is said and counted about them."""
+
+from dataclasses import asdict, replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.job import JobSpec
+from orch_runtime.history import story
+from orch_runtime.history.event_files import MergedEvents
+from orch_runtime.history.job import History
+from orch_runtime.history.run import Run
+
+HOSTS = {"w0.1": "a", "w1.1": "b", "w2.1": "c", "w3.1": "d", "w4.1": "e"}
+
+
+def event(at, kind, worker=None, **fields):
+    return Event(at, kind, "any words", worker, **{"host": HOSTS.get(worker), "step": 30, **fields})
+
+
+def view(at, number, *members, lost_steps=0):
+    formed = event(at, "formed", view=number, lost_steps=lost_steps)
+    return [event(at, "view", view=number, workers=members, cause="death", step=30 * (number > 1)), formed]
+
+
+def history(*events, until=100.0, **facts):
+    start = [*(event(2, "assigned", worker) for worker in HOSTS), *view(9, 1, *HOSTS), event(10, "first-step")]
+    numbers = iter(range(1000))
+    numbered = [one if one.cause == "no-leader" else replace(one, number=next(numbers)) for one in (*start, *events)]
+    return History([Run(JobSpec("job"), 0.0, until, numbered, **facts)])
+
+
+def incidents(job, *names):
+    return [tuple(one[name] for name in names) for one in job.json()["incidents"]]
+
+
+def silence(at, worker, coordinator=None):
+    """Return the leader's events for a host that has been silent since `at`, in their real order."""
+    host, slot = HOSTS[worker], worker[:2]
+    unheard = event(at + 1, "partition", coordinator=coordinator, ends=(coordinator,), host=host, cause="silence")
+    return [
+        *[unheard] * bool(coordinator),
+        event(at + 1.5, "partition", workers=("w0.1", worker), ends=("w0", slot), cause="unreachable"),
+        event(at + 2, "partition", worker, workers=(worker,), ends=(slot,), cause="host-silence"),
+        event(at + 2, "removed", workers=(worker,), host=host, cause="silence"),
+        event(at + 2, "host-silent", workers=(worker,), host=host, coordinator=coordinator, took_s=2.0),
+    ]
+
+
+def test_a_lost_host_is_one_incident_with_its_processes_its_pause_and_its_replacement():
+    job = history(
+        *silence(20, "w1.1", "c1"),
+        *view(22, 2, "w0.1"),
+        event(22.5, "recovered", view=2, took_s=2.4),
+        event(30, "assigned", "w1.2", host="f"),
+        *view(40, 3, "w0.1", "w1.2"),
+        *(event(40, "healed", ends=ends, cause="replaced") for ends in [("c1",), ("w1",), ("w0", "w1")]),
+        event(60, "died", "w1.1", cause="host"),
+    )
+    assert incidents(job, "kind", "at", "step", "views", "is_open") == [("host-lost", 20, 30, [2], False)]
+    assert [*story.entries(job)][1].text == (
+        "host b was lost, with worker w1.1 and coordinator c1 (its processes have ended); training paused for 2.4 s; "
+        "no step was lost; replaced by w1.2 on f"
+    )
+    routine = {one["kind"] for one in job.json()["events"] if one["incident"] is None}
+    assert routine == {"assigned", "view", "formed", "first-step"}
+
+
+@pytest.mark.parametrize("count", [3, 4])
+def test_hosts_that_are_lost_together_are_all_named_with_their_workers(count):
+    workers = [*HOSTS][1 : count + 1]
+    job = history(*sorted((one for worker in workers for one in silence(20, worker)), key=lambda one: one.at))
+    text = " ".join(one.text for one in story.entries(job))
+    assert all(worker in text and f" {HOSTS[worker]} " in text for worker in workers)
+    assert (job.counts().incidents, job.counts().lost_hosts, job.counts().lost_workers) == (count, count, count)
+
+
+def test_a_host_that_returns_with_its_processes_was_not_lost():
+    silent = event(22, "host-silent", workers=("w1.1",), host="b", took_s=2.0)
+    assert incidents(history(silent), "kind", "is_open") == [("host-silent", True)]
+    job = history(silent, event(25, "host-back", host="b", cause="returned", took_s=5.0), replace(silent, at=28))
+    assert incidents(job, "kind", "workers", "is_open") == [("host-silent", [], False), ("host-silent", [], True)]
+    assert job.counts().failures == 0
+
+
+def test_only_deaths_with_the_same_cause_are_summarized():
+    deaths = [event(20 + life, "died", f"w1.{life}", cause="SIGBUS", step=life, host=None) for life in range(2, 6)]
+    _, first, series = story.entries(history(event(15, "died", "w2.1", cause="SIGKILL"), *deaths))
+    assert (first.more, series.more) == (0, 3)
+    assert "(cause: SIGBUS): w1.2 at step 2, w1.3 at step 3, w1.4 at step 4, w1.5 at step 5" in series.text
+
+
+def test_a_death_after_a_slow_step_is_an_incident_but_the_kill_of_a_hung_worker_is_not_another():
+    job = history(
+        event(15, "slow", "w1.1", step=3, cause="script"),
+        event(20, "resumed", took_s=9.0),
+        event(30, "died", "w1.1", cause="SIGKILL"),
+        event(50, "stuck", "w2.1", cause="hang"),
+        event(51, "died", "w2.1", cause="hang"),
+    )
+    assert incidents(job, "cause", "step", "pause_s") == [("script", 3, 9.0), ("SIGKILL", 30, None), ("hang", 30, None)]
+
+
+def test_the_links_of_one_cut_are_one_partition():
+    links = [
+        event(20, "partition", workers=("w0.1", w), ends=("w0", w[:2]), cause="unreachable") for w in ("w1.1", "w2.1")
+    ]
+    job = history(*links, event(20, "removed", workers=("w0.1",), host="a", cause="unreachable"))
+    assert incidents(job, "kind", "hosts", "workers") == [("partition", ["a", "b", "c"], ["w0.1"])]
+
+
+def test_a_host_that_misses_the_leader_proves_no_outage_if_the_leader_has_continued():
+    missed = event(20, "partition", cause="no-leader", host="a")
+    assert incidents(history(missed), "kind", "is_open") == [("no-leader", True)]
+    assert incidents(history(missed, event(50, "checkpoint", checkpoint="x")), "kind") == []
+    assert incidents(history(missed, event(50, "leader", cause="election", took_s=0.4)), "kind") == []
+    assert incidents(history(missed, event(50, "leader", cause="restarted", took_s=45.0)), "at", "ended_at") == [
+        (20, 50)
+    ]
+
+
+def test_the_time_is_divided_without_gaps_or_overlaps():
+    job = history(
+        event(40, "leader", cause="election", took_s=20.0),
+        event(40, "died", "w1.1", cause="SIGKILL"),
+        *view(43, 2, "w1.2", lost_steps=25),
+        event(44, "resumed", took_s=14.0),
+        event(44, "recovered", took_s=13.0),
+        last_step=75,
+    )
+    spent = {"queue_s": 2, "startup_s": 8, "waiting_s": 10, "recovery_s": 4, "recomputed_s": 19, "training_s": 57}
+    assert job.json()["time"] == spent | {"between_runs_s": 0}
+    assert incidents(job, "lost_steps") == [(None,), (25,)]
+
+
+def test_the_copies_of_several_hosts_fill_each_others_gaps_whatever_the_leaders_clocks_say():
+    events = [event(at, "checkpoint", checkpoint=f"n{at}", number=n) for n, at in enumerate([5, 6, 3, 4])]
+    merged = MergedEvents()
+    merged.add([events[0], events[3]])
+    counts = History([Run(JobSpec("job"), 0, 9, merged.in_order())]).counts()
+    assert "this host lacks 2 events" in story.totals(counts)
+    merged.add(events[1:])
+    assert merged.in_order() == events
+    assert asdict(History([Run(JobSpec("job"), 0, 9, events)]).counts())["missing_events"] == 0
