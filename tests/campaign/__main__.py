@@ -22,6 +22,7 @@ def main() -> None:
     parser.add_argument("--mode", type=Mode, choices=[*Mode], help="default: plain for given seeds, otherwise all")
     parser.add_argument("--seconds", type=float, default=120, help="for how long there are faults (default: 120)")
     parser.add_argument("--at-once", type=int, default=2, help="how many jobs run at the same time (default: 2)")
+    parser.add_argument("--keep", action="store_true", help="also keep the folders of the seeds that pass")
     options = parser.parse_args()
     if reason := why_not():
         sys.exit(reason)
@@ -30,7 +31,7 @@ def main() -> None:
         seed, mode = trial
         folder = Path(tempfile.mkdtemp(prefix=f"campaign-{mode}-{seed}-"))
         result = run_trial(folder, seed, options.seconds, mode)
-        if result["violation"]:
+        if result["violation"] or options.keep:
             result["folder"] = str(folder)
         else:
             shutil.rmtree(folder)

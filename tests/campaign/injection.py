@@ -5,7 +5,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -19,12 +19,16 @@ log = logging.getLogger(__name__)
 AGENT, COORDINATOR = "orch_core.cli.main agent", "orch_runtime.coordinator.main"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Injected:
     """A fault that has taken place."""
 
     fault: Fault
     at: float  # Unix time, seconds
+    until: float
+    hosts: list[str]  # those that it affects
+    has_coordinator: bool  # the victim's host had one
+    victim: str = ""  # the worker, slot or coordinator that was killed
 
 
 class Injector:
@@ -39,30 +43,43 @@ class Injector:
         """Inject `faults`, and return those that could take place. Afterwards all hosts and links work."""
         changes = [(fault.begin_s, True, fault) for fault in faults]
         changes += [(fault.end_s, False, fault) for fault in faults if fault.kind not in MOMENTARY]
-        began, injected = time.monotonic(), []
+        began, injected = time.monotonic(), dict[Fault, Injected]()
         for at_s, begins, fault in sorted(changes, key=lambda change: change[:2]):
             time.sleep(max(0.0, began + at_s - time.monotonic()))
-            if begins and self._begin(fault, self._job.machines[fault.host]):
-                injected.append(Injected(fault, time.time()))
+            if begins and self._begin(record := self._record(fault), self._job.machines[fault.host]):
+                injected[fault] = record
                 log.info("+ %s, at step %d", fault, self._job.steps()[-1].number)
             elif not begins and fault in self._active:
                 self._end(fault, self._job.machines[fault.host])
+                injected[fault].until = time.time()
                 log.info("- %s", fault)
         for command in self._commands:
             log.info("orch scale: %s", command.communicate()[0].strip()[-200:])
-        return injected
+        return [*injected.values()]
 
-    def _begin(self, fault: Fault, machine: Machine) -> bool:
+    def _record(self, fault: Fault) -> Injected:
+        machines, hosts = self._job.machines, [fault.host]
+        if fault.kind is Kind.FULL_DISK:
+            hosts = [name for name, one in machines.items() if one.disk == machines[fault.host].disk]
+        elif fault.kind in (Kind.SPLIT, Kind.ONE_WAY, Kind.PARTIAL):
+            hosts = sorted({host for link in fault.links for host in link})
+        has_coordinator = any(COORDINATOR in one.command for one in machines[fault.host].processes())
+        return Injected(fault, time.time(), time.time(), hosts, has_coordinator)
+
+    def _begin(self, record: Injected, machine: Machine) -> bool:
         """Begin a fault, and return whether that was possible."""
-        match fault.kind:
+        match (fault := record.fault).kind:
             case Kind.SCALE:
                 self._commands.append(machine.orch("scale", fault.workers, "--job", NAME, timeout_s=30))
                 return True
             case Kind.KILL_WORKER:
-                pids = {step.pid for step in self._job.steps()[-50:] if step.host == machine.name}
-                return _kill_first([one.pid for one in machine.processes() if one.local_pid in pids])
+                names = {step.pid: step.worker for step in self._job.steps()[-50:] if step.host == machine.name}
+                return _kill_first(
+                    record, {one.pid: names[one.local_pid] for one in machine.processes() if one.local_pid in names}
+                )
             case Kind.KILL_COORDINATOR:
-                return _kill_first([one.pid for one in machine.processes() if COORDINATOR in one.command])
+                found = [one for one in machine.processes() if COORDINATOR in one.command]
+                return _kill_first(record, {one.pid: one.command.split()[-1] for one in found})
             case Kind.POWER if not self._has_agent_besides(machine):
                 return False  # over ssh, no program would be left that could start anything
         self._active.append(fault)
@@ -95,8 +112,10 @@ class Injector:
         return any(AGENT in one.command or COORDINATOR in one.command for other in others for one in other.processes())
 
 
-def _kill_first(pids: Sequence[int]) -> bool:
-    with suppress(IndexError, ProcessLookupError):
-        os.kill(pids[0], signal.SIGKILL)
+def _kill_first(record: Injected, names: Mapping[int, str]) -> bool:
+    with suppress(StopIteration, ProcessLookupError):
+        pid, record.victim = next(iter(names.items()))
+        os.kill(pid, signal.SIGKILL)
+        record.at = record.until = time.time()
         return True
     return False

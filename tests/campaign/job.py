@@ -35,6 +35,7 @@ class Step:
     number: int
     host: str
     pid: int  # on that host
+    worker: str  # under `orch torchrun` only the slot
 
 
 class Job:
@@ -71,14 +72,14 @@ class Job:
         """Run an orch command for this job on the first host, and return its output."""
         return self.machines[HOSTS[0]].orch(*words, "--job", NAME, timeout_s=60).communicate()[0]
 
-    def status(self) -> Status | None:
-        """Return the output of `orch status --json`, or None if it has none."""
-        documents = [line for line in self.ask("status", "--json").splitlines() if line.startswith("{")]
+    def status(self, command: str = "status") -> Status | None:
+        """Return the output of `orch status --json` or of a similar command, or None if it has none."""
+        documents = [line for line in self.ask(command, "--json").splitlines() if line.startswith("{")]
         return json.loads(documents[-1]) if documents else None
 
     def steps(self) -> list[Step]:
         rows = (line.split() for line in (self._top / "steps").read_text().splitlines(keepends=True) if "\n" in line)
-        return [Step(float(at), int(number), host, int(pid)) for at, number, host, pid in rows]
+        return [Step(float(at), int(number), host, int(pid), worker) for at, number, host, pid, worker in rows]
 
     def processes(self) -> list[str]:
         """Describe the processes on all hosts, except for sshd and its idle shells, which wait until TCP gives up."""

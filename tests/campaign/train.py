@@ -16,6 +16,7 @@ from torch.utils.data import TensorDataset
 import orch_core as orch
 
 control, pace_s = Path(sys.argv[1]), float(sys.argv[2])
+worker = os.environ.get("ORCH_WORKER")
 run = orch.init()
 points = torch.randn(600, 16)
 data = TensorDataset(points, (points.prod(1) > 0).long())
@@ -37,6 +38,6 @@ with (control / "steps").open("a", buffering=1) as steps:
             optimizer.step()
             optimizer.zero_grad()
             if pace_s:
-                steps.write(f"{time.time()} {run.step} {os.uname().nodename} {os.getpid()}\n")
+                steps.write(f"{time.time()} {run.step} {os.uname().nodename} {os.getpid()} {worker}\n")
             if run.step + 1 >= int((control / "last").read_text()):
                 run.stop()

@@ -36,7 +36,7 @@ with (control / "steps").open("a", buffering=1) as steps:
         optimizer.zero_grad()
         if pace_s:
             time.sleep(2 * pace_s)
-            steps.write(f"{time.time()} {step} {os.uname().nodename} {os.getpid()}\n")
+            steps.write(f"{time.time()} {step} {os.uname().nodename} {os.getpid()} w{os.environ['RANK']}\n")
         step += 1
         if dist.get_rank() == 0 and step % 20 == 0:
             temporary = control / f"{os.uname().nodename}.tmp"

@@ -4,7 +4,8 @@ Once the faults are over, these must hold without anybody's help:
 
 * all wanted workers train again, and `orch status` lists exactly the workers and coordinators that run;
 * the job finishes with the weights of an undisturbed run;
-* no process of the job is left on any host.
+* no process of the job is left on any host;
+* the job's history matches the faults, and `orch status` has never claimed progress falsely (see `comparison`).
 
 There is one exception. No host can log in to the submitting host, so after its reboot only `orch attach` restarts its
 coordinator. If the job has no leader without that vote, the trial runs the command, and reports `needed_attach`.
@@ -17,18 +18,21 @@ import logging
 import shutil
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from orch_core.contracts import codec
 from orch_runtime.coordinator.status_document import FINAL
 from orch_testing.netns import Hosts
-from tests.campaign import machines
+from tests.campaign import comparison, machines
 from tests.campaign.injection import COORDINATOR, Injected, Injector
 from tests.campaign.job import Job, Status, Violation
 from tests.campaign.schedule import HOSTS, Kind, Mode, faults_of, layout_of
+from tests.campaign.status_watch import watching
 
 log = logging.getLogger(__name__)
 
@@ -49,9 +53,12 @@ def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
         try:
             job.submit()
             _await(lambda: _why_not_whole(job, job.status()))
-            injected = Injector(job, network).run(faults_of(seed, layout, duration_s))
+            with watching(job.machines[HOSTS[0]]) as statuses:
+                injected = Injector(job, network).run(faults_of(seed, layout, duration_s))
+            (top / "injected.json").write_bytes(codec.encode(injected))
             result |= {"faults": len(injected), **_recover(job, injected)}
             result |= _finish(job)
+            result |= _compare(job, injected, statuses)
         except Violation as violation:
             result["violation"] = str(violation)
             log.info("processes:\n%s\n%s", "\n".join(job.processes()), job.ask("status"))
@@ -87,6 +94,17 @@ def _finish(job: Job) -> dict[str, Any]:
         raise Violation(f"the steps and weights are {weights}, but without faults {expected}")
     pause_s = max(after - before for before, after in pairwise(sorted(step.at for step in job.steps())))
     return {"steps": summary["steps"], "lost_steps": summary["lost_steps"], "longest_pause_s": round(pause_s, 1)}
+
+
+def _compare(job: Job, injected: Sequence[Injected], statuses: Sequence[tuple[float, str]]) -> dict[str, Any]:
+    """Check orch's reports against the faults and the real steps, and return their numbers. Raises Violation."""
+    log.info("%s", job.ask("history"))
+    if (history := job.status("history")) is None or not statuses:
+        raise Violation("orch history or orch status has given no answer")
+    steps = job.steps()
+    if found := [*comparison.untruths(history, injected, steps), *comparison.false_progress(statuses, steps)]:
+        raise Violation("; ".join(found))
+    return {"incidents": history["counts"]["incidents"], "statuses": Counter(state for _, state in statuses)}
 
 
 def _why_not_whole(job: Job, status: Status | None) -> str:
