@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import tracemalloc
 from pathlib import Path
 
 import numpy as np
@@ -124,6 +125,22 @@ def test_merging_while_a_worker_writes_loses_nothing_even_if_it_is_interrupted(t
     compaction.compact(filled)
     writer.step(1, 9000, {"loss": 9000.0})
     assert (losses(tmp_path), len([*run.glob(OPEN)])) == (points(range(9001), 0.0), 1)
+
+
+def test_merging_needs_little_more_memory_than_the_files_have_bytes(tmp_path):
+    files = OpenFiles(run := run_folder(tmp_path, 1.0))
+    for steps in np.arange(compaction.STEPS_PER_FILE).reshape(-1, 16):
+        values = {"loss": (steps / 7).tolist(), "accuracy": (steps / 13).tolist()}
+        files.append(encode(Block(VERSION, STEP, 1, steps.tolist(), [next(CLOCK) for _ in steps], values)))
+    size = sum(file.stat().st_size for file in run.glob(OPEN))
+    tracemalloc.start()
+    try:
+        compaction.compact(sorted(run.glob(OPEN)))
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 4 * size
+    assert losses(tmp_path) == [(step, step / 7) for step in range(compaction.STEPS_PER_FILE)]
 
 
 def test_beyond_the_size_limit_old_steps_are_thinned_out_and_new_ones_are_not(tmp_path):

@@ -1,14 +1,18 @@
 """Merging of the files that writers have filled, and thinning of old steps. One process per job folder may do this."""
 
+import io
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain
 from pathlib import Path
 
-from orch_core.curves.file_format import MERGED, OPEN, Block, encode, merge, read_file, sliced
+from orch_core.curves.file_format import MERGED, OPEN, Block, decode, encode, merge, read_file, sliced
 from orch_core.filesystem import write_atomically
 
 STEPS_PER_FILE = 4096
+STEPS_AT_ONCE = 512  # divides STEPS_PER_FILE
 FILES_AT_ONCE = 8
 REWRITTEN_BYTES = 512 * 1024  # a larger merged file gets no more rows, which bounds the cost of one merge
 SIZE_LIMIT = 256 * 1024 * 1024  # bytes of all runs in one job folder
@@ -34,17 +38,41 @@ def compact(files: Sequence[Path], size_limit: int = SIZE_LIMIT) -> None:
 
 
 def _merge_files(files: Sequence[Path]) -> None:
-    parts: defaultdict[tuple[Path, int], list[Block]] = defaultdict(list)
+    parts: defaultdict[tuple[Path, int], list[bytes]] = defaultdict(list)
     for file in files:
-        run = file.parent
-        for block in read_file(file):
-            for number in range(block.step[0] // STEPS_PER_FILE, block.step[-1] // STEPS_PER_FILE + 1):
-                parts[run, number * STEPS_PER_FILE].append(block)
-    for (run, first), blocks in parts.items():
+        for first, line in _by_range(_lines(file), STEPS_PER_FILE):
+            parts[file.parent, first].append(line)
+    for (run, first), lines in parts.items():
         target = _target(run, first)
-        _replace(target, _within(merge([*read_file(target), *blocks]), first))
+        _replace(target, _merged(chain(_lines(target), lines), first))
     for file in files:
         file.unlink(missing_ok=True)
+
+
+def _merged(lines: Iterable[bytes], first: int) -> Iterator[Block]:
+    """Yield the merged rows of `lines` that belong into the file that begins with the step `first`.
+
+    Decoded rows take ten times the memory of their lines, and an agent's heap does not shrink again. So only
+    STEPS_AT_ONCE steps are decoded at a time.
+    """
+    ranges: defaultdict[int, list[bytes]] = defaultdict(list)
+    for begin, line in _by_range(lines, STEPS_AT_ONCE):
+        ranges[begin].append(line)
+    for begin in range(first, first + STEPS_PER_FILE, STEPS_AT_ONCE):
+        yield from merge(_within(chain.from_iterable(map(decode, ranges.pop(begin, ()))), begin))
+
+
+def _lines(file: Path) -> Iterator[bytes]:
+    with suppress(FileNotFoundError), file.open("rb") as opened:
+        yield from opened
+
+
+def _by_range(lines: Iterable[bytes], size: int) -> Iterator[tuple[int, bytes]]:
+    """Yield each valid line once for each range of `size` steps that it spans, with the first step of that range."""
+    for line in lines:
+        for block in decode(line):
+            for first in range(block.step[0] // size * size, block.step[-1] + 1, size):
+                yield first, line
 
 
 def _target(run: Path, first: int) -> Path:
@@ -56,9 +84,9 @@ def _target(run: Path, first: int) -> Path:
 
 
 def _within(blocks: Iterable[Block], first: int) -> Iterator[Block]:
-    """Yield the parts of `blocks` that belong into the merged file that begins with the step `first`."""
+    """Yield the parts of `blocks` within the STEPS_AT_ONCE steps from `first` on."""
     for block in blocks:
-        begin, end = bisect_left(block.step, first), bisect_left(block.step, first + STEPS_PER_FILE)
+        begin, end = bisect_left(block.step, first), bisect_left(block.step, first + STEPS_AT_ONCE)
         if begin < end:
             yield sliced(block, slice(begin, end))
 
@@ -74,7 +102,7 @@ def _thin_out(curves: Path, size_limit: int) -> None:
         total += size
     while total > size_limit and old:
         file = max(reversed(old), key=old.__getitem__)
-        before, size = old.pop(file), _replace(file, map(_halved, read_file(file)))
+        before, size = old.pop(file), _replace(file, map(_halved, merge(read_file(file))))
         total -= before - size
         if size < before:
             old[file] = size
@@ -87,6 +115,7 @@ def _halved(block: Block) -> Block:
 
 def _replace(file: Path, blocks: Iterable[Block]) -> int:
     """Replace the content of a merged file, and return its new size."""
-    content = b"".join(map(encode, blocks))
+    (lines := io.BytesIO()).writelines(map(encode, blocks))  # `join` would hold the content twice
+    content = lines.getvalue()
     write_atomically(file, content, mode=0o600, temporary=file.with_name("merging.tmp"))
     return len(content)
