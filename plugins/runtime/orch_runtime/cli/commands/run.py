@@ -35,8 +35,10 @@ def execute(options: RunOptions) -> int:
     from orch_runtime.cli.options import flags_after_script
     from orch_runtime.cli.output import resume_command
     from orch_runtime.local import resource_limits
+    from orch_runtime.local.malloc_arenas import use_one_arena
 
     visible_processes()
+    use_one_arena()
     workers = options.asked.workers + options.asked.servers
     enough_gpus(options.asked.procs_per_worker)
     resource_limits.prepare_host(workers, workers, options.coordinators, options.asked.procs_per_worker)

@@ -31,6 +31,7 @@ from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
+from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
@@ -77,6 +78,7 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
     With `fills_host`, offer as many workers as fit on this host. Return the exit code of `orch run`.
     """
     visible_processes()
+    use_one_arena()
     shared, variables = SharedFolder.find(wanted.secret), launcher_factory.inherited_variables()
     earlier = EarlierAgent.find(wanted.name, partial(_is_submitted_with, wanted.secret))
     if earlier is not None and earlier.saved.status.final:

@@ -44,6 +44,7 @@ from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.cluster.launcher_factory import RECEIVER
 from orch_runtime.coordinator.status_document import FINAL
+from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.rpc import client
 from orch_runtime.rpc.folder_transfer import fetch_code
@@ -91,6 +92,7 @@ class PeerHost:
             check: Raises ConfigurationError if the job that was found is not the one of this command.
         """
         visible_processes()
+        use_one_arena()
         check_addresses([self.endpoint], self.secret, insecure=self.insecure)
         with contextlib.ExitStack() as stack:
             runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into a closed one

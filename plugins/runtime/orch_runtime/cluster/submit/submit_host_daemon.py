@@ -29,6 +29,7 @@ from orch_runtime.cli.options.run_options import RunOptions
 from orch_runtime.cli.options.shared import DashboardOptions
 from orch_runtime.cluster import launcher_factory, submit_host_state
 from orch_runtime.cluster.submit_host_state import MESSAGES, Submission
+from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
@@ -139,6 +140,7 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
     from orch_runtime.cluster.dashboard_telemetry import duty_of_submitter
     from orch_runtime.cluster.submit.submit_agent import SubmitAgent
 
+    use_one_arena()
     display, environment = Messages(), launcher_factory.inherited_variables()
     is_watched = own.dashboard_port is not None and ENDPOINT not in os.environ
     with (
