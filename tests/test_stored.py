@@ -162,6 +162,7 @@ def test_a_partly_frozen_model_resumes_with_the_losses_of_an_uninterrupted_job(t
     assert ended.code == 0, ended.output[-3000:]
     assert ended.summary is not None
     assert (ended.summary["resumed_at"], ended.summary["steps"], ended.summary["bit_exact"]) == (4, 12, True)
+    assert "did not record the hardware" in ended.output
     found, expected = (json.loads((one / "result.json").read_text())["losses"] for one in (tmp_path, FROZEN / kind))
     # These two draw random numbers for a whole bucket, which no longer has the frozen layer. So only the first loss
     # after the resume, which the stored weights decide, is the same.

@@ -52,6 +52,10 @@ from orch_runtime.worker.view.control_bridge import ControlBridge
 
 RELEASE_AFTER = 3  # steps; until then a join's last results and the previous view's buffers may be in use
 EVALUATED_BEFORE = "a step ran out of memory after an evaluation, whose last bits a repeated job may not reproduce"
+UNKNOWN_HARDWARE = (
+    "this checkpoint is from a release that did not record the hardware: bit_exact in the summary holds only if the "
+    "kind of CPU and accelerator is still the same"
+)
 MOST_REMARKS = 8
 SAVED_KEPT = 3  # a difference puts at most the newest two checkpoints in doubt
 
@@ -314,10 +318,14 @@ class TrainingState:
         if lost:
             self.reducer.start_again(lost)
 
+    @property
+    def _prints_for_all(self) -> bool:
+        plan = self._stepper.plan
+        return (plan is None or plan.me == plan.view.workers[0]) and not local_ranks.current().rank
+
     def report_restarted(self, names: Sequence[str]) -> None:
         """Print, on one member, which state of the sync strategy has restarted because the buckets have changed."""
-        plan = self._stepper.plan
-        if names and (plan is None or plan.me == plan.view.workers[0]) and not local_ranks.current().rank:
+        if names and self._prints_for_all:
             print(
                 f"orch: the gradient buckets now cover other parameters, because frozen ones are left out; the state "
                 f"{', '.join(map(repr, names))} of --sync {self.reducer.name} restarts from zeros at step "
@@ -476,6 +484,8 @@ class TrainingState:
             return
         self._read(snapshot, whole=True)
         self._note_damage(stored.name)
+        if not snapshot.stamp.hardware and self._hardware and self._prints_for_all:
+            _print_remarks([UNKNOWN_HARDWARE])
         for state in stored.shards.values():
             self.reducer.import_shard(state)
         self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
