@@ -68,7 +68,7 @@ def script(run, happened):
     return [parameter.detach() for parameter in model.parameters()]
 
 
-def mixed(names, happened=lambda *_: None, check_every=3, mixed_hardware=True, **options):
+def mixed(names, happened=lambda *_: None, check_every=3, mixed_hardware=True, script=script, **options):
     job = Job([], happened=happened, script=script, mixed_hardware=mixed_hardware, **options)
     job.spec = replace(job.spec, workers=len(names), check_every=check_every)
     for name in names:
@@ -187,9 +187,41 @@ def test_a_checkpoint_is_the_state_of_every_member_and_other_hardware_resumes_in
 
 
 @pytest.mark.parametrize(("worker", "is_exact"), [("w1.1", True), ("w2.1", False)])
-def test_a_job_that_resumes_on_other_hardware_is_not_bit_exact(tmp_path, worker, is_exact):
+def test_a_job_that_resumes_on_other_hardware_is_not_bit_exact(tmp_path, capsys, worker, is_exact):
     options = {"mixed_hardware": False, "checkpoint": str(tmp_path), "keep_last": 100}
     mixed(["w0.1"], checkpoint_every_steps=5, **options).finish()
     first = manifests.found(LocalStore(tmp_path / "test"))[0]
     (done,) = mixed([worker], resume=(first,), **options).finish()
     assert (done.bit_exact, "more than one kind of CPU" in done.inexact) == (is_exact, not is_exact)
+    assert "did not record the hardware" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("sync", ["allreduce", "paramserver"])
+@pytest.mark.parametrize("leaves_batches", [False, True])
+@pytest.mark.parametrize(("kinds", "factors"), [({2}, [2]), ({1}, [2]), ({1, 2}, [2]), ({2}, [2, 0.5]), ((), [])])
+def test_weights_that_only_some_members_change_after_a_break_are_not_copied(
+    capsys, sync, leaves_batches, kinds, factors
+):
+    def breaks(run, happened):
+        model = initial(nn.Linear(3, 2))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        run.prepare(model, optimizer)
+        for _ in run.epochs(EPOCHS):
+            for batch in run.batches(data(), BATCH):
+                batch.backward(lambda x, y: F.mse_loss(model(x), y))
+                model.weight.grad.mul_(1 + kind() * 2**-16)
+                optimizer.step()
+                optimizer.zero_grad()
+                best = copy.deepcopy(model.state_dict())
+                if leaves_batches and batch.number == 2:
+                    break
+            break
+        if not kinds:
+            model.load_state_dict(best)
+        for factor in factors if kind() in kinds else ():
+            model.weight.data.mul_(factor)
+
+    done = mixed(["w0.1", "w1.1", "w2.1"], script=breaks, sync=sync).finish()
+    is_uneven = len(kinds) == len(factors) == 1
+    assert len({one.digest for one in done}) == 1 + is_uneven
+    assert ("has changed weights after its last loop" in capsys.readouterr().err) == is_uneven

@@ -308,6 +308,7 @@ class BatchLoop:
             return
         if self.inner_done:
             self._report_step()
+        self._steps.leave_batches_early()
         position.is_exhausted = last and self.inner_done
         if position.is_exhausted:
             self._steps.leave_batch()

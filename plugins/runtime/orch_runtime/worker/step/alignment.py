@@ -10,12 +10,18 @@
 It takes the place of every comparison, and precedes every checkpoint, the code after a loop over batches, and the end
 of training. So all parts of a checkpoint are of one state, and all members end with the same weights. A joiner that
 catches up gets no copy: it requests an alignment once it is a member.
+
+The last alignment comes after the script's code that follows its last loop over batches. If that code has changed
+weights on some members only, nothing is copied. The members then end with different states, as on equal hardware.
 """
 
 import logging
+import sys
 import time
 import zlib
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from enum import IntEnum
 from functools import partial
 
@@ -24,7 +30,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.cursor import Cursor, ExchangeKind
-from orch_core.contracts.ids import Step
+from orch_core.contracts.ids import GlobalStep, Step
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch
 from orch_runtime.dataplane.step.barrier import NOT_HERE, BarrierPart
 from orch_runtime.dataplane.step.step_results import Decision
@@ -58,6 +64,24 @@ class Place(IntEnum):
     END = 2
 
 
+class LateChanges(msgspec.Struct, frozen=True, array_like=True):
+    """The changes that a script has made to its trained parameters after its last loop over batches."""
+
+    digests: tuple[int, ...]  # of each parameter, afterwards
+    changed: tuple[int, ...]  # indices into `digests`
+
+
+@dataclass(frozen=True, slots=True)
+class _LoopEnd:
+    """The trained parameters and their digests at the end of a loop over batches."""
+
+    step: GlobalStep
+    history: object  # a state that arrives replaces this object
+    parameters: Sequence[Tensor]
+    digests: tuple[int, ...]
+    before_copy: tuple[int, ...]  # a script that restores its own weights of this step has changed nothing
+
+
 class Summary(msgspec.Struct, frozen=True, array_like=True):
     """One process's description of its state, before anything is copied."""
 
@@ -67,6 +91,7 @@ class Summary(msgspec.Struct, frozen=True, array_like=True):
     tensors: tuple[int, ...]  # a digest for each of those that may be copied, or NOT_HERE
     objects: tuple[int, ...]  # one for everything else that may be copied
     shapes: int  # a checksum
+    late: LateChanges | None = None  # in the last alignment, if this process has run that loop
 
 
 class Alignment:
@@ -83,6 +108,8 @@ class Alignment:
     ) -> None:
         self._check_every, self._prepared, self._state = check_every, prepared, state
         self._links, self._checkpoints, self._comparison = links, checkpoints, comparison
+        self._loop_end: _LoopEnd | None = None
+        self._late: LateChanges | None = None
 
     def is_due(self, place: Place, cursor: Cursor) -> bool:
         """Return whether the members align their states at `place`, from where the script continues at `cursor`.
@@ -103,6 +130,32 @@ class Alignment:
         is_requested = any(part.compares or part.digests is not None for part in decision.parts)
         return aligned_at is None and (is_requested or state.global_step % self._check_every == 0)
 
+    def note_loop_end(self) -> None:
+        """Record digests of the weights when the script leaves a loop over batches. This waits for no other process.
+
+        If an alignment takes place there, call this before and after it.
+        """
+        state, earlier = self._state, self._take_loop_end()
+        if state.lineage.drifts and not state.epoch.is_fast_forwarding:
+            trained = earlier.parameters if earlier else [one for one in self._prepared.parameters if one.requires_grad]
+            with suppress(RuntimeError):  # the loop was left by an error of the device, which ends this process
+                now = _local_digests(trained)
+                before_copy = now if earlier is None else earlier.before_copy
+                self._loop_end = _LoopEnd(state.global_step, state.history, trained, now, before_copy)
+
+    def begin(self, place: Place) -> None:
+        """Find the script's late changes once for an alignment, whose copy may be interrupted and repeated."""
+        end, self._late = None if place is Place.AFTER_BATCHES else self._take_loop_end(), None
+        if place is Place.END and end is not None:
+            now = _local_digests(end.parameters)
+            rows = enumerate(zip(now, end.digests, end.before_copy, strict=True))
+            self._late = LateChanges(now, tuple(index for index, (new, *old) in rows if new not in old))
+
+    def _take_loop_end(self) -> _LoopEnd | None:
+        """Remove the record of a loop's end, and return it unless a step or a received state has outdated it."""
+        state, end, self._loop_end = self._state, self._loop_end, None
+        return end if end is not None and end.step == state.global_step and end.history is state.history else None
+
     def copy(self, plan: Plan, step: Step) -> tuple[int, ...] | None:
         """Give all members the source's state, and return the digests for the barrier. Raises ViewBroken."""
         if (group := self._links.group) is None:
@@ -115,7 +168,9 @@ class Alignment:
         summaries = together("comparing states", partial(_gather, group, step, self._state.cursor.mark, own))
         parts = tuple(BarrierPart(one.member, digests=one.compared, stamp=one.stamp) for one in summaries)
         is_damaged = Decision(step, 0, parts, 0).difference is not None
-        if local_ranks.current().combined("looking for damage", is_damaged, any):
+        if (uneven := _uneven_change(summaries, plan)) and not plan.index:
+            print(f"orch: {uneven}", file=sys.stderr, flush=True)
+        if local_ranks.current().combined("looking for damage", is_damaged or bool(uneven), any):
             return own.compared
         _check_shapes(summaries, plan)
         source = source_of([one.stamp for one in summaries])
@@ -143,7 +198,7 @@ class Alignment:
         without_gradients = tensors[: len(tensors) - len(self._prepared.parameters)]
         shapes = zlib.crc32(str([(one.dtype, *one.shape) for one in without_gradients if one is not None]).encode())
         objects, stamp = compared[shared : len(captured.entries())], self._state.lineage.stamp
-        return Summary(plan.index, stamp, self._comparable(compared, captured), digests, objects, shapes)
+        return Summary(plan.index, stamp, self._comparable(compared, captured), digests, objects, shapes, self._late)
 
     def _comparable(self, digests: tuple[int, ...], captured: Captured) -> tuple[int, ...]:
         """Leave out the optimizer state with owners once the lineage is another one, because it is never copied."""
@@ -205,6 +260,27 @@ def _gather(group: PeerGroup, step: Step, mark: int, own: Summary) -> list[Summa
     except UnexpectedFrame as error:
         raise CursorMismatch(error.peer) from error
     return sorted((msgspec.msgpack.decode(one, type=Summary) for one in messages), key=lambda one: one.member)
+
+
+def _local_digests(parameters: Sequence[Tensor]) -> tuple[int, ...]:
+    return tuple(digests_of([local_shards.local(one).detach() for one in parameters]))
+
+
+def _uneven_change(summaries: Sequence[Summary], plan: Plan) -> str:
+    """Return a message if a copy could undo or spread a late change that only some members have made, or else "".
+
+    A member may take on the values of one that has changed nothing, as when all load a file which that one has saved.
+    """
+    late = {plan.view.workers[one.member]: one.late for one in summaries if one.late is not None}
+    unchanged = {worker: one.digests for worker, one in late.items() if not one.changed}
+    known = {pair for digests in {*unchanged.values()} for pair in enumerate(digests)}
+    for worker, one in late.items() if unchanged else ():
+        if any((index, one.digests[index]) not in known for index in one.changed):
+            return (
+                f"{worker} has changed weights after its last loop over batches, and {next(iter(unchanged))} has not: "
+                f"make that change on all workers"
+            )
+    return ""
 
 
 def _check_shapes(summaries: Sequence[Summary], plan: Plan) -> None:

@@ -372,7 +372,9 @@ class StepDriver:
             return
         self.guard.end_step()
         self._update_hold.wait()
+        self._end.alignment.note_loop_end()
         cursor = self._align(Place.AFTER_BATCHES, cursor)
+        self._end.alignment.note_loop_end()
         self.epoch.leave_batches()
         self._state.leave_batches()  # a resumed job may continue here, without another batch
         if whole and self.history.irregular:
@@ -383,6 +385,10 @@ class StepDriver:
         elif not over:
             self._checkpoints.begin(self.next_step, lambda: self._state.snapshot(cursor), None)
             self._update_hold.wait()
+
+    def leave_batches_early(self) -> None:
+        """Handle a `break`, `return` or exception that has left a loop over batches, maybe on this worker only."""
+        self._end.alignment.note_loop_end()
 
     def _keep_last_state(self) -> None:
         """Keep the state unchanged until the last checkpoint is complete, and serve members that are a step behind.
@@ -446,6 +452,7 @@ class StepDriver:
             return cursor
         self._state.leave_step()
         self._state.install()
+        self._end.alignment.begin(place)
         self._begin_exchange(ExchangeKind.ALIGNMENT, place.value)
         self._run_without_passes()
         return replace(cursor, shards=self.cursor.shards, evaluations=self.cursor.evaluations)
