@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import socket
+import sys
 from dataclasses import replace
 
 import pytest
 
 from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import Replica
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import ClusterSpec, CoordinatorAddress, JobFile, JobSpec, JobStatus
 from orch_runtime.agent import saved_states
@@ -28,7 +30,8 @@ def leave_folder(home, host="elsewhere", *, typed=TYPED, status=None, **identity
     job = JobFile("101", 1, (CoordinatorAddress("c1", MOVED),), "token", spec, 5.0, again=typed)
     (path / "job.json").write_bytes(codec.encode(job))
     if status is not None:
-        saved_states.save(path, replace(initial_cluster_state(spec, 5.0), status=status))
+        replicas = (Replica("c1", "b-1", "b", MOVED, MOVED),)
+        saved_states.save(path, replace(initial_cluster_state(spec, 5.0), status=status, coordinators=replicas))
 
 
 @pytest.mark.parametrize(
@@ -119,6 +122,37 @@ def test_a_host_takes_over_its_old_folder_only_for_the_run_that_has_left_it(
     with contextlib.ExitStack() as stack:
         resumed = peer_host.PeerHost(SPEC, 1, ENDPOINT, None, "token", insecure=False)._resume(stack)
     assert (resumed is not None) == is_taken_over
+
+
+@pytest.mark.parametrize(
+    ("status", "silences", "patience_s", "dials", "warns"),
+    [
+        (JobStatus.RUNNING, 0, 600, 1, False),
+        (JobStatus.RUNNING, 3, 600, 4, False),
+        (JobStatus.RUNNING, 3, 0, 1, True),
+        (JobStatus.FINISHED, 3, 600, 0, False),
+    ],
+)
+def test_the_first_host_waits_for_the_silent_hosts_of_its_unfinished_job(
+    monkeypatch, tmp_path, capsys, status, silences, patience_s, dials, warns
+):
+    name, dialled = socket.gethostname(), []
+
+    async def dial(address, _):
+        dialled.append(address)
+        raise TimeoutError if len(dialled) <= silences else ConnectionRefusedError
+
+    leave_folder(tmp_path, name, endpoint=ENDPOINT, status=status, folder=str(tmp_path / f"101@{name}"))
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    monkeypatch.setattr(peer_host.resume_command, "as_typed", lambda: TYPED)
+    monkeypatch.setattr(peer_host, "use_one_arena", lambda: None)
+    monkeypatch.setattr(peer_host.links, "dial", dial)
+    monkeypatch.setattr(peer_host, "LOOK_S", 0.0)
+    monkeypatch.setattr(peer_host.PeerHost, "_resume", lambda *_: sys.exit("looks for the job"))
+    with pytest.raises(SystemExit, match="looks for the job"):
+        peer_host.PeerHost(SPEC, 1, ENDPOINT, None, "token", insecure=False).run(None, patience_s, print)
+    assert dialled == [MOVED] * dials
+    assert ("WARNING" in capsys.readouterr().err) == warns
 
 
 @pytest.fixture

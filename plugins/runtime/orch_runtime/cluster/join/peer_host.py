@@ -24,6 +24,7 @@ from orch_core.contracts.ids import AgentId, CoordinatorId
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.launch import Launcher
 from orch_core.contracts.status import Offer
+from orch_core.network import links
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
@@ -53,6 +54,7 @@ from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
 FOUNDER = CoordinatorId("c0")
 REJOIN_S = 5.0  # how long the endpoint's host looks for a job that has continued without it
+SILENCE_S = 60.0  # how long it waits for that job's hosts if all are silent, as they are while its network comes up
 
 IsForeign = Callable[[ClusterSpec | None], bool]  # whether the job that has answered is another one
 
@@ -97,6 +99,7 @@ class PeerHost:
         with contextlib.ExitStack() as stack:
             runner = stack.enter_context(asyncio.Runner())  # one loop, because gRPC may call back into a closed one
             traces = self._identity.traces(folder.home(), self.spec.name, resume_command.as_typed())
+            runner.run(self._await_earlier_hosts(min(SILENCE_S, patience_s / 2)))  # the others wait `patience_s`
             meeting, resumed = partial(self._meet, traces, patience_s, stack), self._resume(stack)
             claim, found = runner.run(meeting() if resumed is None else resumed.earlier.during(meeting()))
             if found is not None:
@@ -143,6 +146,31 @@ class PeerHost:
             duties = Duties(ports, _no_launcher, resumed=None if resumed is None else resumed.earlier.coordinators)
             make_agent = partial(JoinedAgent, duties=duties, is_launched=False)
             return run_agent(claimed, job, options.summary, words, part=part, make_agent=make_agent, run=runner.run)
+
+    async def _await_earlier_hosts(self, patience_s: float) -> None:
+        """Wait until a host of the unfinished job that this host has founded answers, if there is such a job.
+
+        A refused connection shows that a coordinator has ended, but silence does not. The wait is limited all the same,
+        because the hosts of a requeued job may be gone for good.
+        """
+        name, until = socket.gethostname(), time.monotonic() + patience_s
+        earlier = EarlierAgent.find(name, self._is_own_job)
+        if earlier is None or earlier.saved.status.final or earlier.saved.is_ending:
+            return
+        others, cluster = [one for one in earlier.saved.coordinators if one.host != name], earlier.saved.job.cluster
+        if not others or cluster is None or cluster.folder != str(earlier.path):
+            return
+        what = f"this host was part of an unfinished job, and cannot reach {', '.join(one.host for one in others)}"
+        for attempt in count():
+            if any(await asyncio.gather(*(_host_answers(one.address) for one in others))):
+                return
+            if time.monotonic() >= until:
+                break
+            if not attempt:
+                click.echo(f"orch: {what}: waiting up to {patience_s:g} s", err=True)
+            await asyncio.sleep(LOOK_S)
+        then = "If that job still runs there, end this command, or two jobs may write the same files"
+        click.echo(f"orch: WARNING: {what}, so it takes that job for ended. {then}", err=True)
 
     def _resume(self, stack: contextlib.ExitStack) -> _Resumed | None:
         """Take over the coordinator that an earlier command has left on this host, if its job still runs.
@@ -317,6 +345,15 @@ async def _first_open_state(
 def _is_same_script(own: JobSpec, job: JobSpec) -> bool:
     """Return whether a host's command names the job's script, in any folder, and so runs the job's stored code."""
     return (own.module, os.path.basename(own.script)) == (job.module, os.path.basename(job.script))
+
+
+async def _host_answers(address: str) -> bool:
+    """Return whether the host at `address` accepts or refuses a connection."""
+    try:
+        (await links.dial(address, REJOIN_S)).close()
+    except (OSError, ConfigurationError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return True
 
 
 def _host_names() -> Iterator[str]:
