@@ -1,6 +1,8 @@
 """Tests of how the submitting host and a queued agent find a job that has no leader, and when they revive it."""
 
+import asyncio
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -9,6 +11,8 @@ from orch_core.contracts.job import ClusterSpec, JobSpec, JobStatus
 from orch_core.contracts.launch import AgentState
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import saved_states
+from orch_runtime.cluster import launcher_factory
+from orch_runtime.cluster.join import join_job, leaderless_reports
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.output import status_lines
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
@@ -73,8 +77,10 @@ def test_no_group_is_founded_while_the_old_coordinators_can_be_restarted(job):
     assert (job.search(), job.queued()) == (None, None)
 
 
-@pytest.mark.parametrize("trains", [False, True])
-def test_the_remaining_agents_are_stopped_if_most_coordinators_and_a_member_are_gone_for_good(job, monkeypatch, trains):
+@pytest.mark.parametrize(("trains", "confirms"), [(False, True), (True, True), (False, False)])
+def test_the_remaining_agents_are_stopped_if_most_coordinators_and_a_member_are_gone_for_good(
+    job, monkeypatch, trains, confirms
+):
     monkeypatch.setattr(quorum_recovery, "STRANDED_S", 0.0)
     monkeypatch.setattr(job_search, "PATIENCE_S", 0.0)
     monkeypatch.setattr(job_search, "AGAIN_S", 0.0)
@@ -85,11 +91,28 @@ def test_the_remaining_agents_are_stopped_if_most_coordinators_and_a_member_are_
     job.hosts.running["a2"] = AgentState.RUNNING
     events, outputs = [], RemoteLogs(job.folder.outputs, None, job.job.started_at)
     search = JobSearch(job.folder, "s", PORTS, job.hosts, outputs, events.append)
-    found = [search.look(job.job, state, LONG_AGO) for _ in range(2)]
-    assert [event.kind for event in events] == ([] if trains else ["quorum-abandoned"])
-    assert bool(job.hosts.running) == trains
+    found, is_spared = [], trains or not confirms
+    for reports in (True, confirms):  # the first report may be of an earlier outage
+        with (job.folder.outputs / "a2.out").open("a") as output:
+            output.write(f"orch: {status_lines.LEADERLESS}\n" * reports)
+        found.append(search.look(job.job, state, LONG_AGO))
+    assert [event.kind for event in events] == ([] if is_spared else ["quorum-abandoned"])
+    assert bool(job.hosts.running) == is_spared
     assert found[0] is None
-    assert any([*found, search.look(job.job, state, LONG_AGO)]) != trains
+    assert any([*found, search.look(job.job, state, LONG_AGO)]) != is_spared
+
+
+def test_a_launched_agent_that_cannot_join_reports_that_it_has_no_leader(monkeypatch, capsysbinary):
+    async def states():
+        for _ in range(5):  # turns of the event loop
+            await asyncio.sleep(0)
+        yield
+
+    monkeypatch.setenv(launcher_factory.SUBMITTED_FROM, "s")
+    monkeypatch.setattr(leaderless_reports, "CONFIRM_S", 0.0)
+    monkeypatch.setattr(join_job, "LOOK_S", 60.0)
+    asyncio.run(join_job._first(states(), SimpleNamespace()))
+    assert status_lines.reports_no_leader(capsysbinary.readouterr().err)
 
 
 def test_coordinators_that_have_moved_to_an_unreachable_host_are_recorded_and_not_revived(job):

@@ -379,6 +379,19 @@ def one_coordinator_is_gone_for_good_and_another_is_cut_off():
     world.settle()
 
 
+@scenario
+def a_cut_off_submitting_host_knows_only_coordinators_that_were_replaced():
+    world = World(hosts=6, is_shared=False).settle()
+    old, world.has_output = world.voting[1:], False
+    world.cut_off(world.submitter)
+    for host in old:
+        world.run(HEAL_S)
+        world.kill(host)
+    living = len(world.living)
+    never(world, 120.0, lambda: len(world.living) < living, "a healthy job was stopped")
+    require(world.leading is not None, "the job has no leader")
+
+
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_scenario_keeps_every_promise(name):
     SCENARIOS[name]()
@@ -445,6 +458,7 @@ FAULTS = [  # the function, a piece of its source, the replacement, the scenario
     (f"{RECOVERY}.is_removed", "one.id != coordinator", "True", "two_hosts_reboot", "member is deleted"),
     (f"{RECOVERY}.is_removed", "return was_listed and", "return", "a_host_with_an_old", "member is deleted"),
     (f"{RECOVERY}.is_stranded", "2 * dead < max(1, len(replicas))", "not dead", "one_coordinator_is", "was stopped"),
+    (f"{RECOVERY}.is_confirmed", "name in leaderless", "True", "a_cut_off_submitting", "was stopped"),
     (f"{RECOVERY}.RestartSchedule.is_due", "leaderless_s < due_s", "not is_first", "the_fleet_manager", "not settled"),
     (f"{RECOVERY}.RestartSchedule.started", "pause_s(self._starts[name])", "0", "a_host_returns", "again and again"),
 ]

@@ -170,6 +170,7 @@ class World:
         self.random, self.now, self.wanted = random.Random(seed), 0.0, wanted
         self.keeps_hosts, self.is_shared = keeps_hosts, is_shared
         self._stranded = None, 0.0  # the revision that the submitting host has found stranded, and since when
+        self.has_output = True  # whether the backend can fetch the agents' output
         self.hosts, self.replicas, self.claims, self.groups = {}, {}, {}, []
         self.writes = 0  # counts the points before and after the leaders' writes
         self.deposes = lambda: False  # whether the leader is deposed at this point
@@ -326,7 +327,7 @@ class World:
 
     def _known(self, host):
         """Return the newest state that a host has heard or can read. The submitting one reads the agents' output."""
-        saved = self._newest() if self.is_shared or host is self.submitter else host.saved
+        saved = self._newest() if self.is_shared or (host is self.submitter and self.has_output) else host.saved
         return max(filter(None, (host.state, saved)), key=lambda state: state.revision, default=None)
 
     def _recover(self, host):
@@ -350,9 +351,11 @@ class World:
         if not quorum_recovery.is_stranded(state, self.is_dead) or self._stranded[0] != state.revision:
             self._stranded = state.revision, self.now
         elif self.now - max(self._stranded[1], self.submitter.led_at) >= quorum_recovery.STRANDED_S:
-            for host in self.living:
-                if host is not self.submitter:
-                    self.terminate(host)
+            running = [host.name for host in self.living if host is not self.submitter]
+            heard = [host for host in self.living if self.has_output and not host.is_frozen]
+            leaderless = {host.name for host in heard if self.now - host.led_at >= quorum_recovery.CONFIRM_S}
+            for name in running if quorum_recovery.is_confirmed(running, leaderless) else ():
+                self.terminate(self.hosts[name])
 
     def _newest(self):
         states = [*self.claims.values(), *(host.saved for host in self.hosts.values() if host.saved)]

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_runtime.cluster.output.status_lines import reports_no_leader
 from orch_runtime.protocol.agent.fleet_size import ORPHAN_S
 from orch_testing.netns import Hosts, why_not
 from ssh_servers import SSHD, start_servers
@@ -70,6 +71,8 @@ def test_a_job_continues_by_itself_after_two_hosts_with_coordinators_have_reboot
         for name in rebooted:
             lost_hosts.power_off(hosts, lost, hosts[name])
         job.wait_for(lambda status: not status["quorum"])
+        outputs = tmp_path / ".orch" / JOB / "agents"
+        job.until(lambda: any(reports_no_leader(file.read_bytes()) for file in outputs.glob("*.out")))
         hosts.heal()
         on(hosts, rebooted, tmp_path)
 

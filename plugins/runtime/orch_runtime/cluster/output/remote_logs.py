@@ -6,6 +6,7 @@ the job is. The position in each file is saved, so the next process continues wh
 """
 
 import re
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -51,6 +52,7 @@ class RemoteLogs:
         pattern = None if saved.read or log_of is None else log_of("*")
         self._outdated = set() if pattern is None else {*pattern.parent.glob(pattern.name)}
         self.record = saved.record
+        self.leaderless_at: dict[str, float] = {}  # the monotonic time at which each agent's last such report was read
 
     def read(self) -> bool:
         """Process output that has arrived since the last call, and return whether more may be waiting.
@@ -66,6 +68,8 @@ class RemoteLogs:
             if whole := data[: data.rfind(b"\n") + 1] or (data if is_full else b""):
                 more |= is_full
                 self.record = status_lines.newest(self.record, whole, self._started_at)
+                if status_lines.reports_no_leader(whole):
+                    self.leaderless_at[path.stem] = time.monotonic()
                 if self._log_of is not None:
                     report_lines.take(self._folder.parent, whole, self._started_at)
                     self._curves.take(whole)
@@ -91,7 +95,8 @@ class RemoteLogs:
                 self._last_lines.pop(agent, None)  # the agents that have printed last come last
                 self._last_lines[agent] = clean(line).strip().removeprefix(OF_ORCH).rstrip(".")
         if len(self._last_lines) > LAST_LINES_KEPT:
-            del self._last_lines[next(iter(self._last_lines))]
+            del self._last_lines[oldest := next(iter(self._last_lines))]
+            self.leaderless_at.pop(oldest, None)
         for worker, lines in by_worker.items() if self._log_of is not None else ():
             assert self._log_of is not None
             path = self._log_of(worker)

@@ -14,6 +14,7 @@ from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.summary import Summary
 
 LINE = re.compile(rb"^orch: record (\{.*\})\r?\n", re.MULTILINE)
+LEADERLESS = 'record {"leader":null}'  # the message that an agent repeats while it has no leader
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +36,11 @@ def message(cluster_state: ClusterState, summary: Summary | None = None) -> str:
     return "record " + json.dumps(codec.to_json(record), separators=(",", ":")).replace(" ", "\\u0020")
 
 
+def reports_no_leader(output: bytes) -> bool:
+    """Return whether whole lines of an agent's output contain the message LEADERLESS."""
+    return any(b"record " + text == LEADERLESS.encode() for text in LINE.findall(output))
+
+
 def newest(known: Record | None, output: bytes, started_at: float) -> Record | None:
     """Return the newest of `known` and the records in `output` that belong to the run which began at `started_at`."""
     found = [] if known is None else [known]
@@ -42,6 +48,6 @@ def newest(known: Record | None, output: bytes, started_at: float) -> Record | N
         try:
             found.append(codec.decode(Record, text))
         except MalformedMessage:
-            continue  # cut off by the agent's death
+            continue  # LEADERLESS, or cut off by the agent's death
     ours = [record for record in found if record.started_at == started_at]
     return max(ours, key=lambda record: (record.summary is not None, record.revision), default=None)

@@ -99,12 +99,16 @@ class JobSearch:
             self._stranded_since = None
         elif since is None or since[0] != state.revision:
             self._stranded_since = state.revision, now
-        elif now - max(since[1], led_at) >= quorum_recovery.STRANDED_S:
+        elif now - (began := max(since[1], led_at)) >= quorum_recovery.STRANDED_S:
+            running = [name for name, agent in self._launcher.agents().items() if agent is AgentState.RUNNING]
+            recently = max(began, self._due_at - AGAIN_S - quorum_recovery.STRANDED_S)  # a search can take long
+            leaderless = {name for name, at in self._outputs.leaderless_at.items() if at > recently}
+            if not quorum_recovery.is_confirmed(running, leaderless):
+                return
             text = "most coordinators are gone with their hosts: the other agents are stopped, and the job continues"
             self._report(Event(time.time(), "quorum-abandoned", f"{text} from its newest checkpoint"))
-            for name, agent in self._launcher.agents().items():
-                if agent is AgentState.RUNNING:
-                    self._launcher.stop(name)
+            for name in running:
+                self._launcher.stop(name)
             self._stranded_since = state.revision, math.inf  # a second signal would kill workers that are saving
 
 

@@ -12,6 +12,7 @@ Only a leader replaces coordinators and names the fleet manager, so these rules 
 * **Other backends give a new agent a new host,** so a dead coordinator never returns. If most are dead and training has
   stopped, the submitting host stops the remaining agents, whose workers save the state. `coordinator_restarts` then
   founds a new group. It never does while the old group's coordinators could return.
+  The submitting host may be cut off and know only an old state, so the agents must confirm that they have no leader.
 * **A log is deleted** when a committed cluster state no longer lists its coordinator, and that state has been saved.
   Without the saved state, a founder that has lost its log would found a second group.
 
@@ -20,7 +21,7 @@ All times are seconds for which the caller has had no leader.
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.ids import SUBMITTER, AgentId
@@ -28,6 +29,7 @@ from orch_runtime.protocol.agent.fleet_size import pause_s
 
 RESTART_S = 3.0  # longer than an election; also the time between two attempts
 STRANDED_S = 20.0  # a live group removes dead coordinators well within this time
+CONFIRM_S = 5.0  # how often a launched agent reports in its output that it has no leader
 ADVICE_S = 30.0
 
 
@@ -72,6 +74,14 @@ def is_stranded(cluster_state: ClusterState, is_dead: Callable[[str], bool]) -> 
         return False
     members = [slots[worker] for worker in cluster_state.living_members if worker in slots]
     return not members or any(is_dead(slot.host) for slot in members)
+
+
+def is_confirmed(running: Collection[str], leaderless: Collection[str]) -> bool:
+    """Return whether enough of the `running` agents have recently reported that they have no leader.
+
+    Silence confirms nothing, because the backend may fail to fetch the output. Half suffice, because some may hang.
+    """
+    return 2 * sum(name in leaderless for name in running) >= max(1, len(running))
 
 
 class RestartSchedule:
