@@ -155,8 +155,12 @@ def parse_reshardings(text: str) -> Reshardings:
 
 
 def planned_resharding(cuts: Reshardings, cursor: Cursor, step: Step, number: int) -> Resharding | None:
-    """Return the successor of resharding `number` that `cuts` plan after protocol step `step` at `cursor`, if any."""
-    shards = dict(cuts).get(cursor.global_step(step) + (cursor.kind is ExchangeKind.STEP))
+    """Return the successor of resharding `number` that `cuts` plan after protocol step `step` at `cursor`, if any.
+
+    The first resharding of a resumed run includes those that were planned before its checkpoint.
+    """
+    following = cursor.global_step(step) + (cursor.kind is ExchangeKind.STEP)
+    shards = next((count for at, count in reversed(cuts) if at == following or (at < following and not number)), None)
     return None if shards is None else Resharding(number + 1, shards)
 
 

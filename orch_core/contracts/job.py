@@ -91,6 +91,16 @@ class CodeVersion:
 
 
 @dataclass(frozen=True, slots=True)
+class StartOptions:
+    """The options of `orch run` that checkpoints record, so that a job keeps them even if its folder is lost."""
+
+    options: Mapping[str, tuple[str, ...]]  # "--workers": ("3",)
+    withheld: tuple[str, ...] = ()  # further options, whose values are private
+    gpus: int = 0  # of the host on which the command ran
+    cores: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class JobSpec:
     """The settings with which a job was started, including every setting of orch that affects the trained weights."""
 
@@ -143,6 +153,7 @@ class JobSpec:
     health_check: str = ""  # a shell command that must succeed on a host before it gets workers
     interface: str = ""  # names of the network interface between workers; "": that of the route to the coordinators
     mixed_hardware: bool = False  # members may have different CPUs and accelerators, and the result is not bit-exact
+    start_options: StartOptions | None = None  # None unless `orch run` has started the job
 
     @property
     def coordinators_move(self) -> bool:

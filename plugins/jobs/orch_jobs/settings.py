@@ -3,6 +3,7 @@
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from orch_core.contracts import codec
@@ -17,7 +18,8 @@ _ASSIGNMENT: Final = re.compile(r"[\w.+/]+=.*", re.DOTALL)  # as Hydra takes the
 
 def of(spec: JobSpec) -> dict[str, str]:
     """Return the script's arguments, such as ``--lr``, followed by orch's own options, such as ``workers``."""
-    options = {name: value for name, value in _flat(codec.to_json(spec)) if name not in IGNORED}
+    fields = codec.to_json(replace(spec, start_options=None))  # those repeat the other fields
+    options = {name: value for name, value in _flat(fields) if name not in IGNORED}
     return _arguments(spec.args) | options
 
 

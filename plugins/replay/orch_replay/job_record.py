@@ -168,8 +168,9 @@ def _shard_counts(spec: JobSpec, newest: Mapping[str, Any] | None, origins: Sequ
     if newest is None:
         return ((0, spec.shards), *spec.cuts)
     known, last = [(step, shards) for step, shards in newest["header"]["cuts"]], manifests.global_step(newest)
-    if origins and manifests.step_of(origins[-1]) == last and spec.fixed_shards and spec.shards != known[-1][1]:
-        known.append((last + 1, spec.shards))  # a resumed job changes its count after its first step
+    planned = next((shards for step, shards in reversed(spec.cuts) if step <= last), spec.shards)
+    if origins and manifests.step_of(origins[-1]) == last and spec.fixed_shards and planned != known[-1][1]:
+        known.append((last + 1, planned))  # a resumed job changes its count after its first step
     return tuple(dict([*known, *(cut for cut in spec.cuts if cut[0] > last)]).items())
 
 

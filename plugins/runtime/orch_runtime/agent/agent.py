@@ -26,7 +26,7 @@ from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.status import Offer, Progress
 from orch_core.contracts.summary import Summary
 from orch_core.curves.file_format import run_folder
-from orch_runtime.agent import health_check
+from orch_runtime.agent import health_check, scaled_workers
 from orch_runtime.agent.code_keeper import CodeKeeper
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.coordinators import Program as CoordinatorProgram
@@ -182,6 +182,7 @@ class Agent:
         )
         self._reported_deaths: set[WorkerId] = set()
         self._wakeup = asyncio.Event()
+        self._wanted = job.spec.workers
         self._refreshed_at = float("-inf")
 
     async def run(self) -> Outcome | None:
@@ -244,6 +245,10 @@ class Agent:
         if cluster_state is not None:
             self._event_reporter.on_update(cluster_state, self._workers.processes)
             self._curves.wake()  # a host that joins now lacks the earlier steps, and may outlive this one
+            lacks_devices = cluster_state.wanted < self._wanted and cluster_state.out_of_service
+            if cluster_state.wanted != self._wanted and not lacks_devices:
+                self._wanted = cluster_state.wanted
+                self.in_background(scaled_workers.write, self._folder.path, self._wanted)
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
         self.changed()

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from orch_core import plugins
+from orch_core.contracts import codec
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import BadStep, OrchError, PluginError
 from orch_core.contracts.ids import GlobalStep
@@ -68,6 +69,7 @@ class Session:
             "guard": spec.guard,
             "guard_options": dict(spec.guard_options),
             "skip_steps": spec.skip_steps,
+            **({} if spec.start_options is None else {"start_options": codec.to_json(spec.start_options)}),
         }
         curves = CurveRecorder(setting, bridge)
         self._checkpoints = CheckpointWriter(

@@ -31,6 +31,8 @@ RESUME_OPTIONS = ("resume", "resume_from", "auto_resume")  # redefined below, be
 EXCLUDED_OPTIONS = (
     "coordinators",
     "summary",
+    "without",
+    "no_dashboard",
     "dashboard",
     "dashboard_port",
     "dashboard_host",

@@ -7,6 +7,7 @@ signal kills the job. With `--on`, the agent runs in the background instead: see
 """
 
 import os
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -27,6 +28,11 @@ TRIAL = "written-to-see-whether-it-works"
 def execute(options: RunOptions) -> int:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
     failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
+    if not options.asked.mode:
+        from orch_runtime.cli.options.recorded_options import for_checkpoints
+
+        start_options = for_checkpoints((*options.implied, *options.typed))
+        options = replace(options, asked=replace(options.asked, start_options=start_options))
     if options.on is not None:
         from orch_runtime.cluster.submit import launch
 
@@ -44,6 +50,7 @@ def execute(options: RunOptions) -> int:
     resource_limits.prepare_host(workers, workers, options.coordinators, options.asked.procs_per_worker)
     messages = [
         *old_checkpoints.startup_messages(options),
+        *options.messages,
         *_check_location(options),
         *flags_after_script.unknown(options),
     ]

@@ -215,8 +215,9 @@ def declared() -> list[click.Parameter]:
         click.Option(
             ["--resume"],
             is_flag=True,
-            help="Continue from the newest checkpoint of --job, or of this script's newest job. With --checkpoint the "
-            "job may have run on another machine: only its checkpoints are needed.",
+            help="Continue from the newest checkpoint of --job, or of this script's newest job, with the job's "
+            "options, unless you give others. With --checkpoint the job "
+            "may have run on another machine: only its checkpoints are needed.",
         ),
         _option(
             "--resume-from",
@@ -230,6 +231,14 @@ def declared() -> list[click.Parameter]:
             help="As --resume, but begin the job if there is nothing to continue from yet: for platforms that repeat "
             "the same command after each failure.",
         ),
+        _option(
+            "--without",
+            "OPTION|all",
+            "Do not take over this option of the resumed job, such as keep-best. Can be given several times.",
+            multiple=True,
+            callback=_checked_by(_flags),
+        ),
+        click.Option(["--no-dashboard"], is_flag=True, help="The same as --without dashboard."),
         _option(
             "--job",
             "NAME",
@@ -309,6 +318,16 @@ def _skip_steps(option: str, values: tuple[str, ...]) -> str:
     except ValueError as error:
         checks.refuse(f"{option} is {text!r}: {error}")
     return text
+
+
+def _flags(option: str, values: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the flags that the values of ``--without`` name."""
+    known = [param.opts[0] for param in declared()]
+    names = [name.removeprefix("--").replace("_", "-") for value in values for name in value.split(",")]
+    for name in names:
+        if name != "all" and f"--{name}" not in known:
+            checks.refuse(f"{option} {name!r} names no option of `orch run`: give one such as keep-best, or all")
+    return tuple(known if "all" in names else (f"--{name}" for name in names))
 
 
 def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:

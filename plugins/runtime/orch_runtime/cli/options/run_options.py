@@ -5,6 +5,7 @@ script may have flags with any name. Phase two passes orch's part to click, whic
 the chosen plugins validate their options. Each error is one sentence that quotes the value, with exit code 2.
 """
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,13 +14,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from orch_core import plugins
-from orch_core.contracts.errors import PluginError
+from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.extras import install_command
 from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
+from orch_runtime.cli.options import option_words
 from orch_runtime.cli.options import run_checks as checks
 from orch_runtime.cli.options.launcher_options import On
 from orch_runtime.cli.options.launcher_options import read as read_on
@@ -33,6 +35,7 @@ from orch_runtime.cli.options.shared import (
 )
 
 if TYPE_CHECKING:
+    from orch_runtime.cli.options.kept_options import KeptOptions
     from orch_runtime.cli.resume.find_checkpoints import Resumed
 
 _SEVERAL = "for several hosts use --on ssh:HOST,HOST, --on slurm, --on kubernetes or --on ray"
@@ -69,6 +72,8 @@ class RunOptions(DashboardOptions):
     auto_resume: bool = False  # start a new job if there is nothing to resume
     on: On | None = None  # where the workers run; None means on this host
     pins_code: bool = True  # false if workers start another program than orch's Python, which cannot load stored code
+    implied: tuple[str, ...] = ()  # further options, from the resumed job and from the environment
+    messages: tuple[str, ...] = ()  # about the options of the resumed job
 
     def spec(self, name: str) -> JobSpec:
         """Return the `JobSpec` that these options give a job with this name."""
@@ -143,7 +148,30 @@ class RunCommand(click.Command):
         return []
 
     def checked(self, ctx: click.Context) -> RunOptions:
-        return _checked(ctx, ctx.meta["split"])
+        """Return the validated options, including those that a resumed job takes over."""
+        split: Split = ctx.meta["split"]
+        params = ctx.params
+        script = checks.script_to_run(_script(split), module=split.module)
+        if "resume" not in params:  # `orch coordinator` needs the same options on each host, so it takes none over
+            return _checked(ctx, split, script, None)
+        if params["dashboard"] and params["no_dashboard"]:
+            checks.refuse("--dashboard and --no-dashboard exclude each other: give one of them")
+        location = _location(params["checkpoint"])
+        resumed = None if params["on"] else _resumed(params, params["job"], script, split.args, location)
+        typed = option_words.parse(split.own)
+        variables = option_words.without(option_words.of_environment(os.environ), [*typed, "--summary"])
+        if resumed is None and not (params["on"] and (params["resume"] or params["auto_resume"])):
+            return replace(_checked(ctx, split, script, None), implied=option_words.as_words(variables))
+        kept = _kept_options(ctx, split, script, resumed, variables | typed)
+        implied = (*option_words.as_words(kept.options), *option_words.as_words(variables))
+        try:
+            with self.make_context(ctx.command_path, [*implied, *split.own]) as merged:
+                options = _checked(merged, split, script, resumed)
+        except (click.UsageError, ConfigurationError) as error:
+            if not kept.options:
+                raise
+            checks.refuse(f"{error}; {kept.messages[0]}")
+        return replace(options, implied=implied, messages=(*kept.messages, *_other_shards(options)))
 
     def invoke(self, ctx: click.Context) -> int:
         return self._execute(self.checked(ctx))
@@ -206,14 +234,45 @@ def earlier_submission(job: str | None, script: str) -> JobSpec | None:
     return None
 
 
-def _checked(ctx: click.Context, split: Split) -> RunOptions:
+def _kept_options(
+    ctx: click.Context, split: Split, script: str, resumed: "Resumed | None", given: option_words.Options
+) -> "KeptOptions":
+    """Choose the options to take over from the job that `resumed` names, or else from the one that `--on` resumes."""
+    from orch_runtime.cli.options import recorded_options
+    from orch_runtime.cli.options.kept_options import UNKNOWN, KeptOptions
+
+    params, program = ctx.params, script_words(script, split.args, module=split.module)
+    kept = KeptOptions(given, [*params["without"], *["--dashboard"] * params["no_dashboard"]])
+    if resumed is not None:
+        processes = resumed.procs_per_worker if is_default(ctx, "procs_per_worker") else params["procs_per_worker"]
+        recorded = recorded_options.of_checkpoint(resumed, is_named=bool(params["resume_from"]))
+        kept.take_over(recorded, resumed.job, program, processes)
+    elif (earlier := earlier_submission(params["job"], script)) is None:
+        kept.messages += [UNKNOWN] * params["resume"]
+    elif params["resume"] or params["job"] or earlier.args == split.args:  # otherwise --auto-resume means another job
+        path = home() / earlier.name
+        recorded = recorded_options.of_folder(path, read_description(path))
+        kept.take_over(recorded, earlier.name, program, earlier.procs_per_worker)
+    return kept
+
+
+def _other_shards(options: RunOptions) -> list[str]:
+    """Return a message if `--recut-after` gives a resumed job another shard count than its checkpoint has."""
+    spec, before = options.asked, options.resumed.shards if options.resumed else None
+    if spec.recut_after_s is None or spec.fixed_shards or before in (None, spec.shards):
+        return []
+    return [
+        f"with --recut-after the number of shards follows the workers, from {before} to {spec.shards}, which changes "
+        f"the weights; --shards {before} keeps it"
+    ]
+
+
+def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | None") -> RunOptions:
     """Build `RunOptions` from click's parsed values, checking the options against each other and the plugins."""
     given: dict[str, Any] = ctx.params
     installed = plugins.installed()
-    script = checks.script_to_run(_script(split), module=split.module)
     location = _location(given.get("checkpoint"))
     on = read_on(given, lambda name: is_default(ctx, name))
-    resumed = None if on is not None else _resumed(given, given["job"], script, split.args, location)
     resumes_there = on is not None and (given["resume"] or given["auto_resume"])  # each host searches its checkpoints
     earlier = earlier_submission(given["job"], script) if resumes_there else resumed
     if earlier is not None and is_default(ctx, "procs_per_worker"):
@@ -223,7 +282,8 @@ def _checked(ctx: click.Context, split: Split) -> RunOptions:
     if resumed is not None:
         seed = resumed.seed if is_default(ctx, "seed") else asked.seed
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
-    asked = _with_batches(asked, given, resumed)
+    keeps_batches = earlier is not None and earlier.per_worker_batches and given["per_worker_batches"]
+    asked = _with_batches(asked, given, earlier if keeps_batches else resumed)
     checks.fits_sharding(asked)
     checks.fits_recutting(asked)
     if resumes_there:
@@ -271,7 +331,7 @@ def _workers(given: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | None") -> JobSpec:
+def _with_batches(spec: JobSpec, given: Mapping[str, Any], resumed: "Resumed | JobSpec | None") -> JobSpec:
     """Apply `--per-worker-batches` to a spec. The flag fixes the shard count for all runs of a job."""
     wanted = spec.shards if given["per_worker_batches"] else 0
     count = wanted if resumed is None else resumed.per_worker_batches

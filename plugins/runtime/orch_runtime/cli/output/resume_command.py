@@ -4,13 +4,14 @@ import os
 import shlex
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 import click
 
 from orch_core.contracts.job import JobFile
+from orch_runtime.agent import scaled_workers
 from orch_runtime.cli.options.run_options import RunOptions, script_words, split_own
 from orch_runtime.local import code_versions
 
@@ -26,7 +27,7 @@ def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
     if options.asked.mode:
         return as_typed()  # the script finds its own checkpoint
     script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
-    return (subcommand, RESUME, "--job", job, *_kept(options.typed), *script)
+    return (subcommand, RESUME, "--job", job, *options.implied, *_kept(options.typed), *script)
 
 
 def as_typed() -> tuple[str, ...]:
@@ -54,7 +55,11 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> st
 
 
 def updated(job: JobFile, folder: Path) -> JobFile:
-    """Return the description of the job in `folder` with the script arguments that `orch update` has last set."""
+    """Return the description of the job in `folder` with what `orch scale` and `orch update` have last set."""
+    if job.again[:1] == ("run",) and (workers := scaled_workers.read(folder)) is not None:
+        own = split_own(job.again[1:])
+        scaled = (*_kept(own, {"--workers": 1}), "--workers", str(workers))
+        job = replace(job, again=("run", *scaled, *job.again[1 + len(own) :]))
     spec, program = job.spec, code_versions.trained(folder, job.started_at, sys.maxsize)
     if program is None or spec.mode:
         return job
@@ -68,14 +73,14 @@ def attaching(job: JobFile) -> str:
     return typed(job) if job.spec.cluster is None else f"orch attach --job {job.job}"  # earlier releases stored less
 
 
-def _kept(words: Sequence[str]) -> Iterator[str]:
+def _kept(words: Sequence[str], replaced: Mapping[str, int] = REPLACED) -> Iterator[str]:
     skipped = 0
     for word in words:
         name, equals, _ = word.partition("=")
         if skipped:
             skipped -= 1
-        elif (name := name.replace("_", "-")) in REPLACED:
-            skipped = 0 if equals else REPLACED[name]
+        elif (name := name.replace("_", "-")) in replaced:
+            skipped = 0 if equals else replaced[name]
         else:
             yield word
 

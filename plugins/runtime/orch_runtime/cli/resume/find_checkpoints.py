@@ -44,6 +44,8 @@ class Resumed:
     further: Run | None = None
     per_worker_batches: int = 0
     procs_per_worker: int = 1
+    shards: int | None = None  # at `step`
+    start_options: object = None  # the manifest's entry, not yet validated
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +73,9 @@ class StoredRuns:
         step = manifests.step_of(names[-1]) or run.step
         has_finished = run.has_finished and names[-1] == run.latest
         batches, processes = int(run.manifest.get("per_worker_batches", 0)), run.manifest.get("procs_per_worker", 1)
-        return Resumed(
-            self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further, batches, processes
-        )
+        shards = next((count for at, count in reversed(run.manifest["header"].get("cuts", ())) if at <= step), None)
+        settings = batches, processes, shards, run.manifest.get("start_options")
+        return Resumed(self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further, *settings)
 
 
 def find(root: Path, job: str | None, script: str, which: str | None = None) -> Resumed:

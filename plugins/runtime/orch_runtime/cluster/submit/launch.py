@@ -58,7 +58,7 @@ def execute(options: RunOptions, on: On) -> int:
             spec, pinned = code_pinning.pin(spec, claimed.path) if options.pins_code else (spec, [])
             job = _describe_new_job(claimed, options, on, spec, host)
             words = [f"the files of the previous run are now in {claimed.previous}"] if claimed.previous else []
-            words += [_survival(spec), *([sent] if sent else []), *pinned, *warnings]
+            words += [*options.messages, _survival(spec), *([sent] if sent else []), *pinned, *warnings]
         submit_host_daemon.remember(claimed, job, options)
         submit_host_daemon.start(claimed, job, words)
     finally:
@@ -122,7 +122,7 @@ def _preview(options: RunOptions, on: On, path: Path) -> None:
             warnings = [*warnings, f"once these {needed} hosts run, orch asks for {count - needed} more, one by one"]
     else:
         click.echo(launcher.preview(count, room))
-    for warning in warnings:
+    for warning in (*options.messages, *warnings):
         click.echo(f"orch: {warning}", err=True)
 
 

@@ -1,0 +1,19 @@
+"""The file in a job folder with the number of workers after `orch scale` or `orch drain`, which `--resume` keeps."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from orch_core.filesystem import write_atomically
+
+FILE = "scaled-workers"
+
+
+def write(folder: Path, workers: int) -> None:
+    write_atomically(folder / FILE, str(workers).encode())
+
+
+def read(folder: Path) -> int | None:
+    """Return the number of workers to which the run in `folder` was last scaled, or None if it never was."""
+    with suppress(OSError, ValueError):
+        return int((folder / FILE).read_text())
+    return None

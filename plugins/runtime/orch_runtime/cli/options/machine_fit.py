@@ -1,0 +1,63 @@
+"""Checks of whether an option of an earlier run can work on this machine."""
+
+import re
+import subprocess
+
+from orch_core import cgroups, plugins
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import StartOptions
+from orch_core.network import links
+from orch_runtime.cli.options import run_checks
+from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
+from orch_runtime.local import network_interfaces, resource_limits
+
+PROGRAM = re.compile(r"[\w./-]+(?=\s|$)")  # the first word of a shell command, if it needs no expansion
+
+
+def misfit(flag: str, value: str, *, is_local: bool, processes: int, start: StartOptions | None) -> str:
+    """Return why an option does not fit this machine, or "" if it fits.
+
+    Args:
+        flag: The option's name.
+        value: The option's value, if it has one.
+        is_local: Whether the workers run on this machine.
+        processes: The processes of each worker.
+        start: The record of the earlier run's machine, if there is one.
+    """
+    try:
+        match flag:
+            case "--sync" | "--consensus" | "--telemetry" | "--guard" if value not in ("", "off"):
+                plugins.installed().find(flag.removeprefix("--"), value)
+            case "--dashboard":
+                plugins.installed().find("dashboard", DASHBOARD_PLUGIN)
+            case "--dashboard-host" | "--host":
+                links.listen(value).close()
+            case "--interface" if is_local:
+                network_interfaces.choose(value, "this machine")
+            case "--health-check" if is_local:
+                return _missing_program(value)
+            case "--workers" | "--min-workers" if is_local:
+                resource_limits.prepare_host(int(value), int(value), 1, processes)
+                return _too_few_devices(int(value) * processes, start)
+    except ConfigurationError as error:
+        return str(error)
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
+def _too_few_devices(needed: int, start: StartOptions | None) -> str:
+    """Describe a lack of GPUs or cores. A job that has shared them on a machine of this size may do so again."""
+    gpus, cores = run_checks.gpus(), max(1, int(cgroups.cpus()))
+    if gpus:
+        is_smaller = start is None or not start.gpus or gpus < start.gpus
+        return f"it has {gpus} GPU{'s' * (gpus > 1)}" if is_smaller and gpus < needed else ""
+    is_smaller = start is not None and (start.gpus > 0 or cores < start.cores)
+    return f"it has no GPU and {cores} core{'s' * (cores > 1)}" if is_smaller and cores < needed else ""
+
+
+def _missing_program(command: str) -> str:
+    if (program := PROGRAM.match(command)) is None:
+        return ""
+    lookup = subprocess.run(["/bin/sh", "-c", 'command -v "$0"', program[0]], capture_output=True, check=False)
+    return f"it has no program {program[0]}" if lookup.returncode else ""

@@ -1,0 +1,223 @@
+"""Tests of the options that a resumed job takes over."""
+
+import json
+import shlex
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import click
+import pytest
+
+from orch_checkpoint_local.store import LocalStore
+from orch_core import cgroups
+from orch_core.contracts import codec
+from orch_runtime.agent import folder as folders
+from orch_runtime.agent import scaled_workers
+from orch_runtime.cli.options import option_words, recorded_options, run_checks
+from orch_runtime.cli.options.kept_options import UNKNOWN
+from orch_runtime.cli.options.run_options import RunOptions
+from orch_runtime.cli.output import resume_command
+from orch_testing.checkpoint import write_empty
+from tests.support.run_options import parse_run
+
+FOLDER, STORED = Path(".orch/mine"), Path(__file__).parents[1] / "stored"
+LOCAL = [
+    "--workers 5", "--min-workers 5", "--max-workers 9", "--shards 3,5@120", "--recut-after 5", "--mixed-hardware",
+    "--sync topk", "--sync topk --sync-opt ratio=0.5", "--guard off", "--guard-opt spikes=skip", "--skip-steps 7",
+    "--coordinators 1", "--telemetry otlp", "--max-restarts 9", "--check-every 3", "--step-timeout off",
+    "--health-check 'test -d /'", "--device-patience 4", "--deal equal", "--transport links", "--overlap on",
+    "--interface lo", "--checkpoint-every 5", "--keep-last 9", "--keep-older 1", "--keep-best loss", "--grace 3",
+    "--no-integrations", "--dashboard",
+    "--dashboard --dashboard-port 0 --dashboard-host 127.0.0.2 --dashboard-url http://proxy.test/",
+]  # fmt: skip
+ON = "--on ssh:h1 --workers 4 --on-opt a=b --per-host 2 --spare-hosts 1 --send-folder --host 127.0.0.1 --insecure"
+
+
+@pytest.fixture(autouse=True)
+def _project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("ORCH_HOME", raising=False)
+    machine(monkeypatch, gpus=0, cores=2)
+    Path("train.py").touch()
+
+
+def machine(monkeypatch, gpus: int, cores: int) -> None:
+    monkeypatch.setattr(run_checks, "gpus", lambda: gpus)
+    monkeypatch.setattr(cgroups, "cpus", lambda: cores)
+
+
+def run(line: str, *args: str, saves: int = 10, status: str = "stopped") -> RunOptions:
+    """Leave the files of a run with these options, and a checkpoint of step `saves` unless that is 0."""
+    options = parse_run([*shlex.split(line), "train.py", *args])
+    start = recorded_options.for_checkpoints((*options.implied, *options.typed))
+    spec = replace(options.spec("mine"), start_options=start)
+    folder = folders.claim(folders.home(), "mine")
+    job = folder.describe(spec, 1, resume_command.resumed("run", options, "mine"), on=str(options.on or ""))
+    folder.close()
+    (FOLDER / "events.jsonl").touch()
+    (FOLDER / "summary.json").write_text(json.dumps({"status": status}))
+    if saves:
+        store = LocalStore(Path(spec.checkpoint_url(str(folders.home()))))
+        header = {"cuts": [[0, spec.shards]], "origins": spec.resume[-1:]}
+        write_empty(store, job.started_at, saves, header, seed=spec.seed, start_options=codec.to_json(start))
+    return options
+
+
+def resume(line: str = "") -> RunOptions:
+    return parse_run(["--resume", *shlex.split(line), "train.py"])
+
+
+def settings(options: RunOptions) -> RunOptions:
+    return replace(options, asked=replace(options.asked, resume=()), typed=(), implied=(), messages=(), resumed=None)
+
+
+@pytest.mark.parametrize("line", LOCAL)
+def test_each_option_is_kept_and_printed_and_can_be_switched_off(line):
+    first, default = settings(run(line)), parse_run(["train.py"])
+    assert settings(resume()) == first != default
+    assert resume().messages == (f"options taken over: {line} (--without NAME leaves one out)",)
+    assert settings(resume(f"--without {line.split()[0][2:]}")) == settings(resume("--without all")) == default
+
+
+def test_the_arguments_the_summary_and_the_named_checkpoint_are_not_kept():
+    run("--workers 3")
+    run("--resume-from 10 --summary out.json", "--seed", "5", saves=20)
+    options = resume()
+    assert (options.implied, options.asked.args, options.summary) == (("--workers", "3"), (), None)
+    assert options.resumed.step == 20
+
+
+def test_changes_last_through_a_chain_of_resumes_even_without_a_new_checkpoint():
+    run("--workers=3 --dashboard --keep_last 9")
+    assert "options replaced by new values: --workers 3" in run("--resume --workers 4", saves=20).messages
+    run("--resume --no-dashboard", saves=0)
+    assert resume().implied == ("--keep-last", "9", "--workers", "4")
+    assert parse_run(["--auto-resume", "--job", "mine", "train.py"]).implied == resume().implied
+    assert parse_run(["--resume-from", "10", "train.py"]).asked.workers == 3
+
+
+def test_neither_another_experiment_nor_a_failed_attempt_supplies_options():
+    run("--workers 3")
+    run("--sync topk --seed 4", saves=0)
+    run("--resume --sync quantized", saves=0, status="failed")
+    assert resume().implied == ("--workers", "3")
+
+
+@pytest.mark.parametrize(
+    ("first", "then", "kept", "message"),
+    [
+        ("--sync topk --sync-opt ratio=0.5", "--sync allreduce", "", "it belongs to --sync topk"),
+        ("--sync topk --sync-opt ratio=0.5", "--sync topk", "--sync-opt ratio=0.5", "taken over"),
+        ("--guard-opt spikes=off", "--guard off", "", "it belongs to --guard default"),
+        ("--guard-opt spikes=off --guard-opt max-skips=3", "--guard-opt max-skips=4", "--guard-opt spikes=off", "s=3"),
+        ("--dashboard", "--dashboard-port 0", "--dashboard", "taken over"),
+        ("--workers 3 --min-workers 3", "--workers 2", "", "it contradicts --workers 2"),
+        ("--workers 3 --max-workers 3", "--min-workers 4", "", "it contradicts --min-workers 4"),
+        ("--skip-steps 70", "--skip-steps 80", "", "replaced by new values: --skip-steps 70"),
+        ("--workers 3 --recut-after 5", "--workers 2", "--recut-after 5", "changes the weights; --shards 3 keeps it"),
+        ("--interface gone0", "", "", "does not fit this machine"),
+        ("--health-check '/gone/check -v'", "", "", "it has no program /gone/check"),
+        ("--dashboard --dashboard-host 192.0.2.1", "", "--dashboard", "does not fit this machine"),
+        (ON, "--on slurm", "--workers 4", "it belongs to --on ssh:h1"),
+        ("--on ssh:h1 --workers 4 --per-host 2 --insecure", "--on ssh:h2", "--workers 4 --per-host 2", "--insecure is"),
+    ],
+)
+def test_an_option_that_no_longer_applies_is_left_out_with_a_message(first, then, kept, message):
+    run(first)
+    options = resume(then)
+    assert shlex.join(options.implied) == kept
+    assert message in options.messages[-1]
+
+
+def test_errors_name_their_remedy():
+    run("--sync topk")
+    for line, text in [
+        ("--procs-per-worker 2", "does not work with .* taken over: --sync topk .--without"),
+        ("--without dashbord", "'dashbord' names no option"),
+        ("--dashboard --no-dashboard", "exclude each other"),
+    ]:
+        with pytest.raises(click.UsageError, match=text):
+            resume(line)
+
+
+def test_variables_are_kept_and_override(monkeypatch):
+    monkeypatch.setenv("ORCH_GUARD_OPT", "spikes=off max-skips=3")
+    run("")
+    monkeypatch.setenv("ORCH_GUARD_OPT", "max-skips=4")
+    assert resume().asked.guard_options == {"spikes": "off", "max-skips": "4"}
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "workers"),
+    [((8, 64), (4, 64), 4), ((8, 64), (0, 2), 2), ((0, 64), (0, 2), 2), ((4, 2), (4, 2), 8), ((0, 64), (0, 8), 8)],
+)
+def test_a_smaller_machine_gets_the_default_workers_and_the_checkpoints_shards(monkeypatch, before, now, workers):
+    machine(monkeypatch, *before)
+    run("--workers 8 --min-workers 6")
+    machine(monkeypatch, *now)
+    options = resume()
+    assert (options.asked.workers, options.asked.fixed_shards) == (workers, False)
+    assert options.messages[0].startswith("--workers 8 is not taken over: it does not fit") == (workers < 8)
+
+
+def test_a_missing_strategy_falls_back_with_a_warning_about_the_weights():
+    run("--sync topk --sync-opt ratio=0.5")
+    (FOLDER / "job.json").write_text((FOLDER / "job.json").read_text().replace("topk", "gone"))
+    options = resume()
+    assert (options.asked.sync, options.asked.sync_options) == ("allreduce", {})
+    assert options.messages[0].endswith("the default applies, which may change the weights")
+
+
+def test_a_scaled_job_keeps_its_size_also_in_the_printed_command():
+    run("--workers 3 --deal equal")
+    scaled_workers.write(FOLDER, 5)
+    assert resume().asked.workers == 5
+    command = resume_command.typed(resume_command.updated(folders.read_description(FOLDER), FOLDER))
+    assert command == "orch run --resume --job mine --deal equal --workers 5 train.py"
+
+
+def test_a_submitted_job_keeps_its_options_only_with_on():
+    first = run(f"{ON} --detach")
+    assert resume("--on ssh:h1").on == replace(first.on, detach=False)
+    assert settings(resume()) == parse_run(["train.py"])
+    assert resume().messages[0].endswith(f"as before: orch run --resume --job mine {ON} train.py")
+
+
+def test_a_submitted_job_keeps_its_global_batch_with_other_workers():
+    run("--on ssh:h1 --workers 4 --per-worker-batches")
+    assert resume("--on ssh:h1 --workers 2").asked.per_worker_batches == 4
+
+
+def test_without_the_folder_the_checkpoint_supplies_all_but_private_options():
+    run("--checkpoint bucket --workers 3 --sync topk --health-check 'true hunter2'")
+    shutil.rmtree(FOLDER)
+    options, (manifest,) = resume("--checkpoint bucket"), Path("bucket").rglob("manifest.json")
+    assert options.implied == ("--workers", "3", "--sync", "topk")
+    assert options.messages[-1].endswith("has them: --health-check")
+    assert "hunter2" not in manifest.read_text()
+    manifest.write_text(manifest.read_text().replace('"--sync": ["topk"]', '"--health-check": ["true"]'))
+    assert resume("--checkpoint bucket").implied == ("--workers", "3")
+    manifest.write_text(manifest.read_text().replace("start_options", "other"))
+    assert resume("--checkpoint bucket").messages == (UNKNOWN,)
+
+
+def test_secrets_are_neither_announced_nor_stored_in_checkpoints():
+    words = ("--sync-opt", "api-key=hunter2")
+    assert option_words.shown(option_words.parse(words)) == "--sync-opt ..."
+    assert "hunter2" not in repr(recorded_options.for_checkpoints(words))
+
+
+@pytest.mark.parametrize(
+    ("commit", "kept"),
+    [
+        ("aa0622f", "--workers 2 --coordinators 1 --dashboard"),
+        ("566e0ff", "--workers 2 --coordinators 1 --dashboard --dashboard-port 0"),
+        ("59abd4f0", "--workers 2 --seed 7 --shards 2 --coordinators 3"),
+    ],
+)
+def test_the_folders_of_earlier_releases_supply_their_options(commit, kept):
+    path = shutil.copytree(STORED / commit / "job/old", Path(".orch/old"))
+    (path / "dashboard.log").touch()
+    write_empty(LocalStore(Path("bucket/old").absolute()), folders.read_description(path).started_at, 10)
+    assert shlex.join(resume("--job old --checkpoint bucket").implied) == kept

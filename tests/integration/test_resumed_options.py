@@ -1,0 +1,39 @@
+"""A real job that is resumed without repeating its options."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from orch_testing.live import LiveJob, members, run_plain
+
+SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
+
+
+def test_a_resumed_job_keeps_its_workers_its_dashboard_and_its_result(tmp_path):
+    env = {"EPOCHS": "20", "CRAWL_AT": "6", "GATE": str(tmp_path / "gate")}
+    options = ["--shards", "2,3@4", "--skip-steps", "95", "--coordinators", "1", "--dashboard", "--dashboard-port", "0"]
+    with LiveJob(tmp_path, SMALL, workers=2, shards=None, options=options, env=env) as job:
+        job.wait_step(6)
+        job.orch("scale", "3")
+        job.orch("stop")
+        assert job.finish().summary["status"] == "stopped"
+    manifest = json.loads(next(job.home.rglob("manifest.json")).read_text())
+    assert manifest["start_options"]["options"]["--skip-steps"] == ["95"]
+
+    job = LiveJob(tmp_path, SMALL, env=env)
+    job.command = [sys.executable, "-m", "orch_core.cli.main", "run", "--resume", str(SMALL)]
+    with job:
+        job.wait("three workers", lambda status: len(members(status)) == 3)
+        (tmp_path / "gate").touch()
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    assert "options taken over: --workers 3 --seed 7 --shards 2,3@4" in ended.output
+    assert "dashboard: http://" in ended.output
+    assert json.loads(job.summary_path.read_text())["status"] == "stopped", "--summary is not taken over"
+    summary = json.loads((job.home / job.name / "summary.json").read_text())
+    plain = run_plain(tmp_path / "plain", SMALL, shards="2,3@4", env={"EPOCHS": "20", "ORCH_SKIP_STEPS": "95"})
+    assert (summary["cuts"], summary["weights_sha256"]) == ("2,3@4", plain.summary["weights_sha256"])
