@@ -47,7 +47,7 @@ class Check:
         logged = {name for step in reference.steps for name in step.logged if not name.endswith("(optimizer)")}
         result.compared = [compare.GRADIENTS, compare.WEIGHTS, "learning rates"]
         result.compared += sorted(name for name in logged if not compare.MEASUREMENT.search(name))
-        if not logged:
+        if all(map(compare.MEASUREMENT.search, logged)):
             result.not_compared.append(
                 "losses and metrics, because the script logs none in these steps: log more often"
             )
@@ -87,6 +87,7 @@ class Check:
                 return
             comparison = compare.compare_shards(reference, main, tolerance, varied.traces[PLAIN])
         result.not_compared += comparison.not_compared
+        result.ignored += comparison.ignored
         if comparison.differences:
             finding = report.shard_finding(comparison, main, lossy=self.lossy, accepted=self.accept_shards)
             result.findings.append(finding)

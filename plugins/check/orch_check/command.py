@@ -65,7 +65,8 @@ def command(
     Runs its first steps without dropout under plain Python, on two workers, and on two workers with a kill, and
     compares gradients, weights and logged values. What the script writes is discarded.
 
-    Exit codes: 0 no findings, 1 findings, 2 the check could not be completed, 3 the script fails under plain Python.
+    Exit codes: 0 passed or passed in part, 1 failed, 2 the check could not be completed, 3 the script fails under
+    plain Python.
     """
     if not is_module and not Path(script).is_file():
         raise click.UsageError(f"there is no script {script}")

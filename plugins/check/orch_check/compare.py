@@ -45,6 +45,7 @@ class Comparison:
     differences: list[Difference] = field(default_factory=list)  # the first of each quantity
     not_compared: list[str] = field(default_factory=list)
     inconclusive: list[str] = field(default_factory=list)  # quantities whose differences may have a harmless cause
+    ignored: list[str] = field(default_factory=list)  # the notes in `not_compared` that say nothing about training
     before_kill: bool = False  # the two jobs differ without the kill, too
 
 
@@ -94,10 +95,15 @@ def compare_shards(plain: Trace, job: Trace, tolerance: float, varied: Trace | N
     result.not_compared += [f"{', '.join(quantities)} {reason}" for reason, quantities in hidden.items()]
     result.inconclusive = [quantity for quantities in hidden.values() for quantity in quantities]
     logged = {name for step in plain.steps for name in step.logged}
-    if missing := sorted(logged - {name for step in job.steps for name in step.logged}):
+    unmatched = {name for name in logged - series.keys() if not MEASUREMENT.search(name)}
+    in_job = {name for step in job.steps for name in step.logged}
+    if missing := sorted(unmatched - in_job):
         result.not_compared.append(f"{', '.join(missing)}, which only plain Python has logged")
+    if shifted := sorted(unmatched & in_job):
+        result.not_compared.append(f"{', '.join(shifted)}, which plain Python and the job log at different steps")
     if measurements := sorted(filter(MEASUREMENT.search, logged)):
-        result.not_compared.append(f"{', '.join(measurements)}, taken by name to measure time or memory")
+        result.ignored.append(f"{', '.join(measurements)}, taken by name to measure time or memory")
+        result.not_compared += result.ignored
     return result
 
 
@@ -129,7 +135,8 @@ def compare_kill(
         elif found := next((found for found in measured if found.relative > limit), None):
             result.differences.append(found)
     replaced = _by_position(calm[MAIN], killed.get(REPLACEMENT, Trace()))
-    if ended and (missing := {name for _, one, other in replaced for name in one.logged.keys() - other.logged.keys()}):
+    unlogged = {name for _, one, other in replaced for name in one.logged.keys() - other.logged.keys()}
+    if ended and (missing := {name for name in unlogged if not MEASUREMENT.search(name)}):
         result.not_compared.append(f"{', '.join(sorted(missing))} at steps where the replacement has not logged them")
     last = max(step.position for trace in killed.values() for step in trace.steps)
     if ended and last != (expected := max(step.position for step in calm[MAIN].steps)):

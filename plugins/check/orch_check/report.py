@@ -13,6 +13,7 @@ from orch_check.trace_files import Trace
 PASSED, FINDINGS, NOT_CHECKED, SCRIPT_FAILS = 0, 1, 2, 3
 TITLES = {"kill": "a kill changes the result", "shards": "the result depends on the number of shards"}
 ACCEPT = "--accept-shard-dependence"
+HIDDEN = "the results of plain Python, because the accepted finding hides any other difference from them"
 SHOWN_DIFFERENCES = 5
 WIDTH = 110
 
@@ -46,6 +47,22 @@ class Report:
     findings: list[Finding] = field(default_factory=list)
     not_compared: list[str] = field(default_factory=list)
     error: Error | None = None
+    ignored: list[str] = field(default_factory=list)  # the notes in `not_compared` that do not limit the verdict
+
+    @property
+    def gaps(self) -> list[str]:
+        """What the check could not establish about training, each with its reason."""
+        hidden = [HIDDEN] if any(finding.accepted for finding in self.findings) else []
+        return [*(note for note in self.not_compared if note not in self.ignored), *hidden]
+
+    @property
+    def verdict(self) -> Literal["passed", "passed_in_part", "failed"] | None:
+        """The conclusion, or None if the check has ended without one."""
+        if self.exit_code == FINDINGS:
+            return "failed"
+        if self.error:
+            return None
+        return "passed_in_part" if self.gaps else "passed"
 
     @property
     def exit_code(self) -> int:
@@ -110,6 +127,7 @@ def kill_finding(comparison: Comparison, failure: str, output: str, *, lossy: bo
 
 def as_json(report: Report) -> str:
     document = {"version": 1, "exit_code": report.exit_code, **asdict(report, dict_factory=_finite)}
+    document |= {"verdict": report.verdict, "gaps": report.gaps}
     for finding in document["findings"]:
         finding["title"] = TITLES[finding["kind"]]
     return json.dumps(document, indent=2, allow_nan=False)
@@ -117,15 +135,17 @@ def as_json(report: Report) -> str:
 
 def as_text(report: Report) -> str:
     blocks = [_describe(finding) for finding in report.findings]
-    if report.not_compared:
-        blocks.append("\n".join(["Not compared:", *(_wrap(f"{note}.", "  * ") for note in report.not_compared)]))
+    for title, notes in (("Ignored:", report.ignored), ("Not compared:", report.gaps)):
+        if notes:
+            blocks.append("\n".join([title, *(_wrap(f"{note}.", "  * ") for note in notes)]))
     if report.error:
         blocks.append("\n".join(filter(None, [_quote(report.error.output), _wrap(report.error.message, "")])))
-    elif report.exit_code == PASSED:
-        scope = "in what could be compared" if report.not_compared else f"in {report.steps} steps"
-        further = "further " if report.findings else ""
-        blocks.append(_wrap(f"Passed: no {further}findings {scope}. Recorded: {', '.join(report.compared)}.", ""))
-    else:
+    scope = f"no {'further ' if report.findings else ''}findings in {report.steps} steps"
+    if report.verdict == "passed":
+        blocks.append(_wrap(f"Passed: {scope}. Recorded: {', '.join(report.compared)}.", ""))
+    elif report.verdict == "passed_in_part":
+        blocks.append(_wrap(f'Passed in part: {scope}, but what "Not compared" lists may still be wrong.', ""))
+    elif report.verdict == "failed":
         blocks.append("Failed: do not rely on this script's results on orch yet.")
     return "\n\n".join(blocks)
 

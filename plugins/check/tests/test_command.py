@@ -113,6 +113,7 @@ def test_sound_scripts_pass(check, options, switches):
     report = check(*options.split(), LOOP, *switches.split())
     assert result(report) == (0, [])
     assert ["clock_time" in note for note in report["not_compared"]] == [True]
+    assert report["verdict"] == "passed"
 
 
 @pytest.mark.live
@@ -122,6 +123,7 @@ def test_noise_is_no_finding_but_is_named(check, words):
     report = check(*words, "noise")
     assert result(report) == (0, [])
     assert any("random numbers" in note for note in report["not_compared"])
+    assert report["verdict"] == "passed_in_part"
 
 
 @pytest.mark.live

@@ -3,11 +3,13 @@
 import json
 import math
 import random
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 from orch_check import report
+from orch_check.check_procedure import Check
 from orch_check.compare import TOLERANCE, Comparison, compare_kill, compare_shards, default_tolerance
 from orch_check.probe.tensor_sketch import sketch
 from orch_check.trace_files import Step, Trace, TraceReader
@@ -36,6 +38,47 @@ def found(comparison):
 def kill(replacement, survivor=None, calm=None):
     jobs = {"w0.1": trace(steps=range(1, 5)), "w1.1": survivor or trace(), "w0.2": replacement}
     return compare_kill({"w0.1": calm or trace(), "w1.1": calm or trace()}, jobs, TOLERANCE)
+
+
+def checked(monkeypatch, plain, job, varied=None, *, accept=False):
+    """Return the JSON and the text of a check with these traces, in which the kill changes nothing."""
+    killed = {"w0.1": Trace(job.steps[:4]), "w0.2": Trace(job.steps[4:])}
+    runs = iter([{"plain": plain}, {"w0.1": job}, killed, {"plain": varied or plain}])
+    monkeypatch.setattr(Check, "_run", lambda *_, **__: SimpleNamespace(traces=next(runs), failure="", output=""))
+    result = Check(SimpleNamespace(isolation="none"), None, None, 10, None, accept, lossy=False).perform()
+    return json.loads(report.as_json(result)), report.as_text(result)
+
+
+def test_a_check_that_can_compare_neither_gradients_nor_weights_nor_losses_passes_only_in_part(monkeypatch):
+    job, varied = (trace(noise(0.1, seed), moved=1.2, logged=lambda step: {LOSS: 1.1}) for seed in (0, 1))
+    shown, text = checked(monkeypatch, trace(), job, varied)
+    assert (shown["verdict"], shown["exit_code"], shown["gaps"]) == ("passed_in_part", 0, shown["not_compared"])
+    assert f"gradients, weights, {LOSS} from step 1 on, because of random numbers" in text
+    assert text.splitlines()[-1].startswith("Passed in part: ")
+
+
+TIMED = trace(logged=lambda step: {LOSS: 1.0, "time (run.log)": 1.0})
+ONLY_TIMED = trace(logged=lambda step: {"time (run.log)": 1.0})
+ODD, EVEN = (trace(logged=lambda step, rest=rest: {LOSS: 1.0} if step % 2 == rest else {}) for rest in (1, 0))
+
+
+@pytest.mark.parametrize(
+    ("plain", "job", "accept", "verdict", "code", "words"),
+    [
+        (trace(), trace(), False, "passed", 0, "Passed: no findings in 10 steps"),
+        (TIMED, TIMED, False, "passed", 0, "Ignored:"),
+        (ONLY_TIMED, ONLY_TIMED, False, "passed_in_part", 0, "because the script logs none"),
+        (ODD, EVEN, False, "passed_in_part", 0, "at different steps"),
+        (trace(), trace(lambda step: 0.5), True, "passed_in_part", 0, "the accepted finding hides"),
+        (trace(), trace(lambda step: 0.5), False, "failed", 1, "Failed: "),
+        (trace(), trace(start=2.0), False, None, 2, "could not be tested"),
+    ],
+)
+def test_the_verdict_says_how_much_was_compared(monkeypatch, plain, job, accept, verdict, code, words):
+    shown, text = checked(monkeypatch, plain, job, accept=accept)
+    assert (shown["verdict"], shown["exit_code"]) == (verdict, code)
+    assert words in text
+    assert ("Passed:" in text) == (verdict == "passed")
 
 
 def test_rounding_is_no_difference():
