@@ -190,11 +190,11 @@ def test_a_submitted_job_keeps_its_global_batch_with_other_workers():
 
 
 def test_without_the_folder_the_checkpoint_supplies_all_but_private_options():
-    run("--checkpoint bucket --workers 3 --sync topk --health-check 'true hunter2'")
+    run("--checkpoint bucket --workers 3 --sync topk --keep-last 1 --health-check 'true hunter2'")
     shutil.rmtree(FOLDER)
     options, (manifest,) = resume("--checkpoint bucket"), Path("bucket").rglob("manifest.json")
     assert options.implied == ("--workers", "3", "--sync", "topk")
-    assert options.messages[-1].endswith("has them: --health-check")
+    assert options.messages[-1].endswith("folder: --health-check, --keep-last")
     assert "hunter2" not in manifest.read_text()
     manifest.write_text(manifest.read_text().replace('"--sync": ["topk"]', '"--health-check": ["true"]'))
     assert resume("--checkpoint bucket").implied == ("--workers", "3")

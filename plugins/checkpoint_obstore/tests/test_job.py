@@ -52,7 +52,7 @@ def test_a_new_cluster_goes_on_from_the_bucket(tmp_path, serve, bucket, use, mon
     assert "job          live" in said("show", "--checkpoint", PLACE)
     said("export", str(tmp_path / "model.safetensors"), "--checkpoint", PLACE)
     assert (tmp_path / "model.safetensors").stat().st_size > 1000
-    options = ["--resume", "--checkpoint", PLACE]
+    options = ["--resume", "--checkpoint", PLACE, "--without", "checkpoint-every"]
     with LiveJob(tmp_path / "new", SMALL, workers=1, shards=SHARDS, options=options, env={"EPOCHS": "12"}) as job:
         ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]

@@ -53,7 +53,7 @@ class KeptOptions:
         self._drop_dependents(recorded.options)
         self._drop_contradicted_counts()
         if missing := [flag for flag in recorded.missing if flag not in (*self._given, *self._switched_off)]:
-            self.messages.append(f"not taken over, because only the job's folder has them: {', '.join(missing)}")
+            self.messages.append(f"not taken over without the job's folder: {', '.join(missing)}")
         if self.options:
             self.messages.insert(0, f"options taken over: {shown(self.options)} (--without NAME leaves one out)")
 

@@ -47,7 +47,7 @@ class RecordedOptions:
 
     options: Options
     start: StartOptions | None = None  # None: an earlier release has started the run
-    missing: tuple[str, ...] = ()  # the run had these options too, but their values are unknown
+    missing: tuple[str, ...] = ()  # the run had these options too, but only its folder can supply them
 
 
 def for_checkpoints(words: tuple[str, ...]) -> StartOptions:
@@ -90,6 +90,8 @@ def of_folder(path: Path, job: JobFile) -> RecordedOptions | None:
 
 
 def _is_portable(flag: str, values: tuple[str, ...]) -> bool:
+    if flag == "--keep-last" and values in [(str(count),) for count in range(DEFAULTS.keep_last)]:
+        return False  # it would soon delete the resumed checkpoint, which may be a backup or another user's
     option = option_words.by_flag().get(flag)
     return option is not None and option.is_flag != bool(values) and flag not in (*PRIVATE, *NEVER_KEPT, "--checkpoint")
 
