@@ -10,11 +10,13 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.training` runs the steps, with the data of :mod:`.micro_batches`.
   :mod:`.shared_evaluation` shares evaluations.
 * :mod:`.custom_loop` runs the steps of a script that has a training loop of its own.
+* :mod:`.logged_values` puts what the script logs into the job's curves.
 """
 
 from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.custom_loop import CustomLoop
+from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
@@ -39,6 +41,7 @@ __all__ = [
     "Training",
     "as_data_loader",
     "count_tokens",
+    "curve_name",
     "from_main",
     "is_own",
     "is_own_module",
@@ -47,6 +50,8 @@ __all__ = [
     "parsed",
     "ranks_of",
     "readers",
+    "record_evaluation",
+    "record_logged",
     "say",
     "script_frames",
     "share",

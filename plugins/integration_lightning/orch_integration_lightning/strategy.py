@@ -22,9 +22,10 @@ from typing import Any
 import torch
 
 import orch_adapters
-from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, say
+from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, curve_name, say
 from orch_core.contracts.errors import NeedsTorchrun
 from orch_integration_lightning import log_replay, unsupported_settings
+from orch_integration_lightning.logged_curves import LoggedCurves
 from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
 from orch_integration_lightning.training_data import JobEpochs, Placeholder, TrainBatches
@@ -163,6 +164,9 @@ class OnOrch:
         if trainer.state.fn == "fit":
             unsupported_settings.check_optimizers(self.optimizers)
         self.files = Files(self.run, trainer.checkpoint_callbacks, lambda: self.is_shared)
+        self.curves = LoggedCurves(self.run, trainer)
+        self._replace(trainer.fit_loop.epoch_loop._results, "log", self.curves.log_result)
+        self._replace(trainer._logger_connector, "log_metrics", self.curves.log_to_all)
 
     def process_dataloader(self, dataloader: Any) -> Any:
         trainer = self._trainer
@@ -203,6 +207,8 @@ class OnOrch:
         self.training.reports.deliver = lambda report: plain[report[0]](report[1], report[2])
         for number, logger in enumerate(trainer.loggers):
             self._replace(logger, "log_metrics", functools.partial(self._log_metrics, number))
+        if trainer.loggers:
+            self._replace(trainer.logger, "log_metrics", self.curves.log_directly)
         self._is_training = True
         self._epochs = JobEpochs(self.training, trainer, self.batches, continues_other=self.continues_other)
         self._replace(trainer.fit_loop, "on_advance_end", self._end_epoch)
@@ -283,7 +289,7 @@ class OnOrch:
         is_followed = given.number + 1 < len(self._outcomes) and self.overrides(*BATCH_HOOKS)
         self._applied = Snapshot(self.training.objects) if is_followed else None
         shown = log_replay.replay(self.lightning_module, outcome, outcome.parts if self.training.ranks else ())
-        self.run.log(**{"loss as logged" if name == "loss" else name: value for name, value in shown.items()})
+        self.run.log(**{curve_name(name): value for name, value in shown.items()})
         trainer.should_stop = trainer.should_stop or any(one.results.get(STOPS) for one in outcome.parts or [outcome])
         if outcome.loss is None:
             return None

@@ -108,7 +108,8 @@ class Results:
         for row in saved["rows"]:
             module._current_fx_name = row["hook"]
             metric = row["options"].get("metric_attribute")
-            module.log(row["name"], module.get_submodule(metric) if metric else 0.0, batch_size=1, **row["options"])
+            with self._trainer.strategy.curves.paused():
+                module.log(row["name"], module.get_submodule(metric) if metric else 0.0, batch_size=1, **row["options"])
             result = self._loop._results[f"{row['hook']}.{row['name']}"]
             result.has_reset, result._computed = row["has_reset"], None
             for name, value in row["values"].items():

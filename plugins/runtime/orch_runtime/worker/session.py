@@ -274,6 +274,7 @@ class Session:
         """Finish after the script has ended normally: run the callbacks, and wait for training to end if necessary."""
         for callback in self.at_script_end:
             callback()
+        self.steps.curves.finish_transfers()
         self.loops.settle()
 
     def _at_exit(self) -> None:

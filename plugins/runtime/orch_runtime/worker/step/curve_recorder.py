@@ -8,10 +8,13 @@ import logging
 from collections import Counter
 from collections.abc import Mapping
 
+from torch import Tensor
+
 from orch_core.contracts.ids import GlobalStep
 from orch_runtime.curves.shared_buffer import CurveWriter
 from orch_runtime.protocol.worker.stepper import Stepper
 from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.step.gradient_norms import HostCopy
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
 logger = logging.getLogger(__name__)
@@ -27,16 +30,37 @@ class CurveRecorder:
         self._writer: CurveWriter | None = None
         self._evaluated_at = GlobalStep(0)
         self._evaluated: Counter[str] = Counter()  # how often each name has had a value at that step
+        self._added: dict[str, float | HostCopy] = {}  # to the open step
+        self._in_transit: tuple[int, GlobalStep, dict[str, HostCopy], bool] | None = None  # view, step, values, leads
         try:
             self._writer = CurveWriter(settings.curves) if settings.curves else None
         except OSError as error:
             logger.warning("event=curves-not-recorded why=%r", str(error))
 
+    def add_to_step(self, values: Mapping[str, float | Tensor]) -> None:
+        """Add values to the open step. Those on a device are written after the next step, when they have arrived."""
+        if self._writer is not None:
+            for name, value in values.items():
+                self._added[name] = HostCopy(value) if isinstance(value, Tensor) and not value.is_cpu else float(value)
+
     def step(self, step: GlobalStep, values: Mapping[str, float], *, leads: bool) -> None:
         """Record the values of a step whose post-backward code has ended. The first member `leads`."""
         self._evaluated.clear()
-        if self._writer is not None and (plan := self._stepper.plan) is not None:
-            self._writer.step(plan.view.number, step, values, leads=leads)
+        self.finish_transfers()
+        added, self._added = self._added, {}
+        if self._writer is None or (plan := self._stepper.plan) is None:
+            return
+        if added:
+            copies = {name: one for name, one in added.items() if isinstance(one, HostCopy) and name not in values}
+            self._in_transit = plan.view.number, step, copies, leads
+            values = {**{name: one for name, one in added.items() if isinstance(one, float)}, **values}
+        self._writer.step(plan.view.number, step, values, leads=leads)
+
+    def finish_transfers(self) -> None:
+        """Write the values of the last step that were still on a device at its end."""
+        if self._writer is not None and self._in_transit is not None:
+            (view, step, copies, leads), self._in_transit = self._in_transit, None
+            self._writer.step(view, step, {name: one.read()[0] for name, one in copies.items()}, leads=leads)
 
     def evaluation(self, steps: GlobalStep, values: Mapping[str, float]) -> None:
         """Record values that describe the weights after `steps` steps. A repeated name becomes ``NAME#2`` and so on."""

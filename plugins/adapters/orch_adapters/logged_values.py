@@ -1,0 +1,52 @@
+"""Recording of the values that a script logs through its framework in the job's curves.
+
+Unlike those of ``run.log``, these values are not part of the job's state. So they may differ between workers, a script
+may log them anywhere, and whatever is not a number is left out.
+"""
+
+from collections.abc import Iterator, Mapping
+from numbers import Real
+from typing import Any
+
+from torch import Tensor
+
+from orch_runtime.api.training import Run
+
+COUNTERS = ("epoch", "step")  # frameworks add these to every evaluation
+
+
+def curve_name(name: str) -> str:
+    """Return the name of a logged value's curve. "loss" is taken by the loss that orch measures in each step."""
+    return "loss as logged" if name == "loss" else name
+
+
+def record_logged(run: Run, values: Mapping[Any, Any]) -> None:
+    """Record `values` with the open step, without waiting for a device, or else as an evaluation."""
+    if run._session.loops.batch_loop.batch is None:
+        record_evaluation(run, values)
+    else:
+        run._session.steps.curves.add_to_step(dict(_numbers(values)))
+
+
+def record_evaluation(run: Run, values: Mapping[Any, Any]) -> None:
+    """Record `values` as a result of the steps so far."""
+    steps = run._session.steps
+    if not steps.repeats:
+        numbers = {name: float(value) for name, value in _numbers(values) if name not in COUNTERS}
+        steps.curves.evaluation(steps.global_step, numbers)
+
+
+def _numbers(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, float | Tensor]]:
+    for key, value in values.items():
+        name = f"{prefix}{key}"
+        if isinstance(value, Mapping):
+            yield from _numbers(value, f"{name}/")
+        elif isinstance(value, Tensor):
+            if value.numel() == 1 and not value.is_complex():
+                yield curve_name(name), value.detach()
+        elif isinstance(number := value.item() if _is_scalar_array(value) else value, Real):
+            yield curve_name(name), float(number)
+
+
+def _is_scalar_array(value: Any) -> bool:
+    return getattr(value, "shape", None) in ((), (1,)) and hasattr(value, "item")

@@ -1,0 +1,51 @@
+"""Recording of what hooks, callbacks and evaluations log in the job's curves, whether or not there is a logger."""
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from orch_adapters import record_evaluation, record_logged
+from orch_core import Run
+
+
+class LoggedCurves:
+    """Wrappers around the logging methods of a Trainer. Each gets the original method as its first argument."""
+
+    def __init__(self, run: Run, trainer: Any) -> None:
+        self._run, self._trainer = run, trainer
+        self._is_paused = False
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Record nothing within the context."""
+        before, self._is_paused = self._is_paused, True
+        try:
+            yield
+        finally:
+            self._is_paused = before
+
+    def log_result(self, log: Callable[..., None], hook: str, name: str, value: Any, **options: Any) -> None:
+        """Record a hook's `self.log` for a training step. The strategy records those of `training_step` itself."""
+        log(hook, name, value, **options)
+        if options["on_step"] and hook != "training_step" and not self._is_paused:
+            record_logged(self._run, {name: getattr(value, "_forward_cache", value)})
+
+    def log_to_all(self, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **options: Any) -> None:
+        """Record the results of an epoch or an evaluation, which the Trainer is about to send to its loggers."""
+        if not self._is_in_batches:
+            record_evaluation(self._run, metrics)
+        with self.paused():
+            log(metrics, *args, **options)
+
+    def log_directly(self, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **options: Any) -> None:
+        """Record values that bypass `self.log`, such as those of `LearningRateMonitor`."""
+        if not self._is_paused and not self._trainer.sanity_checking:
+            if not self._is_in_batches:
+                record_evaluation(self._run, metrics)
+            elif self._trainer.training:
+                record_logged(self._run, metrics)
+        log(metrics, *args, **options)
+
+    @property
+    def _is_in_batches(self) -> bool:
+        return self._trainer._logger_connector._first_loop_iter is not None

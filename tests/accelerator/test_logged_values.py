@@ -1,0 +1,32 @@
+"""Values that a framework logs as tensors on a device reach the curves without a wait for that device."""
+
+from contextlib import closing
+from unittest.mock import MagicMock
+
+import pytest
+import torch
+
+from orch_adapters import record_logged
+from orch_runtime.curves.shared_buffer import CurveBuffer
+from orch_runtime.worker.step.curve_recorder import CurveRecorder
+from orch_testing import fake_device
+
+
+def test_a_logged_tensor_is_stored_with_its_step_and_causes_no_wait(device):
+    if device != torch.device(fake_device.DEVICE):
+        pytest.skip("only the fake device counts waits")
+    run, bridge, total = MagicMock(), MagicMock(), torch.zeros((), device=device)
+    bridge.__enter__.return_value.plan.view.number = 1
+    with closing(CurveBuffer()) as buffer:
+        run._session.steps.curves = recorder = CurveRecorder(MagicMock(curves=buffer.address), bridge)
+        for step in range(3):
+            total.item()  # like the exchange of gradients
+            before = fake_device.counts()["waits"]
+            record_logged(run, {"loss": total.add_(1), "rates": {"head": step}, "text": "1"})
+            recorder.step(step, {"loss": 0.5}, leads=True)
+            assert fake_device.counts()["waits"] == before
+        recorder.finish_transfers()
+        assert [(block.step, block.values) for block in buffer.take()] == [
+            ([0, 1, 2], {"rates/head": [0, 1, 2], "loss": [0.5] * 3}),
+            ([0, 1, 2], {"loss as logged": [1, 2, 3]}),
+        ]
