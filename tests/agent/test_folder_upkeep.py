@@ -155,3 +155,15 @@ def test_earlier_runs_keep_their_output_and_history_but_not_orchs_larger_files(t
     kept = {str(path.relative_to(tmp_path / "previous-1")) for path in tmp_path.glob("previous-1/**/*.*")}
     assert kept == {"events.jsonl", "logs/w0.1.out", "notes/w9.1"}
     assert os.listdir(tmp_path / "previous" / "coordinator-c0") == ["log"]
+
+
+def test_a_run_that_the_user_has_moved_and_linked_is_not_emptied(tmp_path):
+    job, moved = tmp_path / "job", tmp_path / "moved"
+    job.mkdir()
+    (moved / "logs").mkdir(parents=True)
+    (job / "previous-1").symlink_to(moved)
+    (job / "events.jsonl").touch()
+    (job / "job.json").write_text('{"spec": {"resume": ["newest"]}}')
+    (job / "summary.json").write_text('{"status": "finished"}')
+    archive_last_run(job, "lock", ())
+    assert (moved / "logs").exists()

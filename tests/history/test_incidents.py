@@ -142,3 +142,26 @@ def test_the_copies_of_several_hosts_fill_each_others_gaps_whatever_the_leaders_
     merged.add(events[1:])
     assert merged.in_order() == events
     assert asdict(History([Run(JobSpec("job"), 0, 9, events)]).counts())["missing_events"] == 0
+
+
+def test_a_slow_first_step_is_over_when_it_is_done():
+    run = Run(JobSpec("job"), 0, 99, [event(15, "slow", "w1.1", step=0), event(40, "first-step", step=0)])
+    assert incidents(History([run]), "is_open", "ended_at") == [(False, 40)]
+
+
+def test_the_peer_of_a_dead_worker_has_its_own_incident():
+    job = history(
+        event(20, "died", "w1.1", cause="SIGKILL"),
+        event(20, "partition", workers=("w0.1", "w1.1"), ends=("w0", "w1"), cause="unreachable"),
+        event(60, "removed", workers=("w0.1",), host="a", cause="frozen"),
+    )
+    assert incidents(job, "cause", "workers") == [("SIGKILL", ["w1.1"]), ("frozen", ["w0.1"])]
+
+
+def test_a_host_whose_new_agent_has_got_a_worker_is_no_longer_blamed():
+    job = history(
+        *silence(20, "w1.1"),
+        event(28, "assigned", "w1.2", host="b"),
+        event(90, "removed", workers=("w1.2",), host="b", cause="frozen"),
+    )
+    assert incidents(job, "kind", "workers") == [("host-lost", ["w1.1"]), ("worker-lost", ["w1.2"])]

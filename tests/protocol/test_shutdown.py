@@ -149,3 +149,11 @@ def test_an_agent_that_is_cut_off_ends_nothing_elsewhere_and_recovers_with_the_l
     job.led_at = now
     job.watch_workers([], TRAINS, CLUSTER, now)
     assert (job.intent(TRAINS, now), job.is_over(TRAINS, now, busy=False)) == (Intent.RUN, False)
+
+
+def test_a_repeated_orch_stop_kills_no_worker_but_ctrl_c_after_it_does():
+    closing = Shutdown(30.0)
+    assert [closing.interrupt(now, now, is_stop=True) for now in (1.0, 5.0)] == [True, False]
+    assert (closing.is_killed, closing.status(None, None)) == (False, JobStatus.STOPPED)
+    closing.interrupt(9.0, 9.0)
+    assert (closing.is_killed, closing.status(None, None)) == (True, JobStatus.INTERRUPTED)

@@ -27,6 +27,7 @@ class Agent(Client):
     def __init__(self, simulation: "Simulation", name: str = NAME, offer: Offer | None = None) -> None:
         super().__init__(simulation, name, name)
         self.reporter = Reporter(name, AgentId(name), offer)
+        self.reporter.started_at = self.world.now
         self.processes: dict[WorkerId, worker_restarts.Process] = {}
         self.stop = ""
         self.heard_at: float | None = None
@@ -96,7 +97,7 @@ class Agent(Client):
             self.processes[worker.id] = replace(self.processes[worker.id], failed=True)
             if worker_restarts.may_fail_job(process, self.cluster_state):
                 self.closing.fail(failure, self.world.now, own=False)
-        self.reporter.heard(worker.id, ExitRecord(failure=failure, saw=worker.member.saw))
+        self.reporter.heard(worker.id, ExitRecord(failure=failure, saw=worker.member.saw, step=worker.noted_step))
         self.world.say(f"{self.name} reaps {worker.name}, exit code {worker.exit_code}")
         self.report()
         self._look()

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from tests.simulator.simulation import Simulation
 
 CHECK_QUORUM_S = 0.6
+PROGRESS_S = 0.4
 
 
 class Register:
@@ -37,6 +38,7 @@ class Register:
         self.coordinators: list[Coordinator] = []
         self._uncertain: ClusterState | None = None  # proposed, and perhaps committed
         self._electing = False
+        self.led_at: float | None = None  # when a leader was last at work
 
     def start(self, count: int, first: int = 0) -> None:
         self.coordinators = [Coordinator(self, f"c{i}") for i in range(first, first + count)]
@@ -98,6 +100,7 @@ class Register:
 
     def _write(self, cluster_state: ClusterState) -> None:
         self.simulation.checks.committed(self.cluster_state, cluster_state)
+        self.simulation.history.committed(self.cluster_state, cluster_state)
         self.cluster_state = cluster_state
 
     def _elect_after(self, delay: float) -> None:
@@ -159,7 +162,8 @@ class Coordinator(Process):
         wall = self.world.now
         cluster_state = next_cluster_state.initial_cluster_state(self.simulation.spec, wall) if known is None else known
         name = self._name() if self._is_alone else ""
-        self._commit(next_cluster_state.took_over(cluster_state, Term(term), wall, name))
+        led_at = None if self._is_alone else self.register.led_at
+        self._commit(next_cluster_state.took_over(cluster_state, Term(term), wall, name, led_at))
 
     def lose(self, term: int) -> None:
         if term != self.term or not term:
@@ -232,7 +236,7 @@ class Coordinator(Process):
         self._leader_state = LeaderState(lambda: self.world.now, next_cluster_state.decide, alone=self._is_alone)
         self._commands: list[tuple[str, dict[str, str]]] = []
         self._in_flight = self._hinted = False
-        self._timer = 0
+        self._timer, self._sampled_at = 0, 0.0
 
     def _hint(self) -> None:
         """Something has arrived."""
@@ -251,11 +255,21 @@ class Coordinator(Process):
         hinted, self._hinted = self._hinted or self._leader_state.is_due, False
         cluster_state = self._leader_state.recall(self.world.now, self._name())
         if cluster_state is None and hinted and not self._leader_state.listens():
-            cluster_state = self._obey() or self._leader_state.decide(self.world.now)
+            ordered, leader, wall = self._obey(), self._leader_state, self.world.now
+            cluster_state = leader.decide(wall) if ordered is None else leader.recorded(ordered, wall)
         if cluster_state is None:
+            self._sample_progress()
             self._look_after(self._leader_state.wait_s)
         else:
             self._commit(cluster_state)
+
+    def _sample_progress(self) -> None:
+        leader, wall = self._leader_state, self.world.now
+        assert leader.cluster_state is not None
+        self.register.led_at = wall
+        if wall - self._sampled_at >= PROGRESS_S:
+            self._sampled_at = wall
+            leader.timed(next_cluster_state.progress(leader.cluster_state, leader.observed, leader.now), wall)
 
     def _obey(self) -> ClusterState | None:
         """The document with the next command that changes it."""

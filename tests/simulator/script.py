@@ -455,6 +455,7 @@ class Script:
             self._use_memory()
             return
         step = self.steps.next_step
+        self.worker.noted_step = self.worker.simulation.course.number(step)
         self.checks.pass_started(self.worker, step, shard, self.shard_state)
         if ready is not None:
             self.checks.foreseen(self.worker, shard, *ready[:2])

@@ -12,6 +12,7 @@ from tests.simulator.bits import Bits
 from tests.simulator.checks import Checks
 from tests.simulator.coordinator import Register
 from tests.simulator.faults import Nemesis
+from tests.simulator.history import History
 from tests.simulator.saves import Store
 from tests.simulator.swarm import Swarm, draw
 from tests.simulator.updates import OLD, Code, UpdateChecks
@@ -45,6 +46,7 @@ class Simulation:
         self.course = self.swarm.course()
         self.bits = Bits(self.swarm.shards, self.course, len(SIZES) if self.swarm.owners else 0)
         self.checks, self.update_checks = Checks(self), UpdateChecks(self)
+        self.history = History(self)
         self.spec = JobSpec(
             JobName("simulated"),
             shards=self.swarm.shards,
@@ -94,6 +96,7 @@ class Simulation:
             while not self.ended:
                 self._step()
             self.checks.ended()
+            self.history.check()
             self.expect(self)
         except Violation as violation:
             raise Violation(f"seed {self.seed}, at {self.world.now:.4f} s: {violation}") from violation

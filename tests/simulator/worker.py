@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn, assert_never
 
 from orch_core.contracts.cluster_state import ClusterState, Finished, Training, ViewMember
-from orch_core.contracts.ids import SlotId, ViewNumber, WorkerId, slot_and_incarnation
+from orch_core.contracts.ids import GlobalStep, SlotId, ViewNumber, WorkerId, slot_and_incarnation
 from orch_core.contracts.rollback import Comparisons
 from orch_core.contracts.status import Phase, WorkerStatus
 from orch_runtime.coordinator.publisher import for_workers
@@ -49,6 +49,7 @@ class Worker(Client):
         self.member.radix = swarm.radix
         self.member.hardware = swarm.hardware and swarm.hardware[int(self.place[1:]) % len(swarm.hardware)]
         self.address = f"{swarm.machine_of(self.place)}:{pid}"
+        self.noted_step: GlobalStep | None = None  # of its last pass, as in a crash note
         self.saves = Saves(self, int(self.place[1:]) % swarm.stores + 1 if swarm.save_every_s else 0)
         self.member.store = self.saves.number
         self.first_step_at: float | None = None

@@ -254,13 +254,19 @@ class Agent:
         self.changed()
 
     def _on_signal(self, number: int) -> None:
-        if self._closing.interrupt(time.monotonic(), time.time()):
-            if number == signal.SIGINT and os.path.exists(self._folder.path / STOP_REQUEST):
-                self._closing.how = JobStatus.STOPPED
+        is_stop = number == signal.SIGINT and self._take_stop_request()
+        if self._closing.interrupt(time.monotonic(), time.time(), is_stop=is_stop):
             self.announce(
                 f"{self._closing.how}: {self._begin_to_stop()}; press Ctrl-C again to kill everything at once"
             )
         self.changed()
+
+    def _take_stop_request(self) -> bool:
+        """Delete the file with which `orch stop` announces its signal, and return whether there was one."""
+        with suppress(OSError):
+            (self._folder.path / STOP_REQUEST).unlink()
+            return True
+        return False
 
     def _begin_to_stop(self) -> str:
         """Handle the first signal, and return a description of its effect."""

@@ -204,6 +204,7 @@ def claim(root: Path, name: JobName) -> JobFolder:
         empty_folders = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
         before = previous_runs.archive_last_run(path, LOCK, empty_folders)
         (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
+        (path / STOP_REQUEST).unlink(missing_ok=True)
         for each in SUBFOLDERS:
             (path / each).mkdir(mode=0o700)
         check_space(path)

@@ -56,6 +56,7 @@ def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Pa
     numbers = sorted(int(entry.name.partition("-")[2]) for entry in path.glob(f"{PREVIOUS}-*"))
     if _has_finished(leaving) or _has_finished(previous):
         runs = [previous, *(path / f"{PREVIOUS}-{number}" for number in numbers)]
+        runs = [run for run in runs if not run.is_symlink()]  # the user has moved that one elsewhere
         is_continued = _has_resumed(leaving)
         _delete((one for run in runs for one in run.glob("*") if one.name not in HISTORY) if is_continued else runs)
     if previous.exists():

@@ -15,14 +15,12 @@ from collections.abc import Iterable, Sequence
 
 from orch_core.contracts.cluster_state import Event
 from orch_runtime.history import leader_outages
+from orch_runtime.history.costs import Costs
 from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.history.ledger import LAG_S, Ledger, add_names, began_at
 
-LAG_S = 3.0  # between two reports of the same moment
 RESTART_S = 15.0  # a coordinator that has died answers again within this time
-RECENT = 64  # so many incidents are considered as the reason for a pause or an election
-PAUSING = (Kind.HOST_LOST, Kind.HOST_SILENT, Kind.PARTITION, Kind.SLOW, Kind.HANG, Kind.DIFFERENCE)
-
-Token = tuple[str, ...]
+OWN_FAULTS = ("frozen", "SIGTERM", "unknown")  # the causes of a removal that a broken link does not explain
 
 
 def group(events: Sequence[Event], until: float, *, restarts_all: bool = False) -> list[Incident]:
@@ -39,16 +37,12 @@ def group(events: Sequence[Event], until: float, *, restarts_all: bool = False) 
     return sorted([*grouping.finish(), *outages], key=lambda incident: incident.at)
 
 
-def _began_at(event: Event) -> float:
-    return event.at - (event.took_s or 0.0) if event.kind == "host-silent" else event.at
-
-
 def _backdated(events: Sequence[Event]) -> list[Event]:
     """Move each host's silence back to where it began, and so before its first effects."""
     ordered: list[Event] = []
     for event in events:
         index = len(ordered)
-        while event.kind == "host-silent" and index and _began_at(before := ordered[index - 1]) > _began_at(event):
+        while event.kind == "host-silent" and index and began_at(before := ordered[index - 1]) > began_at(event):
             if (before.kind, before.host) == ("host-back", event.host):
                 break
             index -= 1
@@ -60,32 +54,23 @@ def _slot(worker: str) -> str:
     return worker.partition(".")[0]
 
 
-def _add(names: list[str], new: Iterable[str | None]) -> None:
-    names += [name for name in dict.fromkeys(new) if name and name not in names]
-
-
 class _Grouping:
-    """The incidents so far, with the indexes by which the next event finds its own."""
+    """The rules and indexes by which each event finds its incident."""
 
     def __init__(self, events: Sequence[Event], *, restarts_all: bool) -> None:
         self._restarts_all = restarts_all
-        self._host_of: dict[str | None, str] = {e.worker or e.coordinator: e.host for e in events if e.host}
-        self._host_of.pop(None, None)
-        self._incidents: list[Incident] = []
-        self._awaiting: defaultdict[Token, list[Incident]] = defaultdict(list)
+        self._ledger = Ledger(events)
+        self._costs = Costs(self._ledger, restarts_all=restarts_all)
         self._lost: dict[str, Incident] = {}  # by worker
         self._suspects: dict[str, Incident] = {}  # workers that are silent or unreachable, but not lost yet
         self._silent: dict[str | None, Incident] = {}  # the newest incident of each host
         self._members: dict[str, str] = {}  # by slot
-        self._left_in: dict[str, Event] = {}  # the view that has left out each former member
-        self._unrecovered: dict[Incident, float] = {}  # each with the time at which it has last lost a member
-        self._estimated_s: dict[Incident, float] = {}  # pauses that no worker has measured
 
     def take(self, event: Event) -> None:
         """Begin an incident with the event, add it to one, or skip it as routine."""
         host, subject = event.host or "", event.coordinator or ""
         if event.lost_steps:
-            self._lost_steps(event)
+            self._costs.lost_steps(event)
         match event.kind:
             case "died" | "excused":
                 self._died(event)
@@ -102,11 +87,11 @@ class _Grouping:
             case "host-back":
                 self._host_back(event)
             case "partition":
-                self._await(self._cut_off(event), "link", *event.ends)
+                self._ledger.wait_for(self._cut_off(event), "link", *event.ends)
             case "healed":
                 self._healed(event)
             case "coordinator-died":
-                self._begin(Kind.COORDINATOR_LOST, event)
+                self._ledger.begin(Kind.COORDINATOR_LOST, event)
             case "leader" | "coordinator":
                 self._coordinators_changed(event)
             case "assigned":
@@ -116,90 +101,48 @@ class _Grouping:
             case "formed" | "scale":
                 self._replaced(event)
             case "restart" if self._restarts_all:
-                self._recovered(event)
+                self._costs.recovered(event)
                 self._replaced(event)
             case "recovered":
-                self._recovered(event)
+                self._costs.recovered(event)
             case "resumed":
-                self._resumed(event)
+                self._costs.resumed(event)
+            case "first-step" | "finished":
+                self._costs.stepped(event)
             case "waiting" if event.worker in self._suspects:
                 self._suspects[event.worker].events.append(event)
             case "disk-full":
-                self._lasting(Kind.DISK_FULL, event, "disk", host)
+                self._ledger.lasting(Kind.DISK_FULL, event, "disk", host)
             case "disk-freed":
-                self._resolve(event, "disk", host)
+                self._ledger.resolve(event, "disk", host)
             case "host-set-aside":
-                self._lasting(Kind.BAD_HOST, event, "service", host)
+                self._ledger.lasting(Kind.BAD_HOST, event, "service", host)
             case "host-in-service":
-                self._resolve(event, "service", host)
+                self._ledger.resolve(event, "service", host)
             case "checkpoint-failed" if event.cause != "late":
-                self._lasting(Kind.CHECKPOINT_FAILED, event, "checkpoint")
+                self._ledger.lasting(Kind.CHECKPOINT_FAILED, event, "checkpoint")
             case "checkpoint":
-                self._resolve(event, "checkpoint")
+                self._ledger.resolve(event, "checkpoint")
             case "refused":
-                self._lasting(Kind.LOST_LOG, event, "vote", subject)
+                self._ledger.lasting(Kind.LOST_LOG, event, "vote", subject)
             case "recalled":
-                self._begin(Kind.LOST_LOG, event)
+                self._ledger.begin(Kind.LOST_LOG, event)
             case "difference" | "rollback":
-                self._lasting(Kind.DIFFERENCE, event, "state")
+                self._ledger.lasting(Kind.DIFFERENCE, event, "state")
             case "quorum-abandoned" | "revived":
-                self._lasting(Kind.ALL_HOSTS_LOST, event, "state")
+                self._ledger.lasting(Kind.ALL_HOSTS_LOST, event, "state")
             case "device" | "rejected":
                 self._device(event)
             case "spike" | "non-finite" | "skipped":
-                self._begin(Kind.BAD_STEP, event)
+                self._ledger.begin(Kind.BAD_STEP, event)
 
     def finish(self) -> list[Incident]:
         """Return the incidents, completed with what only all events together show."""
         for worker, incident in self._suspects.items():
             if incident.kind is Kind.HOST_LOST and worker not in self._lost:
-                _add(incident.workers, [worker])
-        for incident in self._incidents:
-            views = {view.view or 0: view for worker in incident.workers if (view := self._left_in.get(worker))}
-            incident.views, incident.events = sorted(views), [*incident.events, *views.values()]
-            incident.pause_s = incident.pause_s or self._estimated_s.get(incident)
-            if incident.step is None:  # earlier releases have recorded only the steps of views
-                incident.step = next((view.step for view in views.values()), None)
-        return self._incidents
-
-    # ---------------------------------------------------------------- bookkeeping
-
-    def _begin(self, kind: Kind, event: Event) -> Incident:
-        incident = Incident(kind, event.cause or event.kind, _began_at(event), event.step, ended_at=event.at)
-        self._incidents.append(incident)
-        return self._join(incident, event)
-
-    def _join(self, incident: Incident, event: Event) -> Incident:
-        incident.events.append(event)
-        _add(incident.hosts, [event.host or self._host_of.get(event.worker or event.coordinator)])
-        _add(incident.coordinators, [event.coordinator])
-        return incident
-
-    def _await(self, incident: Incident, *token: str) -> None:
-        if token not in incident.awaited:
-            incident.awaited.add(token)
-            self._awaiting[token].append(incident)
-        incident.ended_at = None
-
-    def _resolve(self, event: Event, *token: str) -> list[Incident]:
-        """Record that the event has brought what some incidents await, and return those."""
-        incidents = self._awaiting.pop(token, [])
-        for incident in incidents:
-            incident.awaited.discard(token)
-            incident.ended_at = None if incident.awaited else event.at
-            if incident.events[-1] is not event:
-                incident.events.append(event)
-        return incidents
-
-    def _awaited(self, what: str) -> list[Token]:
-        return [token for token in self._awaiting if token[0] == what]
-
-    def _lasting(self, kind: Kind, event: Event, *token: str) -> Incident:
-        """Add the event to the incident that awaits `token`, or begin one that does."""
-        known = self._awaiting.get(token)
-        incident = self._join(known[0], event) if known else self._begin(kind, event)
-        self._await(incident, *token)
-        return incident
+                add_names(incident.workers, [worker])
+        self._costs.finish()
+        return self._ledger.incidents
 
     # ---------------------------------------------------------------- workers
 
@@ -208,12 +151,12 @@ class _Grouping:
             if worker not in self._lost:
                 self._lost[worker] = incident
                 incident.workers.append(worker)
-                self._await(incident, "slot", _slot(worker))
-                if worker in self._left_in or self._members.get(_slot(worker)) == worker:
-                    self._unrecovered[incident] = event.at
+                self._ledger.wait_for(incident, "slot", _slot(worker))
+                if worker in self._costs.left_in or self._members.get(_slot(worker)) == worker:
+                    self._costs.unrecovered[incident] = event.at
         if incident.kind is Kind.HOST_SILENT and ("host", *incident.hosts[:1]) in incident.awaited:
             incident.kind = Kind.HOST_LOST
-            self._resolve(event, "host", incident.hosts[0])
+            self._ledger.resolve(event, "host", incident.hosts[0])
 
     def _died(self, event: Event) -> None:
         worker = event.worker
@@ -229,34 +172,45 @@ class _Grouping:
             self._lose(self._of_host(event, "ended"), [worker], event)
         elif event.cause == "removed":
             if (incident := self._suspects.get(worker)) is not None:
-                self._lose(self._join(incident, event), [worker], event)
+                self._lose(self._ledger.join(incident, event), [worker], event)
         elif event.cause != "exception" or event.kind == "excused" or self._restarts_all:  # else the job fails with it
-            self._lose(self._begin(Kind.WORKER_LOST, event), [worker], event)
+            self._lose(self._ledger.begin(Kind.WORKER_LOST, event), [worker], event)
 
     def _removed(self, event: Event) -> None:
-        if not (workers := [worker for worker in event.workers if worker not in self._lost]):
-            return
-        known = self._silent_host(event.host, event) or self._suspects.get(workers[0])
+        by_host = defaultdict[str | None, list[str]](list)  # very many hosts share one event
+        for worker in event.workers:
+            if worker not in self._lost:
+                by_host[self._ledger.host_of.get(worker)].append(worker)
+        for host, workers in by_host.items():
+            self._removed_from(host, workers, event)
+
+    def _removed_from(self, host: str | None, workers: Sequence[str], event: Event) -> None:
+        known = self._silent_host(host, event) or self._suspects.get(workers[0])
+        if known is not None and known.kind is Kind.PARTITION and known.workers and event.cause in OWN_FAULTS:
+            known = None  # they have survived that partition
         if event.cause == "SIGTERM" and (known is None or not known.awaited):
-            incident = self._begin(Kind.PREEMPTION, event)
+            incident = self._ledger.begin(Kind.PREEMPTION, event)
         elif known is None:
-            incident = self._begin(Kind.PARTITION if event.cause == "unreachable" else Kind.WORKER_LOST, event)
+            incident = self._ledger.begin(Kind.PARTITION if event.cause == "unreachable" else Kind.WORKER_LOST, event)
         elif event.cause == "frozen" and known.kind is Kind.PARTITION:  # that is why its links were quiet
             incident, known.kind, known.cause, known.hosts = known, Kind.WORKER_LOST, "frozen", []
-            self._join(known, event).events.reverse()
+            self._ledger.join(known, event).events.reverse()
         else:
-            incident = self._join(known, event)
+            incident = self._ledger.join(known, event)
+        add_names(incident.hosts, [host])
         self._lose(incident, workers, event)
 
     def _device(self, event: Event) -> None:
         known = self._lost.get(event.worker or "")
-        incident = self._begin(Kind.DEVICE, event) if known is None else self._join(known, event)
+        incident = self._ledger.begin(Kind.DEVICE, event) if known is None else self._ledger.join(known, event)
         incident.kind = Kind.DEVICE if incident.cause == "device" else incident.kind
         self._lose(incident, [event.worker] if event.worker else [], event)
 
     def _slow(self, event: Event) -> None:
         kind = Kind.SLOW if event.kind == "slow" else Kind.HANG
-        _add(self._lasting(kind, event, "step", kind, str(event.step), event.worker or "").workers, [event.worker])
+        add_names(
+            self._ledger.lasting(kind, event, "step", kind, str(event.step), event.worker or "").workers, [event.worker]
+        )
 
     # ---------------------------------------------------------------- hosts, links and coordinators
 
@@ -268,16 +222,16 @@ class _Grouping:
 
     def _of_host(self, event: Event, cause: str = "") -> Incident:
         """Add evidence against a host to its incident, or begin one. A `cause` proves that its processes are gone."""
-        host = event.host or self._host_of.get(event.worker)
+        host = event.host or self._ledger.host_of.get(event.worker)
         if (incident := self._silent_host(host, event)) is not None:
-            self._join(incident, event)
+            self._ledger.join(incident, event)
         else:
-            incident = self._begin(Kind.HOST_SILENT, event)
+            incident = self._ledger.begin(Kind.HOST_SILENT, event)
             incident.cause, self._silent[host or ""] = "silence", incident
-            self._await(incident, "host", host or "")
+            self._ledger.wait_for(incident, "host", host or "")
         if cause:
             incident.kind, incident.cause = Kind.HOST_LOST, cause
-            self._resolve(event, "host", host or "")
+            self._ledger.resolve(event, "host", host or "")
         return incident
 
     def _host_silent(self, event: Event) -> None:
@@ -291,8 +245,8 @@ class _Grouping:
     def _host_back(self, event: Event) -> None:
         if (incident := self._silent.get(event.host)) is None:
             return
-        self._join(incident, event)
-        self._resolve(event, "host", event.host or "")
+        self._ledger.join(incident, event)
+        self._ledger.resolve(event, "host", event.host or "")
         if event.cause == "restarted":
             incident.kind, incident.cause = Kind.HOST_LOST, "ended"
         elif incident.cause != "ended":
@@ -301,7 +255,7 @@ class _Grouping:
 
     def _cut_off(self, event: Event) -> Incident:
         """Return the incident of a silent worker or coordinator, or of two workers that cannot reach each other."""
-        hosts = [event.host, *map(self._host_of.get, (*event.workers, event.coordinator))]
+        hosts = [event.host, *map(self._ledger.host_of.get, (*event.workers, event.coordinator))]
         silent = next(filter(None, (self._silent_host(host, event) for host in hosts)), None)
         known = silent or next(filter(None, map(self._lost.get, event.workers)), None) or self._recent_death(event)
         if known is None and (known := self._partition_of(hosts, event)) is not None and event.workers:
@@ -309,30 +263,30 @@ class _Grouping:
             if event.cause == "host-silence" and not known.workers:  # the whole host was the reason for that
                 known.kind, known.cause, self._silent[event.host or ""] = Kind.HOST_SILENT, "silence", known
                 known.hosts = [event.host or ""]
-                self._await(known, "host", *known.hosts)
+                self._ledger.wait_for(known, "host", *known.hosts)
         if known is not None:
-            incident = self._join(known, event)
+            incident = self._ledger.join(known, event)
         elif event.cause == "host-silence":
             incident = self._of_host(event)
         else:
-            incident = self._begin(Kind.PARTITION if event.workers else Kind.COORDINATOR_LOST, event)
+            incident = self._ledger.begin(Kind.PARTITION if event.workers else Kind.COORDINATOR_LOST, event)
         if incident.kind is Kind.PARTITION:
-            _add(incident.hosts, hosts)
-        self._suspects |= {
-            one: incident for one in event.workers if not silent or self._host_of.get(one) in incident.hosts
-        }
+            add_names(incident.hosts, hosts)
+        if incident.kind in (Kind.PARTITION, Kind.HOST_SILENT, Kind.HOST_LOST):  # a dead worker's peer is no suspect
+            are_all, host_of = incident.kind is Kind.PARTITION or len(event.workers) == 1, self._ledger.host_of
+            self._suspects |= {one: incident for one in event.workers if are_all or host_of.get(one) in incident.hosts}
         return incident
 
     def _recent_death(self, event: Event) -> Incident | None:
         """Return the incident in which the event's coordinator has just died, if there is one."""
-        recent = (one for one in self._incidents[: -RECENT - 1 : -1] if event.at - one.at < RESTART_S)
+        recent = (one for one in self._ledger.recent if event.at - one.at < RESTART_S)
         return next(
             (one for one in recent if event.coordinator in one.coordinators and one.event("coordinator-died")), None
         )
 
     def _partition_of(self, hosts: Sequence[str | None], event: Event) -> Incident | None:
         """Return the incident in which a link of one of these hosts has just failed, if there is one."""
-        for one in self._incidents[: -RECENT - 1 : -1]:
+        for one in self._ledger.recent:
             is_link = one.kind is Kind.PARTITION or (one.kind, one.cause) == (Kind.COORDINATOR_LOST, "silence")
             is_current = event.at - one.at < RESTART_S and (one.awaited or event.at - one.at < 2 * LAG_S)
             if is_link and is_current and (not {*one.hosts}.isdisjoint(hosts) or (event.workers and not any(hosts))):
@@ -341,33 +295,31 @@ class _Grouping:
 
     def _healed(self, event: Event) -> None:
         token = ("vote", event.coordinator or "") if event.cause == "vote" else ("link", *event.ends)
-        for incident in self._resolve(event, *token):
+        for incident in self._ledger.resolve(event, *token):
             if event.cause == "returned" and event.workers and incident.event("host-silent") is None:
                 for host in [host for host in incident.hosts if self._silent.get(host) is incident]:
                     del self._silent[host]
-                    self._resolve(event, "host", host)
+                    self._ledger.resolve(event, "host", host)
             for worker in event.workers if incident.event("host-silent") is None else ():
                 if self._suspects.get(worker) is incident:
                     del self._suspects[worker]
 
     def _coordinators_changed(self, event: Event) -> None:
         """Add an election, or the removal of a coordinator, to the incident that has made it necessary."""
-        for one in self._incidents[: -RECENT - 1 : -1]:
+        for one in self._ledger.recent:
             is_about = event.coordinator in one.coordinators or (event.kind == "leader" and one.coordinators)
             if is_about and event.at - one.at < RESTART_S and event.cause != "promoted":
                 one.events.append(event)
                 return
 
-    # ---------------------------------------------------------------- repairs and costs
+    # ---------------------------------------------------------------- repairs
 
     def _assigned(self, event: Event) -> None:
         """Note that a host is in use, and that a worker which was starting in the slot is given up."""
-        if (
-            (own := self._silent.get(event.host)) is not None
-            and own.event("host-back") is None
-            and event.at > own.at + RESTART_S
-        ):
-            del self._silent[event.host]
+        if (own := self._silent.get(event.host)) is not None and own.event("host-back") is None:
+            silence = own.event("host-silent")  # an agent that is started by hand returns under another id
+            if event.at > (own.at + RESTART_S if silence is None else silence.at + LAG_S):
+                del self._silent[event.host]
         for worker in [
             one for one in self._suspects if _slot(one) == _slot(event.worker or "") and one != event.worker
         ]:
@@ -378,53 +330,19 @@ class _Grouping:
             return  # a large job drops the members of old events
         before, self._members = self._members, {_slot(worker): worker for worker in event.workers}
         left = [worker for slot, worker in before.items() if self._members.get(slot) != worker]
-        self._left_in |= dict.fromkeys(left, event)
+        self._costs.left_in |= dict.fromkeys(left, event)
         for worker in left if event.cause is None else ():  # earlier releases have no event for a removal
             if worker in self._suspects:
                 self._lose(self._suspects[worker], [worker], event)
 
     def _replaced(self, event: Event) -> None:
         """Record which slots have a new member, or are no longer wanted."""
-        for token in self._awaited("slot"):
+        for token in self._ledger.awaited("slot"):
             member = self._members.get(token[1])
             if member is not None and member not in self._lost and event.kind != "scale":
-                for incident in self._resolve(event, *token):
-                    incident.replacements[member] = self._host_of.get(member, "")
+                for incident in self._ledger.resolve(event, *token):
+                    incident.replacements[member] = self._ledger.host_of.get(member, "")
             elif member is None and (event.cause == "complete" or event.kind == "restart"):
-                self._resolve(event, *token)
+                self._ledger.resolve(event, *token)
         if event.kind != "scale":
-            self._resolve(event, "state")
-
-    def _lost_steps(self, event: Event) -> None:
-        """Charge repeated steps to the newest incident that has not been repaired."""
-        candidates = self._awaiting.get(("state",)) or [*self._unrecovered]
-        for incident in candidates[-1:]:
-            incident.lost_steps = (incident.lost_steps or 0) + (event.lost_steps or 0)
-        if not self._restarts_all:
-            self._unrecovered.clear()  # no worker has survived to measure their recovery
-
-    def _recovered(self, event: Event) -> None:
-        took_s = event.took_s or 0.0
-        for incident, lost_at in [*self._unrecovered.items()]:
-            views = (self._left_in[one].view or 0 for one in incident.workers if one in self._left_in)
-            if any(view <= (event.view or 0) for view in views):
-                del self._unrecovered[incident]
-                if lost_at >= event.at - took_s - LAG_S and incident.kind is not Kind.PREEMPTION:
-                    incident.events.append(event)
-                    incident.pause_s = (incident.pause_s or 0.0) + took_s
-                    if not self._restarts_all or event.lost_steps == 0:
-                        incident.lost_steps = incident.lost_steps or 0
-        self._stepped(event)
-
-    def _resumed(self, event: Event) -> None:
-        took_s = event.took_s or 0.0
-        for one in self._incidents[-RECENT:]:
-            is_cause = one.kind in PAUSING or not self._left_in.keys().isdisjoint(one.workers)
-            if is_cause and one.at >= event.at - took_s - LAG_S:
-                one.events.append(event)
-                self._estimated_s[one] = self._estimated_s.get(one, 0.0) + took_s
-        self._stepped(event)
-
-    def _stepped(self, event: Event) -> None:
-        for token in self._awaited("step"):
-            self._resolve(event, *token)
+            self._ledger.resolve(event, "state")

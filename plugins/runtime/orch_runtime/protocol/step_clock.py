@@ -45,5 +45,6 @@ class StepClock:
         return True
 
     def step_at(self, wall: float) -> int | None:
-        """Return the step count at a recent time, or None if it is not known."""
-        return next((step for at, step in reversed(self._changes) if at <= wall), None)
+        """Return the step count at a recent time, the oldest known one for an earlier time, or None without any."""
+        oldest = self._changes[0][1] if self._changes else None
+        return next((step for at, step in reversed(self._changes) if at <= wall), oldest)

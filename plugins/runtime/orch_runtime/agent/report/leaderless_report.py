@@ -93,6 +93,7 @@ def completed(progress: Progress, folder: Path, cluster_state: ClusterState) -> 
 
 def read(folder: Path) -> Iterator[LeaderlessReport]:
     """Yield the reports in a job's folder, however old they are."""
-    for path in folder.glob(f"{FOLDER}/*.json"):
-        with suppress(OSError, MalformedMessage):
-            yield codec.decode(LeaderlessReport, path.read_bytes())
+    with suppress(OSError):
+        for path in folder.glob(f"{FOLDER}/*.json"):
+            with suppress(OSError, MalformedMessage):
+                yield codec.decode(LeaderlessReport, path.read_bytes())

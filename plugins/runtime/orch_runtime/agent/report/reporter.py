@@ -65,7 +65,7 @@ class Reporter:
         self.mode_report = ""
         self.disk_is_full = False
         self.read_steps: Callable[[], Mapping[str, int]] = dict  # returns the live workers' step counts; may block
-        self._started_at = time.time()
+        self.started_at = time.time()
         self.agent = agent or AgentId(f"agent-{self._host}")
         self.devices = DevicePool(self.agent, self._host, wanted=0 if offer is None else offer.room, machine=machine)
         self._sequence = first_sequence()
@@ -115,7 +115,7 @@ class Reporter:
             machine=self.machine,
             health=self.health,
             disk_is_full=self.disk_is_full,
-            started_at=self._started_at,
+            started_at=self.started_at,
         )
 
     def report_on(self, process: Process) -> ProcessReport:

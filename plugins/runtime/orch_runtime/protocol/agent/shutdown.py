@@ -50,10 +50,14 @@ class Shutdown:
 
     # ---------------------------------------------------------------- inputs
 
-    def interrupt(self, now: float, unix_s: float) -> bool:
-        """Record a SIGTERM or Ctrl-C, and return whether it is the first."""
-        if self._signals and now - self._signals[-1] < SAME_SIGNAL_S:
+    def interrupt(self, now: float, unix_s: float, *, is_stop: bool = False) -> bool:
+        """Record a SIGTERM or Ctrl-C, and return whether it is the first.
+
+        `is_stop` marks the signal of `orch stop`. It never counts as a second one, which kills workers that are saving.
+        """
+        if self._signals and (is_stop or now - self._signals[-1] < SAME_SIGNAL_S):
             return False
+        self.how = JobStatus.STOPPED if is_stop else JobStatus.INTERRUPTED
         self._signals.append(now)
         self.interrupted_at = self.interrupted_at or unix_s
         return len(self._signals) == 1

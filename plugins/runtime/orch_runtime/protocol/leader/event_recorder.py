@@ -5,17 +5,21 @@ decides: the first step, members that were removed, recoveries, pauses and silen
 cannot affect training.
 """
 
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recovery
 from orch_core.contracts.ids import GlobalStep, WorkerId
-from orch_core.contracts.status import Progress
+from orch_core.contracts.status import ProcessReport, ProcessState, Progress
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
-from orch_runtime.protocol.leader.silent_hosts import SilentHosts
+from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
+from orch_runtime.protocol.leader.worker_lifecycle import exit_event
 from orch_runtime.protocol.step_clock import StepClock
 
+UNEXPLAINED_KEPT = 32
 PAUSE_S = 2.0  # statuses arrive too irregularly to measure a shorter pause
+VARIATION = 0.5  # steps may take this much longer than usual, also all those that were made without a leader
 # After an event of another kind, a long step is the script's own: an evaluation, for example.
 DISTURBANCES = frozenset({"died", "host-silent", "leader", "partition", "removed", "slow", "stuck", "view", "waiting"})
 REMOVALS = {
@@ -35,6 +39,7 @@ class EventRecorder:
         self._last_step: tuple[float, int] = cluster_state.reached_at, cluster_state.reached_step
         self._watched_since: float | None = None
         self._resumed: list[Event] = []
+        self._unexplained: deque[WorkerId] = deque(maxlen=UNEXPLAINED_KEPT)  # dead, without a report of their exit
 
     def timed(self, progress: Progress, cluster_state: ClusterState, wall: float) -> Progress:
         """Sample the members' steps, and return `progress` with the time of the last one."""
@@ -43,9 +48,10 @@ class EventRecorder:
         members = (row for row in progress.workers if row.state in ("member", "leaving"))
         if clock.sample({row.id: row.step for row in members if row.step is not None}, wall):
             (since, step), self._last_step = self._last_step, (wall, progress.step)
-            pause_s = wall - since - max(1, progress.step - step) * (usual_s or 0.0)
+            expected_s = max(1, progress.step - step) * (usual_s or 0.0)
+            pause_s, least_s = wall - since - expected_s, max(PAUSE_S, VARIATION * expected_s)
             events = (event for event in cluster_state.events if event.at > since - PAUSE_S)
-            if since and pause_s > PAUSE_S and any(event.kind in DISTURBANCES for event in events):
+            if since and pause_s > least_s and any(event.kind in DISTURBANCES for event in events):
                 text = f"training advances again after a pause of {pause_s:.1f} s"
                 self._resumed = [Event(wall, "resumed", text, took_s=round(pause_s, 3))]
         return replace(progress, stepped_at=clock.stepped_at, usual_step_s=usual_s, watched_since=self._watched_since)
@@ -58,7 +64,7 @@ class EventRecorder:
         if after.first_step_at is not None and before.first_step_at is None:
             events.append(Event(after.first_step_at, "first-step", "the first step is done", step=after.resumed_at))
         if not after.job.mode:  # a mode restarts all workers, and has its own event for that
-            events += _removals(before, after, observed, now, wall)
+            events += [*self._late_exits(before, after, observed, wall), *_removals(before, after, observed, now, wall)]
             if after.recoveries is not before.recoveries:
                 known = {one.view for one in before.recoveries}
                 events += [recovery_event(one, wall) for one in after.recoveries if one.view not in known]
@@ -67,8 +73,20 @@ class EventRecorder:
             return after
         is_fresh = self._clock.step is None or after.reached != before.reached
         step = after.reached_step if is_fresh else GlobalStep(max(after.reached_step, self._clock.step or 0))
+        step = step if after.finished is None else after.finished.steps
         located = (_located(event, step, before, after) for event in after.events[-new:])
         return replace(after, events=(*after.events[:-new], *located), revision=before.revision + 1)
+
+    def _late_exits(
+        self, before: ClusterState, after: ClusterState, observed: Observed, wall: float
+    ) -> Iterator[Event]:
+        """Yield the exits that the rules ignore, because a successor's status has already proved the death."""
+        replaced = (one for one in after.dead if one not in before.dead_set and one not in after.slot_of)
+        self._unexplained += (one for one in replaced if _exit_of(one, observed) is None and not after.is_rolling_back)
+        for worker in () if before.status.final else [*self._unexplained]:
+            if report := _exit_of(worker, observed):
+                self._unexplained.remove(worker)
+                yield exit_event(report, before, wall)
 
 
 def recovery_event(recovery: Recovery, wall: float) -> Event:
@@ -79,6 +97,11 @@ def recovery_event(recovery: Recovery, wall: float) -> Event:
         f"{recovery.redo_ms:.0f} ms)"
     )
     return Event(wall, "recovered", text, view=recovery.view, step=recovery.step, took_s=recovery.total_ms / 1000)
+
+
+def _exit_of(worker: WorkerId, observed: Observed) -> ProcessReport | None:
+    found = observed.report(worker)
+    return found[0] if found and found[0].state is ProcessState.EXITED else None
 
 
 def _located(event: Event, step: GlobalStep, before: ClusterState, after: ClusterState) -> Event:
@@ -110,8 +133,13 @@ def _removals(
         ):
             slot = before.slot_of.get(worker)
             groups.setdefault(("" if slot is None else slot.host, cause), []).append(worker)
+    if len(groups) > BATCH:  # so many events would displace that of the view
+        by_host, groups = groups, {}
+        for (_, cause), workers in by_host.items():
+            groups.setdefault(("", cause), []).extend(workers)
     for (host, cause), workers in groups.items():
-        text = f"{', '.join(workers)} {'was' if len(workers) == 1 else 'were'} {REMOVALS[cause]}"
+        names = ", ".join(workers) if len(workers) <= BATCH else f"{len(workers)} workers"
+        text = f"{names} {'was' if len(workers) == 1 else 'were'} {REMOVALS[cause]}"
         yield Event(wall, "removed", text, view=view.number, host=host or None, cause=cause, workers=tuple(workers))
 
 

@@ -183,9 +183,10 @@ class LeaderState:
 
     def committed(self, cluster_state: ClusterState) -> None:
         """Adopt a committed cluster state, and drop the statuses of processes that are gone for good."""
-        if self.cluster_state is None:
+        if self.cluster_state is None and cluster_state.is_large:
+            self._leading_since = LARGE_JOB_GRACE_S
+        if self.cluster_state is None or self.cluster_state.lineage != cluster_state.lineage:  # as after `recall`
             self._recorder = EventRecorder(cluster_state)
-            self._leading_since = LARGE_JOB_GRACE_S if cluster_state.is_large else 0.0
         self.cluster_state = cluster_state
         view = cluster_state.view
         present = {p.worker for p in cluster_state.places} | {

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import islice
 
 from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState
 from orch_core.contracts.host_messages import SilentHost
@@ -9,7 +10,9 @@ from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId, worker_id
 from orch_core.contracts.status import ProcessState
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, SILENCE_S, STALE_S, Observed
 
-SILENT_KEPT = 256  # most lost hosts never report again
+SILENT_KEPT, REMEMBERED_KEPT = 256, 4096  # in the cluster state, and by the leader; most lost hosts never return
+BATCH = 64  # events in one commit. Too many would displace others before any agent has received them
+LARGE_JOB_REST_S = 1.0  # between two batches: hosts seem silent to an overloaded leader, and a commit goes to all
 FIRST_REPORT_S = 6.0  # an agent finds a new leader within this time
 
 
@@ -18,7 +21,8 @@ class SilentHosts:
 
     def __init__(self, cluster_state: ClusterState) -> None:
         self._expected = _hosts_in_use(cluster_state)  # those that have not reported to this leader
-        self._reported: set[AgentId] = set()  # including those for which the cluster state has no room
+        self._silent = {one.agent: one for one in cluster_state.silent_hosts}
+        self._due_at = 0.0
         election = next((event for event in cluster_state.events[-1:] if event.kind == "leader"), None)
         self._leaderless_s = (election.took_s or 0.0) if election and election.cause != "restarted" else 0.0
         self._first_step = cluster_state.reached_step
@@ -27,26 +31,33 @@ class SilentHosts:
         self, state: ClusterState, observed: Observed, now: float, wall: float, step_at: Callable[[float], int | None]
     ) -> ClusterState:
         """Return the cluster state with an event for each change. `step_at` returns the step at a Unix time."""
-        if state.status.final or state.finished is not None:
+        if state.status.final or state.finished is not None or state.failure is not None or now < self._due_at:
             return state
-        silent, events = {one.agent: one for one in state.silent_hosts}, []
-        for one in state.silent_hosts:
-            if (heard := observed.agents.get(one.agent)) and now - observed.host_heard_at(heard) < STALE_S:
-                events.append(_return_event(silent.pop(one.agent), heard.status.started_at, wall))
-        found = dict(self._silences(state, observed, now))
-        for agent, event in found.items():
-            if agent not in silent and agent not in self._reported:
-                since = wall - (event.took_s or 0.0)
-                silent[agent], step = SilentHost(agent, event.host or "", since), step_at(since + HEARTBEAT_S)
-                events.append(replace(event, at=wall, step=self._first_step if step is None else GlobalStep(step)))
-        self._reported = {*found}
-        return replace(state.with_events(events), silent_hosts=(*silent.values(),)[-SILENT_KEPT:]) if events else state
+        events = [*islice(self._changes(state, observed, now, wall, step_at), BATCH)]
+        if not events:
+            return state
+        self._due_at = now + LARGE_JOB_REST_S * state.is_large
+        self._silent = dict([*self._silent.items()][-REMEMBERED_KEPT:])
+        return replace(state.with_events(events), silent_hosts=(*self._silent.values(),)[-SILENT_KEPT:])
+
+    def _changes(
+        self, state: ClusterState, observed: Observed, now: float, wall: float, step_at: Callable[[float], int | None]
+    ) -> Iterator[Event]:
+        """Yield an event for each change. A change counts as recorded only once it is yielded."""
+        for agent in [*self._silent]:
+            if (heard := observed.agents.get(agent)) and now - observed.host_heard_at(heard) < STALE_S:
+                yield _return_event(self._silent.pop(agent), heard.status.started_at, wall)
+        for agent, event in self._silences(state, observed, now):
+            since = wall - (event.took_s or 0.0)
+            self._silent[agent], step = SilentHost(agent, event.host or "", since), step_at(since + HEARTBEAT_S)
+            yield replace(event, at=wall, step=self._first_step if step is None else GlobalStep(step))
 
     def _silences(self, state: ClusterState, observed: Observed, now: float) -> Iterator[tuple[AgentId, Event]]:
-        """Yield each silent agent with its event, unless it has left on purpose."""
+        """Yield each agent that has newly fallen silent with its event, unless it has left on purpose."""
         for agent, heard in observed.agents.items():
             self._expected.pop(agent, None)
-            if heard.status.offer is None or now - heard.at < SILENCE_S:
+            is_late = now - max(heard.at, observed.leading_since) >= SILENCE_S  # a new leader may be overloaded
+            if not is_late or heard.status.offer is None or agent in self._silent:
                 continue
             status, silent_s = heard.status, now - observed.host_heard_at(heard)
             running = (one.worker for one in status.processes if one.state is not ProcessState.EXITED)
@@ -54,11 +65,10 @@ class SilentHosts:
             if silent_s >= SILENCE_S and (workers or not status.leaving):
                 coordinator = next((one.id for one in state.coordinators if one.agent == agent), None)
                 yield agent, replace(_silence_event(status.host, workers, coordinator), took_s=round(silent_s, 3))
-        if self._expected and now - observed.leading_since >= FIRST_REPORT_S:
-            expected, self._expected = self._expected, {}
-            for agent, event in expected.items():
-                if observed.workers.keys().isdisjoint(event.workers):
-                    yield agent, replace(event, took_s=round(now + self._leaderless_s, 3))
+        for agent in [*self._expected] if now - observed.leading_since >= FIRST_REPORT_S else ():
+            event = self._expected.pop(agent)
+            if agent not in self._silent and observed.workers.keys().isdisjoint(event.workers):
+                yield agent, replace(event, took_s=round(now + self._leaderless_s, 3))
 
 
 def _has_left(worker: WorkerId, state: ClusterState) -> bool:

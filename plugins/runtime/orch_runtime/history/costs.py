@@ -1,0 +1,63 @@
+"""The attribution of pauses and repeated steps to the incidents that have caused them."""
+
+from orch_core.contracts.cluster_state import Event
+from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.history.ledger import LAG_S, Ledger
+
+PAUSING = (Kind.HOST_LOST, Kind.HOST_SILENT, Kind.PARTITION, Kind.SLOW, Kind.HANG, Kind.DIFFERENCE)
+
+
+class Costs:
+    """The costs of a ledger's incidents. `restarts_all` is true for a mode, such as `orch torchrun`."""
+
+    def __init__(self, ledger: Ledger, *, restarts_all: bool) -> None:
+        self._ledger, self._restarts_all = ledger, restarts_all
+        self.left_in: dict[str, Event] = {}  # the view that has left out each former member
+        self.unrecovered: dict[Incident, float] = {}  # each with the time at which it has last lost a member
+        self._estimated_s: dict[Incident, float] = {}  # pauses that no worker has measured
+
+    def lost_steps(self, event: Event) -> None:
+        """Charge repeated steps to the newest incident that has not been repaired."""
+        candidates = self._ledger.awaiting.get(("state",)) or [*self.unrecovered]
+        for incident in candidates[-1:]:
+            incident.lost_steps = (incident.lost_steps or 0) + (event.lost_steps or 0)
+        if not self._restarts_all:
+            self.unrecovered.clear()  # no worker has survived to measure their recovery
+
+    def recovered(self, event: Event) -> None:
+        """Charge a pause that workers have measured to the incidents in which their view has lost members."""
+        took_s = event.took_s or 0.0
+        for incident, lost_at in [*self.unrecovered.items()]:
+            views = (self.left_in[one].view or 0 for one in incident.workers if one in self.left_in)
+            if any(view <= (event.view or 0) for view in views):
+                del self.unrecovered[incident]
+                if lost_at >= event.at - took_s - LAG_S and incident.kind is not Kind.PREEMPTION:
+                    incident.events.append(event)
+                    incident.pause_s = (incident.pause_s or 0.0) + took_s
+                    if not self._restarts_all or event.lost_steps == 0:
+                        incident.lost_steps = incident.lost_steps or 0
+        self.stepped(event)
+
+    def resumed(self, event: Event) -> None:
+        """Charge a pause that the leader has estimated to the incidents that began in it."""
+        took_s = event.took_s or 0.0
+        for one in self._ledger.recent:
+            is_cause = one.kind in PAUSING or not self.left_in.keys().isdisjoint(one.workers)
+            if is_cause and one.at >= event.at - took_s - LAG_S:
+                one.events.append(event)
+                self._estimated_s[one] = self._estimated_s.get(one, 0.0) + took_s
+        self.stepped(event)
+
+    def stepped(self, event: Event) -> None:
+        """End the incidents that await the next step."""
+        for token in self._ledger.awaited("step"):
+            self._ledger.resolve(event, *token)
+
+    def finish(self) -> None:
+        """Give each incident its views, and an estimate of its pause unless that was measured."""
+        for incident in self._ledger.incidents:
+            views = {view.view or 0: view for worker in incident.workers if (view := self.left_in.get(worker))}
+            incident.views, incident.events = sorted(views), [*incident.events, *views.values()]
+            incident.pause_s = incident.pause_s or self._estimated_s.get(incident)
+            if incident.step is None:  # earlier releases have recorded only the steps of views
+                incident.step = next((view.step for view in views.values()), None)

@@ -1,0 +1,100 @@
+"""Tests of the events that the leader adds to its decisions, above all in large jobs and after an election."""
+
+from dataclasses import replace
+
+import pytest
+
+from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
+from orch_core.contracts.host_messages import SilentHost
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.status import AgentStatus, Offer, ProcessReport, ProcessState, Progress, WorkerProgress
+from orch_runtime.coordinator.publisher import for_workers
+from orch_runtime.history.grouping import group
+from orch_runtime.protocol.leader import log_recovery, views
+from orch_runtime.protocol.leader.event_recorder import EventRecorder
+from orch_runtime.protocol.leader.failure_detector import Observed, hear
+
+
+class Job:
+    """A job with one worker on each host, and the events that an agent finds in its cluster states."""
+
+    def __init__(self, hosts, leading_since=0.0):
+        slots = tuple(Slot(f"w{n}", f"w{n}.1", IncarnationState.MEMBER, f"h{n}") for n in range(hosts))
+        view = View(1, tuple(ViewMember(one.worker, f"{one.host}:1") for one in slots), Cause.START, "", 0, 0.0)
+        self.state = ClusterState(JobSpec("job", workers=hosts), 0.0, wanted=hosts, places=slots, views=(view,))
+        self.recorder, self.observed = EventRecorder(self.state), Observed(leading_since=leading_since)
+        self.events, self.commits = [], 0
+        self.hears(range(hosts), 0.0)
+
+    def hears(self, hosts, now, state=ProcessState.RUNNING, **report):
+        for n in hosts:
+            status = AgentStatus(f"a{n}", 1, f"h{n}", (ProcessReport(f"w{n}.1", 1, state, **report),), offer=Offer(1))
+            self.observed.agents[status.agent] = hear(None, replace(status, started_at=-1.0), now)
+        self.observed = replace(self.observed)
+        return self
+
+    def records(self, now, decided=None):
+        new = self.recorder.record(self.state, decided or self.state, self.observed, now, now)
+        self.events += new.numbered_events(self.state.events_total)
+        self.state, self.commits = new, self.commits + (new is not self.state)
+
+    def keeps_one_member(self, now, **changes):
+        state = replace(self.state, **changes)
+        new = views.install(state, state.view.members[:1], Cause.SILENCE, "", self.observed, now, fresh=False)
+        self.records(now, new)
+
+    def incidents(self):
+        return [(one.kind, one.cause, one.hosts, one.workers) for one in group(self.events, 100.0)]
+
+
+def test_no_event_is_lost_with_hundreds_of_hosts_and_all_of_them_can_return():
+    job = Job(300).hears([0], 3.0)
+    job.keeps_one_member(3.0)
+    for now in range(4, 10):
+        job.hears([0], now).records(now)
+    assert len(job.events) == job.state.events_total
+    assert job.incidents() == [("host-lost", "silence", [f"h{n}"], [f"w{n}.1"]) for n in range(1, 300)]
+    for now in range(10, 16):
+        job.hears(range(300), now).records(now)
+    assert sum(event.kind == "host-back" for event in job.events) == 299
+
+
+def test_hosts_that_report_late_cost_a_large_job_one_commit_a_second():
+    job = Job(300)
+    for tick in range(100):  # each host is heard every 2.5 s
+        job.hears(range(tick % 25, 300, 25), tick / 10).records(tick / 10)
+    assert 0 < job.commits <= 10
+
+
+def test_no_host_is_silent_while_a_new_leader_is_busy_with_arrivals():
+    job = Job(2, leading_since=10.0)
+    job.records(11.0)
+    assert job.events == []
+    job.hears([0], 12.0).records(12.0)
+    assert [(event.host, event.took_s) for event in job.events] == [("h1", 12.0)]
+
+
+def test_a_death_gets_its_cause_from_an_agent_that_reports_after_the_removal():
+    job = Job(2)
+    slots = job.state.places[0], Slot("w1", "w1.2", IncarnationState.STARTING)
+    job.keeps_one_member(0.1, dead=("w1.1",), places=slots)
+    for now in (0.2, 0.3):
+        job.hears([1], now, ProcessState.EXITED, exit_code=-7).records(now)
+    assert (job.incidents(), job.commits) == ([("worker-lost", "SIGBUS", ["h1"], ["w1.1"])], 2)
+
+
+@pytest.mark.parametrize(("made", "pauses"), [(550, []), (100, [500.0])])
+def test_slightly_slower_steps_without_a_leader_are_no_pause(made, pauses):
+    state = ClusterState(JobSpec("job"), 0.0, reached_at=1.0).told(600.0, "leader", "")
+    recorder = EventRecorder(state)
+    for wall, step in ((600.5, made - 1), (601.0, made)):
+        row = WorkerProgress("w0.1", 1, "", "member", (), step)
+        recorder.timed(Progress(step, steps_per_s=1.0, workers=(row,)), state, wall)
+    assert [event.took_s for event in recorder.record(state, state, Observed(), 1.0, 601.0).events[1:]] == pauses
+
+
+def test_silent_hosts_survive_the_loss_of_the_log():
+    known = replace(Job(1).state.told(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1)
+    copies = [known, for_workers(replace(known, revision=2))]
+    recalled = log_recovery.recall(ClusterState(known.job, 0.0), copies, Observed(), 2.0, "new")
+    assert recalled.silent_hosts == known.silent_hosts
