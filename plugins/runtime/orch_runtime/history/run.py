@@ -54,6 +54,9 @@ class Run:
     def incidents(self) -> list[Incident]:
         """The run's incidents, oldest first. An end that nobody has asked for is the last one."""
         found = group(self.events, self.until, restarts_all=bool(self.spec.mode))
+        for one in found:
+            if one.kind is Kind.NO_LEADER and one.awaited:
+                one.hosts = self._unheard_hosts(one)
         if self.how == KILLED:
             event = Event(self.until, KILLED, "all processes were killed, as by a power cut")
             found.append(Incident(Kind.JOB_KILLED, "unknown", self.until, self.last_step, [event], ended_at=self.until))
@@ -64,6 +67,16 @@ class Run:
                 Incident(Kind.JOB_FAILED, event.cause or "unknown", event.at, step, [event], hosts, ended_at=self.until)
             )
         return found
+
+    def _unheard_hosts(self, outage: Incident) -> list[str]:
+        """Return the members' hosts that have not reported an outage, if a launcher would have passed that on."""
+        if self.spec.cluster is None or not self.spec.cluster.backend:
+            return []
+        members = next(({*event.workers} for event in reversed(self.events) if event.kind == "view"), set())
+        hosts = {
+            event.host for event in self.events if event.host and event.kind == "assigned" and event.worker in members
+        }
+        return sorted(hosts - {event.host for event in outage.events})
 
     @property
     def failures(self) -> list[Incident]:

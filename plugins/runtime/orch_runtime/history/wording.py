@@ -84,7 +84,9 @@ def title(incident: Incident, *, names_hosts: bool) -> str:
             length = lasted(incident.ended_at - incident.at)
             return f"the job had no leader for {length}: most coordinators were down or cut off"
         case Kind.NO_LEADER:
-            return "no leader could be reached any more"
+            return "no leader could be reached any more" + (
+                f", and nothing was heard from {host}" * bool(incident.hosts)
+            )
     first = incident.event("device") or incident.events[0]
     if incident.kind is Kind.PARTITION:
         first = next((event for event in incident.events if event.workers), first)

@@ -157,7 +157,7 @@ def _worker_tables(status: StatusJson) -> list[Any]:
     """Return tables with a row for each worker and for each host, for Rich to print."""
     rows = status.get("workers", ())
     owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
-    where = ["host"] if status.get("hosts") else []
+    where = ["host"] if status.get("hosts") or len({row.get("host") for row in rows} - {""}) > 1 else []
     workers = _table(("worker", "state", "step", "shards", "pass", *owned, *where, "pid", "doing"))
     for row in rows:
         shards = " ".join(map(str, row.get("shards", ())))
@@ -195,11 +195,14 @@ def _end(status: StatusJson) -> list[str]:
     if not status.get("end"):
         return []
     end = codec.from_json(End, status["end"])
-    return ["", *(_cell(line) for line in (*because(end), *_unsaved(end), *end.words()))]
+    return ["", *(_cell(line) for line in (*because(end), *_unsaved(end, status), *end.words()))]
 
 
-def _unsaved(end: End) -> list[str]:
+def _unsaved(end: End, status: StatusJson) -> list[str]:
     """Return a line with the number of steps that a resume has to repeat, if that is known."""
+    if end.checkpoint is None and end.part and end.how != "finished":
+        newest = status["history"]["checkpoints"][-1:]
+        return [f"saved on the job's hosts: step {one['step']}, or a later one that was not reported" for one in newest]
     if end.step is None or end.checkpoint is None or end.checkpoint.step is None or end.how == "finished":
         return []
     return [f"not saved: the last {counted(end.step - end.checkpoint.step, 'step')}"] * (end.step > end.checkpoint.step)
