@@ -317,6 +317,7 @@ _SEVERITIES = {
     "slow-exchange": _logs.SeverityNumber.WARN,
     "disk-full": _logs.SeverityNumber.WARN,
     "stuck": _logs.SeverityNumber.WARN,
+    "slow": _logs.SeverityNumber.WARN,
     "spike": _logs.SeverityNumber.WARN,
     "non-finite": _logs.SeverityNumber.WARN,
     "skipped": _logs.SeverityNumber.WARN,

@@ -128,7 +128,7 @@ def test_the_page_tells_of_every_event() -> None:
     literal = set(re.findall(r"(?:(?:\.told|\bEvent)\(\s*[\w.()]+,|\.tell\()\s*\"([\w-]+)\"", code))
     assert len(literal) > 5
     variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}
-    variable |= {"update-trial", "update-failed", "host-set-aside", "host-in-service"}
+    variable |= {"update-trial", "update-failed", "host-set-aside", "host-in-service", "slow", "stuck"}
     assert all(f'"{kind}"' in code for kind in variable)
     found = {guard.SPIKE, guard.NON_FINITE, guard.SKIPPED}
     assert {named(row[0])[0] for row in rows("Events")} == {f"orch.{kind}" for kind in literal | variable | found}

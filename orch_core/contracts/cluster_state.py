@@ -305,7 +305,7 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class Stuck:
-    """A record of a member that has hung in user code while others wait for it, or of a worker whose device hangs."""
+    """A record of a member that others have long waited for, be it slow or hung, or of a worker whose device hangs."""
 
     worker: WorkerId
     step: Step
@@ -318,7 +318,7 @@ class Stuck:
     made: GlobalStep = GlobalStep(0)  # the global step at which it hangs
     device: bool = False  # its device hangs, not its script
     shards: tuple[Shard, ...] = ()  # its shards in that step: a device may hang in a pass that the script has left
-    outcome: str = ""  # the consequence, as its event states it
+    outcome: str = ""  # a value of `device_hangs.Outcome`; earlier releases stored a phrase, or nothing
 
 
 @dataclass(frozen=True, slots=True)
@@ -424,6 +424,7 @@ class ClusterState:
     has_slow_exchange: bool = False  # the event `slow-exchange` has been added
     hardware: tuple[str, ...] = ()  # each `WorkerStatus.hardware` of a member so far, if there are several
     silent_hosts: tuple[SilentHost, ...] = ()  # the newest ones
+    slow_reports: tuple[tuple[WorkerId, float], ...] = ()  # members reported as slow, with the seconds last reported
 
     @property
     def reached_step(self) -> GlobalStep:

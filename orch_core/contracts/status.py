@@ -19,9 +19,6 @@ from orch_core.contracts.guard import Finding
 from orch_core.contracts.ids import AgentId, GlobalStep, Shard, SlotId, Step, ViewNumber, WorkerId
 from orch_core.contracts.rollback import Comparisons
 
-#: The start of `WorkerStatus.doing` during work for a framework adapter's trial, which the other members wait for.
-TRIAL = "trial: "
-
 
 class Phase(StrEnum):
     """The phase of a worker's script, from startup to the end of training."""
@@ -100,6 +97,7 @@ class WorkerStatus:
     findings: tuple[Finding, ...] = ()  # of its guard, until the cluster state has them
     slow_exchange: str = ""  # the advice for a gradient exchange that takes longer than the passes
     hardware: str = ""  # its CPU's instruction set and the model of its accelerators
+    in_trial: bool = False  # it works for a framework adapter's trial, which the other members wait for
 
     @property
     def global_step(self) -> GlobalStep:
@@ -257,3 +255,4 @@ class Progress:
     stepped_at: float | None = None  # Unix time of the last step; None if there was none after `watched_since`
     watched_since: float | None = None
     usual_step_s: float | None = None
+    stack_requests: tuple[str, ...] = ()  # the ids of the open requests of `orch stacks`, which each agent answers

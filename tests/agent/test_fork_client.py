@@ -242,7 +242,7 @@ def test_nothing_that_the_fork_server_or_the_agent_has_open_is_inherited(bench):
         await bench.until(lambda: (bench.folder / "ready").exists())
         own = open_files(child.pid) - {os.readlink(f"/proc/{child.pid}/fd/1")}  # the agent reads that
         assert own & (open_files(bench.fork_server._child.pid) | open_files(os.getpid())) == {"/dev/null"}
-        files = {"/dev/null", f"{bench.folder}/notes/w2.5", f"{bench.folder}/stacks/w2.5"}
+        files = {"/dev/null", f"{bench.folder}/notes/w2.5", "/memfd:orch-stacks (deleted)"}
         assert {name for name in own if name.startswith("/")} == files
         child.kill()
         await bench.end(child)

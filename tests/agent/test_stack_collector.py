@@ -1,14 +1,14 @@
 """Tests that a stuck worker is asked for its stacks once, and that the dump is read when it is complete."""
 
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
 from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import Shard, Step, WorkerId
-from orch_core.contracts.status import Note
-from orch_runtime.agent import stack_collector
-from orch_runtime.agent.stack_collector import ANSWER_S, SETTLE_S, StackCollector
+from orch_core.contracts.status import STACKS_LIMIT, Note
+from orch_runtime.agent.stack_collector import ANSWER_S, StackCollector
 from orch_runtime.local import stack_dumps
 from orch_runtime.local.crash_note import NoteWriter
 
@@ -17,92 +17,67 @@ ENTRY = Stuck(W, Step(4), Shard(1), 1000.0, 10.0)
 STACK = 'Thread 1 (most recent call first):\n  File "/home/me/t.py", line 3 in f\n'
 
 
-class FakeChild:
-    def __init__(self):
-        self.pid, self.signals = 1, []
-
-    def signal(self, number):
-        self.signals.append(number)
+CHILD = SimpleNamespace(pid=1)
 
 
 @pytest.fixture
-def child(monkeypatch):
-    monkeypatch.setattr(stack_collector.stack_dumps, "answers", lambda pid: True)
-    return FakeChild()
+def requests(monkeypatch):
+    """Provide the list of requests for dumps. A test answers one by setting its `text`."""
+    made = []
+
+    class Request:
+        def __init__(self, pid, timeout_s):
+            self.text, self.timeout_s = "", timeout_s
+            made.append(self)
+
+        def poll(self, now):
+            return bool(self.text) or now >= self.timeout_s
+
+    monkeypatch.setattr(stack_dumps, "DumpRequest", Request)
+    return made
 
 
 @pytest.fixture
-def asked(tmp_path, child):
-    """Provide a function that polls the collector at a given time, the list of received dumps, and the dump file."""
+def asked(tmp_path, requests):
+    """Provide a function that polls the collector at a given time, and the list of received stacks."""
     heard = []
-    one = StackCollector(tmp_path, lambda entry, told: heard.append((entry, told)))
-    path = stack_dumps.path_of(tmp_path, W)
-    path.parent.mkdir()
-    path.write_text("of before")
-
-    def look(now, *entries):
-        return one.look(entries or (ENTRY,), {W: child}, now)
-
-    return look, heard, path
+    one = StackCollector(tmp_path, lambda _, stacks: heard.append(stacks))
+    return lambda now, entry=ENTRY: one.look([entry], {W: CHILD}, now), heard
 
 
-def test_an_answer_is_taken_when_nothing_more_comes(asked, child):
-    look, heard, path = asked
-    assert look(0.0) == pytest.approx(SETTLE_S)
-    path.write_text("of before" + STACK[:20])
-    look(0.1)
-    path.write_text("of before" + STACK)
-    look(0.1 + SETTLE_S)
+def test_an_answer_is_passed_on_once_in_part_and_kept_in_full(asked, requests, tmp_path):
+    look, heard = asked
+    assert look(0.0) == stack_dumps.POLL_S
     assert not heard
-    assert look(0.2 + 2 * SETTLE_S) is None
-    ((entry, told),) = heard
-    assert (entry, told.step, told.shard, told.frame, told.text) == (ENTRY, 4, 1, "t.py:3 in f", STACK.strip())
+    requests[0].text = text = STACK * 200
+    assert look(0.1) is None
     look(10.0)
-    assert len(heard) == len(child.signals) == 1
+    assert [(s.step, s.shard, s.frame, s.text) for s in heard] == [(4, 1, "t.py:3 in f", text[:STACKS_LIMIT])]
+    assert (tmp_path / "stacks" / W).read_text() == f"{text}\n"
+    assert len(requests) == 1
 
 
-def test_no_answer_is_an_answer_after_a_while(asked):
-    look, heard, _ = asked
-    look(0.0)
-    look(ANSWER_S - 0.01)
-    assert not heard
-    look(ANSWER_S)
-    assert [told.text for _, told in heard] == [""]
-
-
-def test_its_note_says_where_it_really_is(asked, tmp_path):
-    look, heard, _ = asked
+def test_without_an_answer_the_note_says_where_the_worker_is(asked, tmp_path):
+    look, heard = asked
     with closing(NoteWriter(tmp_path / "notes" / W)) as notes:
         notes.write(Note(Step(5), Shard(2), (7,)))
         look(0.0)
         look(ANSWER_S)
-    assert heard[0][1].note == Note(Step(5), Shard(2), (7,))
+    assert [(stacks.text, stacks.note) for stacks in heard] == [("", Note(Step(5), Shard(2), (7,)))]
 
 
-def test_another_place_is_another_question(asked, child):
-    look, heard, _ = asked
-    other = Stuck(W, Step(5), None, 1010.0, 10.0)
-    look(0.0)
+def test_another_place_is_another_question(asked, requests):
+    look, heard = asked
     look(ANSWER_S)
-    look(20.0, other)
-    look(20.0 + ANSWER_S, other)
-    assert [(told.step, told.shard) for _, told in heard] == [(4, 1), (5, None)]
-    assert len(child.signals) == 2
+    look(20.0, Stuck(W, Step(5), None, 1010.0, 10.0))
+    assert [(stacks.step, stacks.shard) for stacks in heard] == [(4, 1), (5, None)]
+    assert len(requests) == 2
 
 
-def test_who_would_die_of_the_signal_does_not_get_it(asked, child, monkeypatch):
-    monkeypatch.setattr(stack_collector.stack_dumps, "answers", lambda pid: False)
-    look, heard, _ = asked
-    look(0.0)
-    look(ANSWER_S)
-    assert not child.signals
-    assert heard
-
-
-def test_workers_of_other_hosts_are_not_asked(asked, child):
-    look, heard, _ = asked
+def test_workers_of_other_hosts_are_not_asked(asked, requests):
+    look, heard = asked
     assert look(0.0, Stuck(WorkerId("w7.1"), Step(4), None, 1000.0, 10.0)) is None
-    assert not child.signals
+    assert not requests
     assert not heard
 
 
@@ -119,14 +94,12 @@ ELSEWHERE = STACK.replace("line 3", "line 8")
         ((IN_COLLECTIVE, ""), "an unknown line (local rank 1)"),
     ],
 )
-def test_of_several_processes_the_one_that_the_others_wait_for_is_named(tmp_path, child, dumps, frame):
+def test_of_several_processes_the_one_that_the_others_wait_for_is_named(tmp_path, requests, dumps, frame):
     heard, names = [], [W, *(f"{W}:{rank}" for rank in range(1, len(dumps)))]
     collector = StackCollector(tmp_path, lambda _, stacks: heard.append(stacks), len(dumps))
-    collector.look((ENTRY,), dict.fromkeys(names, child), 0.0)
-    assert len(child.signals) == len(dumps)
-    (tmp_path / "stacks").mkdir()
-    for name, dump in zip(names, dumps, strict=True):
-        stack_dumps.path_of(tmp_path, name).write_text(dump)
-    collector.look((ENTRY,), dict.fromkeys(names, child), ANSWER_S)
+    collector.look((ENTRY,), dict.fromkeys(names, CHILD), 0.0)
+    for request, dump in zip(requests, dumps, strict=True):
+        request.text = dump
+    collector.look((ENTRY,), dict.fromkeys(names, CHILD), ANSWER_S)
     assert heard[0].frame == frame
     assert heard[0].text.count("Local rank") == len(dumps)

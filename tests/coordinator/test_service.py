@@ -61,7 +61,7 @@ def test_malformed_statuses_are_dropped_in_one_line_each_and_the_stream_goes_on(
 
 
 @pytest.mark.parametrize("metadata", [None, [(wire.TOKEN_KEY, "guessed"), (wire.WHO_KEY, "eve")]])
-@pytest.mark.parametrize("method", ["Report", "Inspect", "Command"])
+@pytest.mark.parametrize("method", ["Report", "Inspect", "Command", "CollectStacks", "SendStacks"])
 def test_no_call_is_answered_without_the_token(method: str, metadata: Any, caplog: pytest.LogCaptureFixture) -> None:
     async def call(opened: grpc.aio.Channel) -> None:
         match method:
@@ -69,6 +69,10 @@ def test_no_call_is_answered_without_the_token(method: str, metadata: Any, caplo
                 await stub(opened).Report(metadata=metadata).read()
             case "Inspect":
                 await stub(opened).Inspect(pb.InspectRequest(version=1), metadata=metadata)
+            case "CollectStacks":
+                await stub(opened).CollectStacks(pb.StacksRequest(version=1), metadata=metadata).read()
+            case "SendStacks":
+                await stub(opened).SendStacks(pb.StacksAnswer(), metadata=metadata)
             case "Command":
                 await stub(opened).Command(pb.CommandRequest(version=1, name="stop"), metadata=metadata)
 

@@ -18,10 +18,10 @@ def plain() -> str:
     return plain_weights(SMALL, EPOCHS=CALM["EPOCHS"])
 
 
-def stuck_events(job: LiveJob) -> list[dict[str, object]]:
+def stuck_events(job: LiveJob, kind: str = "stuck") -> list[dict[str, object]]:
     path = job.home / job.name / "events.jsonl"
     events = [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
-    return [event for event in events if event["kind"] == "stuck"]
+    return [event for event in events if event["kind"] == kind]
 
 
 @pytest.mark.parametrize("how", ["deadlock", "c_call"])
@@ -43,7 +43,8 @@ def test_a_stuck_worker_is_replaced_and_the_weights_are_the_same(how: str, tmp_p
 def test_without_the_option_it_is_only_said_and_an_order_replaces_it(tmp_path: Path) -> None:
     env = {**CALM, "HANGS": "w1.1:5:deadlock"}
     with LiveJob(tmp_path, SMALL, workers=2, env=env) as job:
-        (event,) = job.until("the event", lambda: stuck_events(job))
+        (event,) = job.until("the event", lambda: stuck_events(job, "slow"))
+        assert not stuck_events(job)
         assert str(event["text"]).endswith("in deadlock: the others wait for it")
         line = re.compile(r"w1: computing shard \d+ of step 5, \d+ s: small\.py:\d+ in deadlock")
         job.until("the line that shows where it is", lambda: line.search(job.output()))

@@ -1,28 +1,31 @@
-"""Tests of the stack dumps of a hanging process."""
+"""Tests of requests for the stacks of real processes."""
 
 import os
 import signal
 import subprocess
 import sys
-import time
-from importlib.util import find_spec
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import pytest
 
-from orch_core.contracts.status import STACKS_LIMIT
-from orch_runtime.local import stack_dumps
+from orch_core.contracts.stack_messages import Unknown
+from orch_runtime.local import stack_dumps, stack_frames
 
 HANG_S = 30.0
 HANGS = {
     "deadlock": "lock = threading.Lock(); lock.acquire(); lock.acquire()",
     "loop": "while True: pass",
     "c_call": "sum(itertools.repeat(1))",
+    "c_call_that_a_signal_would_end": "ctypes.PyDLL(None).pause()",
 }
 PROGRAM = """
-import itertools, sys, threading, time
+import ctypes, itertools, os, sys, threading, time
 from pathlib import Path
-from orch_runtime.local import stack_dumps
-stack_dumps.write_on_signal(stack_dumps.path_of(Path(sys.argv[1]), "w0.1"))
+from orch_runtime.local import stack_dumps, syscalls
+{before}
+stack_dumps.serve(Path(sys.argv[1]), "w0.1")
+assert threading.active_count() == 1
 threading.Thread(target=time.sleep, args=(600,), daemon=True).start()
 def hangs():
     print("ready", flush=True)
@@ -31,68 +34,73 @@ hangs()
 """
 
 
-def started(folder, how):
-    script = folder / "script.py"
-    script.write_text(PROGRAM.format(how=how))
-    process = subprocess.Popen([sys.executable, str(script), str(folder)], stdout=subprocess.PIPE)
-    assert process.stdout.readline() == b"ready\n"
-    return process
+@contextmanager
+def started(folder, how=HANGS["deadlock"], before=""):
+    script = folder / "größe.py"
+    script.write_text(PROGRAM.format(how=how, before=before))
+    with subprocess.Popen([sys.executable, script, folder], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline() == b"ready\n"
+            yield process
+        finally:
+            process.kill()
 
 
-def end(process):
-    process.kill()
-    process.wait()
-    process.stdout.close()
+def dump(pid):
+    return stack_dumps.take([pid], HANG_S)[0]
 
 
 @pytest.mark.parametrize("how", HANGS)
-def test_a_process_that_hangs_shows_where_it_is(tmp_path, how):
-    process, path = started(tmp_path, HANGS[how]), stack_dumps.path_of(tmp_path, "w0.1")
-    try:
-        assert stack_dumps.answers(process.pid)
-        os.kill(process.pid, stack_dumps.SIGNAL)
-        until = time.monotonic() + HANG_S
-        while " in hangs\n" not in (found := stack_dumps.read(path, 0))[1]:  # it is written piece by piece
-            assert time.monotonic() < until
-            time.sleep(0.01)
-        frame, text = found
-        assert frame.startswith("script.py:") and frame.endswith(" in hangs")
-        assert text.splitlines()[1].lstrip().startswith('File "')
+def test_a_process_that_hangs_shows_where_it_is_and_stays_there(tmp_path, how):
+    with started(tmp_path, HANGS[how]) as process:
+        for _ in range(2):
+            text = dump(process.pid).text
+            frame = stack_frames.location(stack_frames.frames(text))
+            assert frame.startswith("größe.py:") and frame.endswith(" in hangs")
+            assert len(text.split("\n\n")) == 2, "the script's threads, without the one that answers"
         assert process.poll() is None
-    finally:
-        end(process)
 
 
-def test_a_process_that_would_die_of_the_signal_is_known():
-    process = subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE)
-    try:
-        assert not stack_dumps.answers(process.pid)
-    finally:
-        process.communicate(b"\n")
-    assert not stack_dumps.answers(process.pid)
+def test_a_running_script_answers_concurrent_requests_without_a_signal(tmp_path, monkeypatch):
+    monkeypatch.setattr(stack_dumps, "GIL_S", 2 * HANG_S)
+    with started(tmp_path, HANGS["loop"]) as process, ThreadPoolExecutor(4) as threads:
+        assert all(one.text.count(" in hangs\n") == 1 for one in threads.map(dump, [process.pid] * 12))
+
+
+@pytest.mark.parametrize("before", ["", "syscalls._memfd_create = None"])
+def test_the_file_of_dumps_is_bounded_also_without_memfd(tmp_path, monkeypatch, before):
+    monkeypatch.setattr(stack_dumps, "FILE_LIMIT", 1)
+    with started(tmp_path, before=before) as process:
+        assert all(dump(process.pid).text for _ in range(3))
+        assert stack_dumps.find(process.pid)[1].read_text().count(" in hangs\n") == 1
+
+
+def test_a_frozen_or_dead_process_is_unknown_with_the_reason(tmp_path):
+    with started(tmp_path) as process:
+        process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, process.pid, os.WSTOPPED)
+        assert dump(process.pid).unknown is Unknown.FROZEN
+    assert dump(process.pid).unknown is Unknown.EXITED
+
+
+def test_a_process_that_would_die_of_the_signal_does_not_get_it(tmp_path):
+    how = "stack_dumps.faulthandler.unregister(stack_dumps.SIGNAL); sys.setswitchinterval(600); "
+    how += "c = ctypes.PyDLL(None); c.write(1, b'x', 1); c.pause()"
+    with started(tmp_path, how) as process:
+        assert process.stdout.read(1) == b"x"
+        request = stack_dumps.DumpRequest(process.pid, 10.0)
+        assert [request.poll(now) for now in range(11)] == [False] * 10 + [True]
+        assert (request.unknown, process.poll()) == (Unknown.NO_ANSWER, None)
     assert stack_dumps.SIGNAL not in (signal.SIGUSR1, signal.SIGUSR2)
 
 
-def test_the_script_comes_first_and_much_is_cut(tmp_path):
-    path = tmp_path / "stacks"
-    library = 'Thread 2 (most recent call first):\n  File "/lib/site-packages/x.py", line 1 in wait\n\n'
-    script = 'Thread 1 (most recent call first):\n  File "<string>", line 2 in g\n  File "/home/me/t.py", line 3 in f\n'
-    path.write_text("of before" + library * 200 + script)
-    frame, text = stack_dumps.read(path, len("of before"))
-    assert frame == "t.py:3 in f"
-    assert text.startswith("Thread 1 ")
-    assert len(text) == STACKS_LIMIT
-    path.write_text(library)
-    assert stack_dumps.read(path, 0)[0] == "x.py:1 in wait"
-    assert stack_dumps.read(path, path.stat().st_size) == ("", "")
-    assert stack_dumps.read(tmp_path / "none", 0) == ("", "")
-    path.write_text("no stack at all")
-    assert stack_dumps.read(path, 0) == ("", "no stack at all")
+def test_a_forked_child_is_not_taken_for_the_worker(tmp_path):
+    with started(tmp_path, "os.wait() if os.fork() else (print(os.getpid(), flush=True), input())") as process:
+        assert dump(int(process.stdout.readline())).unknown is Unknown.NOT_READY
+        process.communicate(b"\n")
 
 
-@pytest.mark.parametrize("module", ["local.local_ranks", "dataplane.wire.peer_group"])
-def test_a_script_that_is_in_a_meeting_or_an_exchange_waits_for_others(module):
-    wait = f'  File "{find_spec(f"orch_runtime.{module}").origin}", line 1 in wait\n'
-    script = '  File "/home/me/t.py", line 3 in f\n'
-    assert stack_dumps.waits_for_others(wait + script)
-    assert not stack_dumps.waits_for_others(script + wait)
+def test_no_other_thread_is_taken_for_the_scripts_if_python_omits_that(tmp_path):
+    many = "for _ in range(100): stack_dumps._thread.start_new_thread(time.sleep, (600,))"
+    with started(tmp_path, before=many) as process:
+        assert dump(process.pid).unknown is Unknown.TOO_MANY_THREADS

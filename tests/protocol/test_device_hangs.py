@@ -39,6 +39,21 @@ def saved(job):
     return job
 
 
+@pytest.mark.parametrize(
+    ("seconds", "timeout_s", "expected"),
+    [
+        (60, None, ("slow", "device")),
+        (LIMIT_S, None, ("stuck", "device-hang")),
+        (LIMIT_S, 0.0, ("stuck", "device-hang-kept")),
+    ],
+)
+def test_a_device_is_only_slow_until_its_limit(seconds, timeout_s, expected):
+    job = report(running(A, B, step_timeout_s=timeout_s), w0=WAITS, w1=hung(seconds))
+    for after in (60, STACKS_S):
+        report(job, after=after, w0=WAITS, w1=hung(seconds))
+    assert [(e.kind, e.cause) for e in job.cluster_state.events if e.kind in ("slow", "stuck")] == [expected]
+
+
 def test_only_the_member_whose_own_work_is_incomplete_is_replaced():
     job = report(running(A, B, C), w0=WAITS, w1=hung(30), w2=WAITS)
     report(job, after=60, w0=WAITS, w1=hung(LIMIT_S - 1), w2=WAITS)

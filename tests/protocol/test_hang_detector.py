@@ -8,7 +8,7 @@ from orch_core.contracts.cluster_state import Cause
 from orch_core.contracts.cursor import Cursor
 from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
-from orch_core.contracts.status import TRIAL, Note, Phase, ProcessState, Stacks
+from orch_core.contracts.status import Note, Phase, ProcessState, Stacks
 from orch_runtime.protocol.leader import hang_detector
 from orch_runtime.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
 from tests.protocol.test_next_cluster_state import A, B, C, running
@@ -43,11 +43,11 @@ def beats(job, *workers, seconds):
 
 def same(status):
     kept = ("phase", "applied", "entered", "computing", "view", "opened", "steps_per_s", "left", "cursor", "doing")
-    return {name: getattr(status, name) for name in kept}
+    return {name: getattr(status, name) for name in (*kept, "in_trial")}
 
 
 def told(job):
-    return [e for e in job.cluster_state.events if e.kind == "stuck"]
+    return [e for e in job.cluster_state.events if e.kind in ("slow", "stuck")]
 
 
 def test_who_is_waited_for_too_long_is_stuck():
@@ -62,7 +62,7 @@ def test_a_trial_is_a_hang_only_if_one_of_its_passes_takes_very_long(spec, monke
     monkeypatch.setattr(hang_detector, "TRIAL_PATIENCE_S", 3 * PATIENCE_S)
     job = held_up(where=None, **spec)
     for number in (1, 2):
-        at(job, B, 3, doing=f"{TRIAL}pass {number}")
+        at(job, B, 3, doing=f"pass {number}", in_trial=True)
         assert not beats(job, A, B, C, seconds=3 * PATIENCE_S - 1).cluster_state.stuck
     (entry,) = beats(job, A, B, C, seconds=1).cluster_state.stuck
     assert entry.worker == B
@@ -73,10 +73,24 @@ def test_the_event_waits_for_the_stacks_and_carries_them():
     assert not told(job)
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     (event,) = told(job)
-    assert event.text == "w1.1 has hung in shard 1 of step 4 for 10 s, at train.py:33 in loss: the others wait for it"
+    assert (
+        event.text == "w1.1 is slow in shard 1 of step 4 (10 s so far), at train.py:33 in loss: the others wait for it"
+    )
     assert (event.worker, event.step, event.stacks) == (B, 4, FRAME.text)
+    assert (event.kind, event.cause, event.host) == ("slow", "script", job.statuses[B].status.host)
     assert job.cluster_state.stuck[0].frame == FRAME.frame
     assert len(told(beats(job, A, B, C, seconds=30))) == 1
+
+
+def test_a_worker_that_is_always_slow_is_reported_again_only_for_a_much_longer_wait():
+    job = running(A, B)
+    for step in range(4, 9):
+        at(job, A, step - 1, Step(step))
+        at(job, B, step - 1, Step(step), Shard(1))
+        beats(job.decides(), A, B, seconds=3 * PATIENCE_S)
+    assert [event.step for event in told(job)] == [4]
+    beats(job, A, B, seconds=7 * PATIENCE_S + STACKS_S)
+    assert [(event.kind, event.step) for event in told(job)] == [("slow", 4), ("slow", 8)]
 
 
 def test_the_event_comes_without_stacks_if_nobody_has_any():
@@ -85,7 +99,7 @@ def test_the_event_comes_without_stacks_if_nobody_has_any():
     assert not told(job)
     assert job.again <= job.now + STACKS_S / 2
     (event,) = told(job.decides(after=STACKS_S / 2))
-    assert event.text == "w1.1 has hung in shard 1 of step 4 for 10 s: the others wait for it"
+    assert event.text == "w1.1 is slow in shard 1 of step 4 (10 s so far): the others wait for it"
 
 
 def test_people_hear_of_the_scripts_own_steps():
@@ -94,7 +108,7 @@ def test_people_hear_of_the_scripts_own_steps():
     for worker, shard in ((A, None), (B, Shard(1)), (C, None)):
         at(job, worker, 6, Step(7), shard, cursor=Cursor(2, evaluations=3))
     [event] = told(beats(job.decides(), A, B, C, seconds=PATIENCE_S + STACKS_S))
-    assert (event.step, event.text.split(" for ")[0]) == (4, "w1.1 has hung in shard 1 of step 4")
+    assert (event.step, event.text.split(" (")[0]) == (4, "w1.1 is slow in shard 1 of step 4")
 
 
 def test_only_the_newest_event_keeps_its_stacks_in_the_document():
@@ -102,7 +116,7 @@ def test_only_the_newest_event_keeps_its_stacks_in_the_document():
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     at(job, B, 3, Step(4), Shard(2))
     assert not job.decides().cluster_state.stuck
-    beats(job, A, B, C, seconds=PATIENCE_S)
+    beats(job, A, B, C, seconds=hang_detector.next_report_s(PATIENCE_S))
     second = dataclasses.replace(FRAME, shard=Shard(2), text="Thread 2 ...")
     job.reports(B, ProcessState.RUNNING, stacks=second).decides()
     assert [e.stacks for e in told(job)] == ["", "Thread 2 ..."]
@@ -121,7 +135,7 @@ def test_who_holds_the_interpreter_is_named_by_its_note():
     beats(job, A, C, seconds=PATIENCE_S)
     stacks = dataclasses.replace(FRAME, shard=None)
     (event,) = told(job.reports(B, ProcessState.RUNNING, stacks=stacks).decides())
-    assert "in shard 1 of step 4 for" in event.text
+    assert "in shard 1 of step 4 (" in event.text
 
 
 def test_who_holds_the_interpreter_does_not_wait_whatever_it_has_said_last():
@@ -149,7 +163,7 @@ def test_between_steps_one_may_be_stuck_too():
     at(job, B, 3)
     beats(job.decides(), A, B, seconds=PATIENCE_S)
     assert (job.cluster_state.stuck[0].worker, job.cluster_state.stuck[0].shard) == (B, None)
-    assert "w1.1 has hung before step 4 for 10 s" in told(job.decides(after=STACKS_S))[0].text
+    assert "w1.1 is slow before step 4 (10 s so far)" in told(job.decides(after=STACKS_S))[0].text
 
 
 def test_where_all_are_in_code_of_the_user_nobody_is_stuck():
@@ -225,6 +239,7 @@ def test_the_option_says_how_long_and_that_the_worker_is_replaced():
     assert entry.replaced
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     assert told(job)[0].text.endswith("train.py:33 in loss: it is killed and replaced")
+    assert [(event.kind, event.cause) for event in told(job)] == [("stuck", "hang")]
     job.dies(B, note=Note(Step(4), Shard(1))).decides()
     assert (job.view.cause, job.members) == (Cause.DEATH, (A, C))
     assert [(d.worker, d.shard, d.stuck) for d in job.cluster_state.deaths] == [(B, 1, True)]

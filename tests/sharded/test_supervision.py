@@ -125,3 +125,12 @@ def test_a_rank_that_exits_early_with_code_0_fails_the_job(tmp_path):
 def test_all_ranks_may_exit_with_code_0_after_training(tmp_path):
     with start(tmp_path, workers=1, EXIT="end") as job:
         finish(job)
+
+
+@thorough
+def test_orch_stacks_shows_every_local_rank(tmp_path):
+    with slow(tmp_path) as job:
+        expected = {(worker, *pair) for worker in ("w0.1", "w1.1") for pair in enumerate(pids(job, worker))}
+        groups = json.loads(job.orch("stacks", "--json"))["groups"]
+        assert {(p["worker"], p["local_rank"], p["pid"]) for group in groups for p in group["processes"]} == expected
+        assert not finish(job).summary["recoveries"]

@@ -16,7 +16,6 @@ import torch
 from orch_adapters.evidence import Evidence
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import Selection, StepPass, TrialPasses, TrialRun
-from orch_core.contracts.status import TRIAL
 from orch_runtime.api.training import Session
 
 
@@ -110,7 +109,7 @@ class SharedTrial:
     def _compute(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
         self._begun += 1
         samples = sum(len(positions) for _, positions in selection)
-        self._session.tell_doing(f"{TRIAL}pass {self._begun}, over {samples} of the step's samples")
+        self._session.tell_doing(f"trial: pass {self._begun}, over {samples} of the step's samples", in_trial=True)
         return self._passes.run(selection, intercepts=intercepts)
 
 

@@ -34,7 +34,6 @@ from orch_adapters.shared_trial import SharedTrial
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses, sandbox
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_core.contracts.status import TRIAL
 from orch_runtime.api.training import Batch, Carried, Run, current
 
 LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
@@ -203,7 +202,8 @@ class Training:
         self._loader, self._graphs = loader, set()
         self._opened += 1
         if self._opened <= FIRST_TRIALS and self.run.shards > 1 and self.division is Division.NONE:
-            self.session.tell_doing(f"{TRIAL}an undivided step")  # the others wait, and know no step's duration yet
+            # The others wait, and know no step's duration yet.
+            self.session.tell_doing("trial: an undivided step", in_trial=True)
         self.report_arrival()
         return self.state.hold()
 

@@ -1,6 +1,7 @@
 """What two workers do before and in the first steps: they wait for the main worker's files, and share the trials."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -29,3 +30,15 @@ def test_nobody_waits_forever_for_a_main_worker_that_ends_without_training(tmp_p
     assert "AssertionError" not in ended.output
     assert (tmp_path / "0.json").exists()
     assert not ended.leftovers
+
+
+@pytest.mark.thorough
+def test_the_first_steps_of_a_large_model_are_shown_as_a_trial_and_neither_as_slow_nor_as_hung(tmp_path):
+    script = SCRIPT.with_name("slow_start.py")
+    with LiveJob(tmp_path, script, "14", workers=2, shards=2, options=["--coordinators", "1"]) as job:
+        job.wait("the trial", lambda status: any(row["doing"].startswith("trial: pass") for row in status["workers"]))
+        assert re.search(r"w0\.1 on .*: at slow_start\.py:\d+ in forward", job.orch("stacks"))
+        ended = job.finish()
+    assert ended.code == 0, ended.output[-4000:]
+    events = (job.home / job.name / "events.jsonl").read_text().splitlines()
+    assert not {"slow", "stuck"} & {json.loads(line)["kind"] for line in events}

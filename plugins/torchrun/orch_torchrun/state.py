@@ -61,6 +61,8 @@ class Generation:
     is_stall_reported: bool = False
     cut_short: str = ""  # a message that names processes which ranks had left running, and which were killed
     silent: tuple[AgentId, ...] = ()  # the members whose agents do not report, although their ranks may be training
+    is_hang_reported: bool = False  # the present stall has been reported as a hang
+    slow_s: float = 0.0  # the idle time in its newest event `slow`
 
     @property
     def needed(self) -> tuple[Member, ...]:

@@ -19,18 +19,23 @@ def quiet(stack, for_s):
     return {"stack": stack, "quiet_s": for_s, "stalled_s": for_s}
 
 
-def judged(odd, others, timeout_s=None):
-    """Return whether the leader ends a generation whose rank 2 differs from the others, and its events."""
+def stalled(timeout_s):
     job = started(steps=1000)
     job.run_to(5)
     job.cluster = replace(job.cluster, job=replace(job.cluster.job, step_timeout_s=timeout_s))
     job._train = lambda _: None
+    return job
+
+
+def judged(odd, others, timeout_s=None, job=None):
+    """Return whether the leader ends a generation whose rank 2 differs from the others, and its events."""
+    job = job or stalled(timeout_s)
     for agent in job.agents.values():
         agent.ranks = {rank: replace(old, **(odd if rank == 2 else others)) for rank, old in agent.ranks.items()}
     job.tick()
     is_ended = job.generation.ending is not None
     job.tick()
-    return is_ended, [event for event in job.cluster.events if event.kind == "stuck"]
+    return is_ended, [event for event in job.cluster.events if event.kind in ("slow", "stuck")]
 
 
 @pytest.mark.parametrize(
@@ -45,7 +50,7 @@ def judged(odd, others, timeout_s=None):
 def test_a_hang_ends_the_generation_and_names_the_rank_that_differs(odd, others, timeout_s, text):
     is_ended, (event,) = judged(odd, others, timeout_s)
     assert is_ended
-    assert event.worker == "w2.1"
+    assert (event.kind, event.cause, event.worker) == ("stuck", "hang", "w2.1")
     assert event.text.partition(" s: ")[2].startswith(text)
     assert "ranks 0, 1, 3 wait in a collective at train.py:30" in event.text
     assert "ranks 0, 1, 3:\nb" in event.stacks
@@ -67,6 +72,14 @@ def test_a_hang_ends_the_generation_and_names_the_rank_that_differs(odd, others,
 def test_a_pause_that_may_be_work_is_at_most_reported_once(odd, others, timeout_s, reports):
     is_ended, events = judged(odd, others, timeout_s)
     assert (is_ended, len(events)) == (False, reports)
+    assert all(event.kind == ("stuck" if "stopped_s" in odd else "slow") for event in events)
+
+
+def test_repeated_pauses_are_reported_as_slow_once_and_a_later_hang_still_is():
+    job = stalled(timeout_s=0)
+    for seconds in (70, 0, 90, 0, 70, 600, 700):
+        _, events = judged(quiet(SLEEP, seconds), quiet(BARRIER, seconds), job=job)
+    assert [(e.kind, e.cause, e.step) for e in events] == [("slow", "script", 5), ("stuck", "hang-kept", 5)]
 
 
 @pytest.mark.parametrize("code", [0, 3])

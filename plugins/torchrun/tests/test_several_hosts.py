@@ -1,6 +1,7 @@
 """Tests that a job continues after the loss of any one host. The hosts are network namespaces."""
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -160,3 +161,30 @@ def test_on_slurm_a_lost_host_is_replaced_and_the_dashboard_shows_the_steps(tmp_
             job.until(lambda: "orch_step_duration_seconds_count" in job.run(sys.executable, "-c", fetch))
             (tmp_path / "end").touch()
             assert job.end() == 0, job.output()
+
+
+@THOROUGH
+def test_orch_stacks_shows_the_ranks_of_all_hosts(tmp_path):
+    with Hosts("ab") as hosts, contextlib.ExitStack() as stack:
+        flags = [
+            "--nnodes",
+            "2",
+            "--nproc-per-node",
+            "2",
+            "--rdzv-backend",
+            "c10d",
+            "--rdzv-endpoint",
+            hosts["a"].address,
+        ]
+        jobs = []
+        for host in hosts:  # with separate folders, only the leader can reach the other host's ranks
+            (tmp_path / host.name).mkdir()
+            jobs.append(stack.enter_context(Command(host, tmp_path / host.name, os.environ | IN_NAMESPACES)))
+            jobs[-1].begin(*flags, DDP, "--until", str(tmp_path / "end"))
+        rows = jobs[1].wait_for_steps(4)["workers"]
+        groups = json.loads(jobs[1].orch("stacks", "--json"))["groups"]
+        shown = {(one["worker"], one["host"], one["pid"]) for group in groups for one in group["processes"]}
+        assert shown == {(row["id"], row["host"], row["pid"]) for row in rows}
+        assert all(group["at"].startswith("ddp.py:") for group in groups)
+        (tmp_path / "end").touch()
+        assert [job.end() for job in jobs] == [0, 0]

@@ -160,3 +160,14 @@ def a_slow_worker_carries_less(play: Play) -> None:
 
     play.when(carries_one, play.reached)
     play.expect("the slow one carries one shard in the end", carries_one)
+
+
+@scenario(workers=2, shards=2, steps=8)
+def a_worker_that_is_slow_in_several_steps_is_reported_once(play: Play) -> None:
+    play.when(play.applies("w0.1", 2), lambda: play.simulation.swarm.slow.update({SlotId("w0"): 500.0}))
+    play.when(play.applies("w0.1", 5), play.simulation.swarm.slow.clear, play.reached)
+
+    def reports() -> list[str]:
+        return [event.kind for event in play.cluster_state.events if event.kind in ("slow", "stuck")]
+
+    play.expect("it is called slow once, and never hung", lambda: reports() == ["slow"])

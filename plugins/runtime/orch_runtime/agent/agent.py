@@ -49,6 +49,7 @@ from orch_runtime.agent.spawn.environment import (
 from orch_runtime.agent.spawn.fork_client import ForkClient
 from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.process import Spawner
+from orch_runtime.agent.stack_sender import StackSender
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.local import code_archive, network_interfaces
@@ -151,6 +152,7 @@ class Agent:
                 self.changed,
             )
         self._leader_connection = LeaderConnection(self._reporter, leaders, part.cluster_state)
+        self._stack_sender = StackSender(job, part.host or socket.gethostname())
         self._curves = CurveKeeper(run_folder(folder.path, job.started_at))
         self._workers: LocalWorkers
         if job.spec.mode and part.has_workers:
@@ -208,6 +210,7 @@ class Agent:
                     listener.cancel()
                     await asyncio.wait([listener])
                     await self._code.close()
+                    await self._stack_sender.close()
             await self._end_coordinators()
         finally:
             self._clean_up()
@@ -251,6 +254,8 @@ class Agent:
                 self.in_background(scaled_workers.write, self._folder.path, self._wanted)
         if progress is not None:
             self._event_reporter.measure(self._leader_connection.cluster_state, progress)
+            if progress.stack_requests and (line := self._leader_connection.line) is not None:
+                self._stack_sender.answer(progress.stack_requests, line.leader, self._workers.processes)
         self.changed()
 
     def _on_signal(self, number: int) -> None:

@@ -1,10 +1,7 @@
 """Collection of stack traces from the workers that the cluster state marks as stuck."""
 
 import logging
-import operator
-import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,13 +9,11 @@ from orch_core.contracts.cluster_state import Stuck
 from orch_core.contracts.ids import WorkerId, process_name
 from orch_core.contracts.status import STACKS_LIMIT, Stacks
 from orch_runtime.agent.spawn.process import Child
-from orch_runtime.local import stack_dumps
+from orch_runtime.local import stack_dumps, stack_frames
 from orch_runtime.local.crash_note import read_note
 
-ANSWER_S = 1.0  # timeout; a stopped process or one in an uninterruptible call does not respond
-SETTLE_S = 0.05  # a dump is complete when its file has not grown for this long
+ANSWER_S = 1.0
 LEAST_SHOWN = 1024  # characters of each process's stacks; the files in the job folder are complete
-FILE_LIMIT = 128 * 1024  # bytes; a larger file is emptied before the next dump
 
 logger = logging.getLogger(__name__)
 
@@ -28,15 +23,12 @@ OnStacks = Callable[[Stuck, Stacks], None]
 @dataclass(slots=True)
 class _Request:
     hang: tuple[object, ...]  # see `_identity`
-    asked_at: float
-    began: Sequence[int]  # the size of each process's file before the request
-    sizes: Sequence[int]
-    grew_at: float
+    dumps: Mapping[int, stack_dumps.DumpRequest]  # by local rank
     answered: bool = False
 
 
 class StackCollector:
-    """A collector that signals all `processes` of each stuck worker to dump their stacks, and reads the dumps.
+    """A collector that asks all `processes` of each slow or hung worker for their stacks.
 
     `on_stacks(entry, stacks)` is called once for each `Stuck` entry, with empty stacks if the worker does not respond.
     """
@@ -56,41 +48,30 @@ class StackCollector:
         for worker, entry in entries.items():
             request = self._requests.get(worker)
             if request is None or request.hang != _identity(entry):
-                request = self._requests[worker] = self._ask(entry, children, now)
+                request = self._requests[worker] = self._ask(entry, children)
             if not request.answered and not self._is_answered(entry, request, now):
-                due = now + SETTLE_S
+                due = now + stack_dumps.POLL_S
         return due
 
     def _names(self, entry: Stuck) -> list[str]:
         return [process_name(entry.worker, rank) for rank in range(self._processes)]
 
-    def _paths(self, entry: Stuck) -> list[Path]:
-        return [stack_dumps.path_of(self._folder, name) for name in self._names(entry)]
-
-    def _ask(self, entry: Stuck, children: Mapping[str, Child], now: float) -> _Request:
-        for path in self._paths(entry):  # a worker that is not replaced may hang any number of times
-            if stack_dumps.size(path) > FILE_LIMIT:
-                with suppress(OSError):
-                    os.truncate(path, 0)
-        sizes = [stack_dumps.size(path) for path in self._paths(entry)]
-        for child in map(children.get, self._names(entry)):
-            if child is not None and stack_dumps.answers(child.pid):
-                child.signal(stack_dumps.SIGNAL)
-        logger.info("event=worker-stuck worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
-        return _Request(_identity(entry), now, sizes, sizes, now)
+    def _ask(self, entry: Stuck, children: Mapping[str, Child]) -> _Request:
+        pids = {rank: children[name].pid for rank, name in enumerate(self._names(entry)) if name in children}
+        logger.info("event=stacks-requested worker=%s step=%d shard=%s", entry.worker, entry.step, entry.shard)
+        return _Request(_identity(entry), {rank: stack_dumps.DumpRequest(pid, ANSWER_S) for rank, pid in pids.items()})
 
     def _is_answered(self, entry: Stuck, request: _Request, now: float) -> bool:
-        paths = self._paths(entry)
-        if (sizes := [stack_dumps.size(path) for path in paths]) != request.sizes:
-            request.sizes, request.grew_at = sizes, now
-        settled = all(map(operator.gt, sizes, request.began)) and now - request.grew_at >= SETTLE_S
-        if not settled and now - request.asked_at < ANSWER_S:
+        if [dump for dump in request.dumps.values() if not dump.poll(now)]:
             return False
         request.answered = True
-        dumps = list(map(stack_dumps.read, paths, request.began))
+        texts = [request.dumps[rank].text if rank in request.dumps else "" for rank in range(self._processes)]
+        for name, text in zip(self._names(entry), texts, strict=True):
+            stack_dumps.keep(self._folder, name, text)
+        dumps = [(stack_frames.location(stack_frames.frames(text)), text) for text in texts]
         rank, frame, text = (0, *dumps[0]) if len(dumps) == 1 else _combined(dumps)
         note = read_note(self._folder / "notes" / process_name(entry.worker, rank))
-        self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text))
+        self._on_stacks(entry, Stacks(entry.step, entry.shard, note, frame, text[:STACKS_LIMIT]))
         return True
 
 
@@ -100,13 +81,13 @@ def _combined(dumps: Sequence[tuple[str, str]]) -> tuple[int, str, str]:
     The others wait for that rank. On a GPU they do so in the script, but then usually all at one line. So the best
     guess is a rank that is not visibly waiting, at a line with the fewest other ranks.
     """
-    locations = [(stack_dumps.waits_for_others(text), frame) for frame, text in dumps]
+    locations = [(stack_frames.waits_for_others(stack_frames.frames(text)), frame) for frame, text in dumps]
     order = sorted(range(len(dumps)), key=lambda rank: (locations[rank][0], locations.count(locations[rank])))
     first, share = locations[order[0]], max(LEAST_SHOWN, STACKS_LIMIT // len(dumps))
     ranks = [str(rank) for rank, location in enumerate(locations) if location == first]
     frame = f"{first[1] or 'an unknown line'} (local rank{'s' * (len(ranks) > 1)} {', '.join(ranks)})"
     text = "\n\n".join(f"Local rank {rank}:\n{dumps[rank][1] or 'no answer'}"[:share] for rank in order)
-    return order[0], frame, text[:STACKS_LIMIT]
+    return order[0], frame, text
 
 
 def _identity(entry: Stuck) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from orch_runtime.protocol.agent.worker_restarts import (
 from orch_runtime.protocol.exit_codes import cause_of, how_it_ended
 from orch_runtime.protocol.leader import bad_hosts, dashboard_placement, fleet_placement, next_cluster_state
 from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALE_S, Observed
+from orch_runtime.protocol.leader.hang_detector import next_report_s
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_runtime.protocol.leader.slot_assignment import LOST_S, heard_agents

@@ -58,6 +58,7 @@ class Publisher:
         self.cluster_state: ClusterState | None = None
         self.progress: Progress | None = None
         self.turnstile = Turnstile()
+        self.stack_requests: tuple[str, ...] = ()  # sent to the agents with the progress
         self._state_bytes: dict[bool, bytes] = {}  # is it the short form for workers? -> encoded cluster state
         self._progress_bytes: dict[Audience, bytes] = {}
         self._state_numbers = dict.fromkeys(Audience, 0)  # count the cluster states that open streams must send
@@ -114,7 +115,7 @@ class Publisher:
         state, short = self.cluster_state, audience is Audience.WORKER
         assert state is not None
         if has_progress and self.progress is not None and audience not in self._progress_bytes:
-            progress = self.progress
+            progress = replace(self.progress, stack_requests=self.stack_requests)
             if short:
                 progress = Progress(progress.step)
             elif audience is Audience.HOST and state.is_large:

@@ -25,6 +25,7 @@ from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
 from orch_runtime.coordinator.election_monitor import say
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
+from orch_runtime.coordinator.stack_relay import StackRelay
 from orch_runtime.coordinator.status_document import RECENT_EVENTS, coordinators, status_json
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import receive_code, send_requested
@@ -53,6 +54,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         self._consensus = consensus
         self._board = board
         self._leader = leader
+        self._stacks = StackRelay(board)
         self._newest: Committed | None = None
         self._read_newest: ClusterState | None = None  # `_newest`, decoded on demand
         self._misfits: set[str] = set()  # callers reported for disagreeing with this process about --insecure
@@ -68,10 +70,12 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         if await self._leads():
             logger.info("event=stream-opened who=%s", who)
             reader = asyncio.create_task(self._read(requests, who), name=f"report {who}")
+            self._stacks.agents += not _is_worker(who)
             try:
                 async for update in self._board.read(_audience(who)):
                     await context.write(wire.pack_update(update))
             finally:
+                self._stacks.agents -= not _is_worker(who)
                 reader.cancel()
                 await asyncio.gather(reader, return_exceptions=True)
                 logger.info("event=stream-closed who=%s", who)
@@ -118,6 +122,18 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         return pb.StoreCodeReply(
             digest="" if self._folder is None else await receive_code(self._folder, chunks, context)
         )
+
+    async def CollectStacks(self, request: pb.StacksRequest, context: Context) -> None:  # noqa: N802
+        await self._authenticate(context)
+        if (term := self._board.term) is not None:
+            await self._stacks.collect(lambda stacks: context.write(pb.StacksAnswer(stacks=stacks)))
+        if term is None or self._board.term != term:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "this replica does not lead")
+
+    async def SendStacks(self, answer: pb.StacksAnswer, context: Context) -> pb.SendStacksReply:  # noqa: N802
+        await self._authenticate(context)
+        self._stacks.deliver(answer.request, answer.stacks)
+        return pb.SendStacksReply()
 
     async def _read(self, requests: AsyncIterator[pb.StatusUp], who: str) -> None:
         try:

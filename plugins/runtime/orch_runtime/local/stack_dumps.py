@@ -1,96 +1,195 @@
-"""Stack dumps of a worker's threads, which the worker writes to a file when its agent sends a signal.
+"""Both ends of a request for the stacks of a worker's threads, which any process of its user and host can make.
 
-Python's faulthandler writes the dump in C, inside the signal handler. It therefore works while the script waits for a
-lock, spins in an endless loop, or is in a C call that holds the GIL. The worker appends to a file in the job's folder,
-and the agent reads the new part.
+A worker has a thread that sleeps on a pipe, and appends a dump to an in-memory file for each request. The requester
+opens both through /proc, so neither the agent nor a disk is needed. That thread holds the GIL while it dumps. A signal
+handler would read frames while other threads change them, which can crash a healthy worker.
+
+A signal is the fallback if the thread does not get the GIL. The script is then in a long C call, so its frames stand
+still. The signal is addressed to the same thread, and does not interrupt that call.
 """
 
+import _thread
 import faulthandler
+import fcntl
+import json
 import os
+import re
 import signal
-import sysconfig
-from collections.abc import Iterator
-from itertools import takewhile
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import astuple, dataclass
 from pathlib import Path
-from typing import IO
+from queue import SimpleQueue
 
-from orch_core.contracts.status import STACKS_LIMIT
+from orch_core import cgroups
+from orch_core.contracts.stack_messages import Unknown
 from orch_runtime.local import proc
-from orch_runtime.local.own_code import is_orch_file
+from orch_runtime.local.shared_memory import memory_file
 
 SIGNAL = signal.SIGRTMAX - 3  # SIGUSR1 and SIGUSR2 are left to the script and to batch schedulers
-_READ_LIMIT = 1 << 20
-_WAITING = ("/torch/distributed/", "/orch_runtime/local/local_ranks.py", "/orch_runtime/dataplane/")
+GIL_S = 0.5  # the signal is sent after this long without a dump
+POLL_S = 0.05  # a dump by the signal's handler is complete when it has not grown for this long
+FILE_LIMIT = 256 * 1024  # bytes; a larger file is emptied before the next dump
 
-_kept: list[IO[bytes]] = []
+_NAME = "orch-stacks"
+_BEGIN, _END = b"\n<dump>\n", b"\n</dump>\n"
+_HEADER_LIMIT = 8192  # bytes
+_THREAD = re.compile(r"^(?:Current t|T)hread (0x[0-9a-f]+).*(?:\n  .*)*", re.MULTILINE)
 
 
-def path_of(folder: Path, worker: str) -> Path:
-    return folder / "stacks" / worker
+@dataclass(frozen=True, slots=True)
+class Responder:
+    """The description of a process that answers requests, which is the first line of its in-memory file."""
+
+    pid: int  # a forked child inherits the file, but not the thread
+    process: str  # see `process_name`
+    folder: str  # the real path of its job folder
+    pipe: int
+    task: int  # the kernel's id of the thread that answers
+    own_thread: int  # Python's id of that thread
+    script_thread: int
+
+    @property
+    def header(self) -> bytes:
+        return f"{_NAME} {json.dumps(astuple(self))}\n".encode()
 
 
-def write_on_signal(path: Path) -> None:
-    """Make this worker append its threads' stacks to `path` on SIGNAL. Call once. Raises OSError."""
-    path.parent.mkdir(exist_ok=True)
-    file = open(path, "ab", buffering=0)  # noqa: SIM115 - as long as the process lives
+def serve(folder: Path, process: str) -> None:
+    """Make this process answer requests for its stacks. Call once, on the script's thread. Raises OSError."""
+    file, (requests, pipe) = memory_file(_NAME), os.pipe()
+    fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
     faulthandler.register(SIGNAL, file, all_threads=True)
-    _kept.append(file)
-
-
-def answers(pid: int) -> bool:
-    """Return whether a process handles the stack dump signal, which would kill a process that does not."""
-    return proc.catches(pid, SIGNAL)
-
-
-def size(path: Path) -> int:
+    tasks: SimpleQueue[int] = SimpleQueue()
     try:
-        return path.stat().st_size
-    except OSError:
-        return 0
+        # `threading` does not list this thread, because a script may join all threads that it finds there.
+        thread = _thread.start_new_thread(_answer, (requests, file, tasks))
+    except RuntimeError as error:
+        raise OSError(str(error)) from error
+    me = Responder(os.getpid(), process, os.path.realpath(folder), pipe, tasks.get(), thread, _thread.get_ident())
+    os.write(file, me.header)
 
 
-def read(path: Path, since: int) -> tuple[str, str]:
-    """Parse the stack dump that begins at byte `since`, and return the script's innermost frame and all stacks.
+def find(pid: int) -> tuple[Responder, Path] | None:
+    """Return the description and the in-memory file of a process, or None if it does not answer requests."""
+    with suppress(OSError):
+        for path in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError, ValueError, TypeError):
+                if os.readlink(path).startswith((f"/memfd:{_NAME}", "/dev/shm/#")):  # see `memory_file`
+                    with path.open("rb") as file:
+                        name, _, fields = file.readline(_HEADER_LIMIT).partition(b" ")
+                    if name == _NAME.encode() and (found := Responder(*json.loads(fields))).pid == pid:
+                        return found, path
+    return None
 
-    The main thread's stack comes first. Both strings are empty if there is no dump.
+
+class DumpRequest:
+    """A request for the stacks of one process. It holds no resources, and several may be open for one process.
+
+    Once `poll` has returned true, either `text` has the stacks in Python's format, the script's thread first, or
+    `unknown` says why there are none.
     """
-    try:
+
+    def __init__(self, pid: int, timeout_s: float) -> None:
+        self.text = ""
+        self.unknown: Unknown | None = None
+        self._pid, self._timeout_s = pid, timeout_s
+        self._found: tuple[Responder, Path] | None = None
+        self._asked_at = self._grew_at = 0.0
+        self._offset = self._size = 0  # of the answer in the file
+        self._is_signaled = False
+
+    def poll(self, now: float) -> bool:
+        """Send the request or look for its answer, without blocking. Return whether the result is final."""
+        if not (self.text or self.unknown):
+            try:
+                if self._found is None:
+                    self._ask(now)
+                else:
+                    self._read(*self._found, now)
+            except OSError:
+                self.unknown = _obstacle(self._pid) or Unknown.NO_ANSWER
+        return bool(self.text or self.unknown)
+
+    def _ask(self, now: float) -> None:
+        self._found, self._asked_at = find(self._pid), now
+        if (obstacle := _obstacle(self._pid)) or self._found is None:
+            self.unknown = obstacle or Unknown.NOT_READY
+            return
+        responder, path = self._found
+        if path.stat().st_size > FILE_LIMIT:
+            os.truncate(path, len(responder.header))
+        self._offset = path.stat().st_size
+        with suppress(OSError), open(path.with_name(str(responder.pipe)), "wb", 0, opener=_without_blocking) as pipe:
+            pipe.write(b"?")
+
+    def _read(self, responder: Responder, path: Path, now: float) -> None:
         with path.open("rb") as file:
-            file.seek(since)
-            text = file.read(_READ_LIMIT).decode("utf-8", "replace")
-    except OSError:
-        return "", ""
-    threads = [thread for thread in text.strip().split("\n\n") if thread]
-    if not threads:
-        return "", ""
-    main = threads.pop()  # the newest thread comes first
-    return _innermost(main), "\n\n".join([main, *threads])[:STACKS_LIMIT]
+            if file.seek(0, os.SEEK_END) < self._offset:  # another request has emptied the file
+                self._offset = len(responder.header)
+            file.seek(self._offset)
+            data = file.read()
+        if len(data) != self._size:
+            self._size, self._grew_at = len(data), now
+        dump, is_complete, _ = data.partition(_BEGIN)[2].partition(_END)
+        has_settled, is_starved = now - self._grew_at >= POLL_S, proc.state(responder.task) == "R"
+        if is_complete:
+            self.text = _ordered(dump, responder)
+            self.unknown = None if self.text else Unknown.TOO_MANY_THREADS
+        elif self._is_signaled and has_settled and not is_starved and (text := _ordered(data, responder)):
+            self.text = text
+        elif not self._is_signaled and now - self._asked_at >= GIL_S and not is_starved and self._can_signal():
+            os.kill(responder.task, SIGNAL)  # Linux prefers the thread whose id is given
+            self._is_signaled = True
+        elif now - self._asked_at >= self._timeout_s and has_settled:
+            self.text = _ordered(data, responder) if self._is_signaled else ""
+            self.unknown = None if self.text else _obstacle(self._pid) or Unknown.NO_ANSWER
+
+    def _can_signal(self) -> bool:
+        """Return whether the signal is harmless. It kills without a handler, and a frozen process gets it too late."""
+        return proc.catches(self._pid, SIGNAL) and _obstacle(self._pid) is None
 
 
-def waits_for_others(stacks: str) -> bool:
-    """Return whether the result of :func:`read` shows a script in a call that waits for other processes."""
-    calls = takewhile(_is_library, (file for file, _, _ in _frames(stacks.partition("\n\n")[0])))
-    return any(part in file for file in calls for part in _WAITING)
+def take(pids: Sequence[int], timeout_s: float) -> list[DumpRequest]:
+    """Ask several processes for their stacks at once, and block until all results are final."""
+    requests = pending = [DumpRequest(pid, timeout_s) for pid in pids]
+    while pending := [request for request in pending if not request.poll(time.monotonic())]:
+        time.sleep(POLL_S)
+    return requests
 
 
-def _is_library(file: str) -> bool:
-    return "site-packages" in file or file.startswith((sysconfig.get_path("stdlib"), "<")) or is_orch_file(file)
+def keep(folder: Path, process: str, text: str) -> None:
+    """Write the newest stacks of a process to the job's folder, if there are any and the disk has room."""
+    if text:
+        with suppress(OSError):
+            (folder / "stacks").mkdir(exist_ok=True)
+            (folder / "stacks" / process).write_text(f"{text}\n")
 
 
-def _innermost(thread: str) -> str:
-    """Describe a stack's innermost frame of user code, or its innermost frame if all frames belong to libraries."""
-    frames = list(_frames(thread))
-    own = [frame for frame in frames if not _is_library(frame[0])]
-    if not frames:
-        return ""
-    file, line, name = (own or frames)[0]
-    return f"{os.path.basename(file)}:{line} in {name}"
+def _answer(requests: int, file: int, tasks: SimpleQueue[int]) -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, signal.valid_signals() - {SIGNAL})  # the others are for the script
+    tasks.put(_thread.get_native_id())
+    inode = os.fstat(file).st_ino
+    with suppress(OSError):
+        while os.read(requests, 4096) and os.fstat(file).st_ino == inode:  # a script may close all descriptors
+            os.write(file, _BEGIN)
+            faulthandler.dump_traceback(file, all_threads=True)
+            os.write(file, _END)
 
 
-def _frames(thread: str) -> Iterator[tuple[str, str, str]]:
-    """Yield (file, line, function), innermost first, from lines like ``File "x.py", line 3 in f``."""
-    for text in thread.splitlines():
-        head, found, name = text.rpartition(" in ")
-        file, _, line = head.strip().rpartition('", line ')
-        if found and file.startswith('File "'):
-            yield file.removeprefix('File "'), line, name
+def _without_blocking(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NONBLOCK)
+
+
+def _obstacle(pid: int) -> Unknown | None:
+    if proc.is_ending(pid):
+        return Unknown.EXITED
+    return Unknown.FROZEN if proc.state(pid) in ("T", "t") or cgroups.is_frozen(pid) else None
+
+
+def _ordered(dump: bytes, responder: Responder) -> str:
+    """Return a dump with the script's thread first and without the answering one, or "" if it lacks the script's."""
+    threads = {int(found[1], 16): found[0] for found in _THREAD.finditer(dump.decode("utf-8", "replace"))}
+    threads.pop(responder.own_thread, None)
+    script = threads.pop(responder.script_thread, None)
+    return "" if script is None else "\n\n".join([script, *threads.values()])

@@ -70,7 +70,7 @@ def main(argv: Sequence[str]) -> int:
     guard.select()
     _hold_lifeline()
     _share_journal()
-    _show_stacks_on_signal(setting)
+    _serve_stacks(setting)
     setenv_race.make_safe()
     ranks = local_ranks.connect(
         setting.local_rank, setting.spec.procs_per_worker, setting.local_address, setting.local_exits
@@ -189,13 +189,13 @@ def _share_journal() -> None:
         logger.warning("event=no-journal why=%r", str(error))  # charts will lack this worker's steps
 
 
-def _show_stacks_on_signal(setting: WorkerSettings) -> None:
+def _serve_stacks(setting: WorkerSettings) -> None:
     if setting.folder is None:
         return
     try:
-        stack_dumps.write_on_signal(stack_dumps.path_of(setting.folder, setting.process))
+        stack_dumps.serve(setting.folder, setting.process)
     except OSError as error:
-        logger.warning("event=no-stacks why=%r", str(error))  # the agent sees that there is no handler
+        logger.warning("event=no-stacks why=%r", str(error))
 
 
 def leave(setting: WorkerSettings, code: int, reason: str, flush: Callable[[], None]) -> None:

@@ -234,9 +234,9 @@ class Session:
         self._bridge.job_runs()  # waits for the first cluster state
         return self._bridge.main_prepares
 
-    def tell_doing(self, activity: str) -> None:
-        """Report what the script is doing, for the display, until the next step begins."""
-        self._bridge.tell_now(doing=activity)
+    def tell_doing(self, activity: str, *, in_trial: bool = False) -> None:
+        """Report what the script is doing, until the next step begins. For `in_trial`, see `WorkerStatus`."""
+        self._bridge.tell_now(doing=activity, in_trial=in_trial)
 
     # ---------------------------------------------------------------- for the steps
 

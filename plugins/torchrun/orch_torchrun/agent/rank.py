@@ -10,7 +10,7 @@ from pathlib import Path
 
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.api.agent import Child, Host
-from orch_runtime.api.host import ExitReport, SharedMemory, stack_dumps
+from orch_runtime.api.host import ExitReport, SharedMemory
 from orch_torchrun import step_counters as counters
 from orch_torchrun.agent import log_files
 from orch_torchrun.agent.stall_probe import StallProbe, is_dying
@@ -76,9 +76,9 @@ class Rank:
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def started(self, child: Child) -> None:
-        spec, dump = self._host.job.spec, stack_dumps.path_of(self._host.folder.path, self.worker)
+        spec, folder = self._host.job.spec, self._host.folder.path
         self.child, self.report = child, RankReport(self.rank, child.pid, time.time())
-        self._probe = StallProbe(child, dump, settings_of(spec).patience_s, spec.step_timeout_s)
+        self._probe = StallProbe(child, folder, self.worker, settings_of(spec).patience_s, spec.step_timeout_s)
 
     def counters(self) -> Sequence[float]:
         """Return a copy of the step counters with the fingerprints that have been written."""

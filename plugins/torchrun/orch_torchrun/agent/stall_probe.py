@@ -1,7 +1,6 @@
 """Observation of a rank that has stopped making steps: whether it still works, and where it waits.
 
-Activity is read from /proc, which does not disturb the process. Only an idle process is signaled to dump its stack,
-because a dump reads the frames of running threads without a lock.
+Activity is read from /proc. A process is asked for its stack only if it is idle, or has exceeded `--step-timeout`.
 """
 
 import contextlib
@@ -11,7 +10,7 @@ import re
 from pathlib import Path
 
 from orch_runtime.api.agent import Child
-from orch_runtime.api.host import proc, stack_dumps
+from orch_runtime.api.host import proc, stack_dumps, stack_frames
 from orch_torchrun.reports import Stack
 
 BUSY_CPU = 0.05  # of one core; gloo's threads and the telemetry exporter use less while they wait
@@ -20,7 +19,6 @@ TICK_S = 1 / os.sysconf("SC_CLK_TCK")
 WORKING = ("R", "D")  # process states: it runs, or waits for a disk
 PROBES = 5  # within the shortest limit
 STACK_LIMIT = 2048  # characters
-INNERMOST = re.compile(r'File "(.*)", line (\d+) in (.*)')
 COLLECTIVES = re.compile(
     r"torch/(distributed/(distributed_c10d|_functional_collectives|utils|fsdp/.*)|nn/parallel/distributed)\.py$"
 )
@@ -29,23 +27,25 @@ COLLECTIVES = re.compile(
 class StallProbe:
     """The watch on one process. Its durations advance only while the agent itself is running."""
 
-    def __init__(self, child: Child, dump: Path, patience_s: float, timeout_s: float | None) -> None:
-        self._child, self._dump, self._timeout_s = child, dump, timeout_s
+    def __init__(self, child: Child, folder: Path, worker: str, patience_s: float, timeout_s: float | None) -> None:
+        self._child, self._folder, self._worker, self._timeout_s = child, folder, worker, timeout_s
         self._interval_s = min(patience_s, timeout_s or patience_s) / PROBES
         self.stalled_s = self.quiet_s = self.stopped_s = 0.0
         self.stack: Stack | None = None
         self._since_probe_s = 0.0
         self._used: tuple[float, int] | None = None  # CPU seconds and bytes at the previous probe
-        self._is_asked = False
+        self._request: stack_dumps.DumpRequest | None = None
 
     def advance(self, passed_s: float, *, has_stepped: bool) -> None:
         """Let `passed_s` seconds pass, and examine the process if it has made no step for a while."""
         self.stopped_s = self.stopped_s + passed_s if self._child.stopped else 0.0
         if has_stepped:
             self.stalled_s = self.quiet_s = self._since_probe_s = 0.0
-            self.stack, self._used, self._is_asked = None, None, False
+            self.stack, self._used, self._request = None, None, None
             return
         self.stalled_s += passed_s
+        if self._request is not None:
+            self._request.poll(self.stalled_s)
         self._since_probe_s += passed_s
         if self._since_probe_s >= self._interval_s:
             self._probe(self._since_probe_s)
@@ -57,14 +57,22 @@ class StallProbe:
             before is not None and proc.state(self._child.pid) not in WORKING and _is_idle(before, self._used, passed_s)
         )
         is_wanted = is_idle or (bool(self._timeout_s) and self.stalled_s >= (self._timeout_s or 0.0))
-        stack = read_stack(self._dump) if self._is_asked and is_wanted else None
+        if not is_wanted:
+            self._request = None
+        stack = self._newest_stack() if is_wanted else None
         self.quiet_s = self.quiet_s + passed_s if is_idle and stack == self.stack else 0.0
         self.stack = stack
-        self._is_asked = is_wanted and not self.stopped_s and stack_dumps.answers(self._child.pid)
-        if self._is_asked:
-            with contextlib.suppress(OSError):
-                os.truncate(self._dump, 0)
-            self._child.signal(stack_dumps.SIGNAL)
+
+    def _newest_stack(self) -> Stack | None:
+        """Return the stack in the newest answer, and ask again unless a request is open."""
+        if self._request is not None and not self._request.poll(self.stalled_s):
+            return self.stack
+        text = "" if self._request is None else self._request.text
+        if (stack := _script_stack(text)) != self.stack:
+            stack_dumps.keep(self._folder, self._worker, text)
+        self._request = stack_dumps.DumpRequest(self._child.pid, stack_frames.ANSWER_S)
+        self._request.poll(self.stalled_s)
+        return stack
 
 
 def is_dying(pid: int) -> bool:
@@ -74,20 +82,20 @@ def is_dying(pid: int) -> bool:
     return False
 
 
-def read_stack(dump: Path) -> Stack | None:
-    """Return the main thread's stack in a dump, or None if the process has not written one."""
-    frame, text = stack_dumps.read(dump, 0)
+def _script_stack(text: str) -> Stack | None:
+    """Return the main thread's stack in a dump, or None if it has no frames."""
     main = text.partition("\n\n")[0].partition("\n")[2]  # without the line that names the thread
-    if (innermost := INNERMOST.search(main)) is None:
+    if not (frames := stack_frames.frames(text)):
         return None
-    file, line, function = innermost.groups()
+    file, line, function = frames[0].file, frames[0].line or 0, frames[0].function
     in_collective = (
         COLLECTIVES.search(file) is not None
         or function == "_engine_run_backward"  # DistributedDataParallel waits for the other ranks' gradients there
-        or re.search(r"\.wait\(\)", linecache.getline(file, int(line))) is not None  # for an asynchronous collective
+        or re.search(r"\.wait\(\)", linecache.getline(file, line)) is not None  # for an asynchronous collective
     )
     # A new group may wait for DNS, and a large message on a slow link needs little CPU time.
     is_other_wait = file.endswith("subprocess.py") or "process_group" in function or function in ("send", "recv")
+    frame = stack_frames.location(frames) or "a line outside the script"
     return Stack(frame, in_collective and not is_other_wait, main[:STACK_LIMIT])
 
 

@@ -12,12 +12,15 @@ all ranks are quiet, and none is in a collective                            repo
 
 With `--step-timeout S`, a generation that has made a step is also ended after S seconds without another, whatever its
 ranks are doing. With `--step-timeout off`, hangs are only reported.
+
+A stall that is not a hang by these rules is reported as *slow*, and later ones only if they last much longer.
 """
 
 from collections import defaultdict
 from collections.abc import Sequence
 
 from orch_core.contracts.cluster_state import Failure
+from orch_runtime.api.rules import next_report_s
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport
 
@@ -35,19 +38,26 @@ def watch(draft: Draft) -> Failure | None:
     patience_s, timeout_s = draft.settings.patience_s, draft.cluster.job.step_timeout_s
     is_hung = _is_hung(live, patience_s) or _is_overdue(live, patience_s, timeout_s)
     must_end = is_hung and timeout_s != 0
-    if not is_hung and min(rank.quiet_s for rank in live) < REPORTED_AFTER * patience_s:
-        draft.change_generation(is_stall_reported=False)
+    quiet_s = min(rank.quiet_s for rank in live)
+    if not is_hung and quiet_s < REPORTED_AFTER * patience_s:
+        draft.change_generation(is_stall_reported=False, is_hang_reported=False)
         return None
-    if generation.is_stall_reported and not must_end:
+    if is_hung and generation.is_hang_reported and not must_end:
+        return None
+    if not is_hung and (generation.is_stall_reported or quiet_s < next_report_s(generation.slow_s)):
         return None
     groups = _by_place(ranks)
     message = "; ".join(f"{_named(group)} {_doing(group)}" for group in groups[:PLACES_SHOWN])
     stacks = "\n\n".join(f"{_named(one)}:\n{one[0].stack.text}" for one in groups[:PLACES_SHOWN] if one[0].stack)
     worker, stalled_s = generation.worker(groups[0][0].rank), min(rank.stalled_s for rank in live)
     outcome = "all processes are ended" if must_end else "--step-timeout SECONDS would restart the script"
-    draft.change_generation(is_stall_reported=True)
+    draft.change_generation(
+        is_stall_reported=True, is_hang_reported=is_hung, slow_s=generation.slow_s if is_hung else quiet_s
+    )
     text = f"no step for {stalled_s:.0f} s: {message}; {outcome}"
-    draft.tell("stuck", text, worker, host=generation.member_of(worker).name, stacks=stacks)
+    kind, cause = ("stuck", "hang" if must_end else "hang-kept") if is_hung else ("slow", "script")
+    step = None if generation.first_step is None else generation.first_step + groups[0][0].steps
+    draft.tell(kind, text, worker, host=generation.member_of(worker).name, cause=cause, step=step, stacks=stacks)
     return Failure(worker, "hang", f"the script hung: {message}", stacks, at=draft.wall) if must_end else None
 
 

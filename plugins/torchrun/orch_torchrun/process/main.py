@@ -43,8 +43,8 @@ def _run_rank(order: RankOrder) -> None:
         _execute(list(order.arguments))
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
     spec = codec.decode(JobFile, (folder / "job.json").read_bytes()).spec
-    with contextlib.suppress(OSError):  # the agent sees that there is no handler
-        stack_dumps.write_on_signal(stack_dumps.path_of(folder, worker))
+    with contextlib.suppress(OSError):  # its stacks are then reported as unknown
+        stack_dumps.serve(folder, worker)
     _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     failed: list[Exception] = []

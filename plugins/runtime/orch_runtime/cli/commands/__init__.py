@@ -12,6 +12,7 @@ COMMANDS = {
     "update": "Move a running job to the present code, or to new arguments.",
     "stop": "End a job after its current step.",
     "logs": "Show what workers have printed.",
+    "stacks": "Show where in the code every worker is.",
     "checkpoint": "List, verify, export, delete or request checkpoints.",
     "dashboard": "Serve a live web page for a job.",
     "alerts": "Check a file of alert rules.",

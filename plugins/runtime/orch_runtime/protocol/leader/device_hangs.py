@@ -38,16 +38,13 @@ STALLED_S = 2.0  # a device that has made no progress for this long may be hangi
 
 
 class Outcome(StrEnum):
-    """The consequence of a hang, in the words with which its event ends."""
+    """The consequence of a worker's lack of progress."""
 
-    WAITED_FOR = "the others wait for it"
-    REPLACED = "it is killed and replaced"
-    RESTARTED = "it is killed, and the job goes back to its newest checkpoint, or to the start if it has none"
-    KEPT = (
-        "it is not killed, because no working member has all of its state and there is no checkpoint; if the device "
-        "does not recover, start the job again"
-    )
-    TURNED_OFF = "it is not replaced, because of --step-timeout off"
+    WAITED_FOR = "waited-for"  # it may only be slow; all other outcomes are those of a hang
+    REPLACED = "replaced"
+    RESTARTED = "restarted"
+    KEPT = "kept"
+    TURNED_OFF = "turned-off"
 
     @property
     def kills(self) -> bool:

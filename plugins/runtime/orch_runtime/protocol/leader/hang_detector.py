@@ -1,4 +1,4 @@
-"""Detection of workers that hang: in a deadlock, an endless loop, a call that never returns, or on their device.
+"""Detection of workers that are slow, or that hang in a deadlock, an endless loop, a call or on their device.
 
 Such a worker's process runs and its control thread responds, so it is neither dead nor silent. It is detected because
 *others wait for it*: they have finished their passes of the open step, while it makes no progress in a pass or between
@@ -10,8 +10,10 @@ longest of
 * 20 typical steps of the job, and
 * the longest time that any waiting member has itself spent without progress since the previous step.
 
-So if an evaluation between epochs takes minutes on all members, one member may take twice as long. With
-``--step-timeout`` the user sets the timeout, and the member is replaced: its agent collects its stacks and kills it.
+So if an evaluation between epochs takes minutes on all members, one member may take twice as long. Nothing shows
+whether such a member will continue, so it is only reported as *slow*. It is reported again only for a much longer wait.
+
+With ``--step-timeout`` the user sets the timeout, after which the member has *hung*: its agent dumps and kills it.
 The waiting members hold the state, so its last holder is never killed. A worker killed this way counts like any other
 death in that shard (`worker_lifecycle._poison`). If the last remaining member hangs in such a shard too, the job fails,
 because no other worker could continue.
@@ -30,7 +32,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
 from orch_core.contracts.ids import Shard, Step, WorkerId
-from orch_core.contracts.status import TRIAL, Phase, ProcessState, Stacks, WorkerStatus
+from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_runtime.protocol.leader import device_hangs
 from orch_runtime.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed, is_stale
@@ -40,19 +42,30 @@ from orch_runtime.protocol.leader.worker_lifecycle import DEATHS_KEPT
 PATIENCE_S = 10.0
 TRIAL_PATIENCE_S = 600.0
 STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them
+SLOWER_FACTOR, SLOWER_S = 10, 600.0  # a wait is reported if it exceeds the last reported one by either
+
+CONSEQUENCES = {
+    Outcome.WAITED_FOR: "the others wait for it",
+    Outcome.REPLACED: "it is killed and replaced",
+    Outcome.RESTARTED: "it is killed, and the job goes back to its newest checkpoint, or to the start if it has none",
+    Outcome.KEPT: (
+        "it is not killed, because no working member has all of its state and there is no checkpoint; if the device "
+        "does not recover, start the job again"
+    ),
+    Outcome.TURNED_OFF: "it is not replaced, because of --step-timeout off",
+}
 
 Where = tuple[Step, Shard | None]  # None: between two steps, `Step` is the next one
 
 
 def report_stuck(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
-    """Add an event for each newly stuck worker, once its stacks have arrived, it has exited or STACKS_S has passed."""
+    """Add an event for each newly slow or hung worker, once it has sent stacks or exited, or after STACKS_S."""
     entries = []
     for entry in cluster_state.stuck:
         stacks, is_over = _stacks(entry, observed)
         if not entry.told and (is_over or wall - entry.at >= STACKS_S):
             entry = replace(entry, told=True, frame=stacks.frame)
-            text = _text(entry, stacks)
-            cluster_state = cluster_state.told(wall, "stuck", text, entry.worker, step=entry.made, stacks=stacks.text)
+            cluster_state = _with_event(cluster_state, entry, stacks, wall)
         entries.append(entry)
     return amended(cluster_state, stuck=tuple(entries))
 
@@ -71,9 +84,11 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
             entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=True)
     if view is not None and cluster_state.formed == view.number:
         outcome = Outcome.REPLACED if cluster_state.job.step_timeout_s else Outcome.WAITED_FOR
-        for worker, due, device in _waited_for(cluster_state, view, observed, now):
+        reported = {} if outcome.kills else dict(cluster_state.slow_reports)
+        for worker, overdue_at, device in _waited_for(cluster_state, view, observed, now):
             if worker in entries:
                 continue
+            due = max(overdue_at, observed.workers[worker].moved_at + next_report_s(reported.get(worker, 0.0)))
             if now < due:
                 check_times.append(due)
                 continue
@@ -86,6 +101,11 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
             failure = cluster_state.failure or device_hangs.poison(entry, cluster_state)
             cluster_state = amended(cluster_state, failure=failure)
     return amended(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
+
+
+def next_report_s(reported_s: float) -> float:
+    """Return how long a wait must last to be reported, if one of `reported_s` seconds has been reported before."""
+    return min(SLOWER_FACTOR * reported_s, reported_s + SLOWER_S)
 
 
 def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where | None:
@@ -128,7 +148,7 @@ def _waited_for(
         waiting, waiting_since, patience_s = by_step[step]
         if waiting and (is_in_script or stalled_s(status) >= patience_s):
             since = max(heard.moved_at, waiting_since)
-            allowed_s = max(patience_s, TRIAL_PATIENCE_S) if status.doing.startswith(TRIAL) else patience_s
+            allowed_s = max(patience_s, TRIAL_PATIENCE_S) if status.in_trial else patience_s
             yield status.worker, since + allowed_s, stalled_s(status) >= max(STALLED_S, patience_s / 2)
 
 
@@ -243,11 +263,29 @@ def _stacks(entry: Stuck, observed: Observed) -> tuple[Stacks, bool]:
     return nothing, found[0].state is ProcessState.EXITED
 
 
-def _text(entry: Stuck, stacks: Stacks) -> str:
+def _with_event(cluster_state: ClusterState, entry: Stuck, stacks: Stacks, wall: float) -> ClusterState:
+    """Add the event `slow` for a worker that is only waited for, or `stuck` for one that is judged to hang."""
+    default = Outcome.REPLACED if entry.replaced else Outcome.WAITED_FOR  # for the states of earlier releases
+    outcome = next((one for one in Outcome if one == entry.outcome), default)
+    if outcome is Outcome.WAITED_FOR:
+        kind, cause = "slow", "device" if entry.device else "script"
+        others = [one for one in cluster_state.slow_reports if one[0] in cluster_state.slot_of]
+        reported = dict(others) | {entry.worker: entry.for_s}
+        cluster_state = replace(cluster_state, slow_reports=tuple(reported.items()))
+    else:
+        kind, cause = "stuck", ("device-hang" if entry.device else "hang") + ("" if outcome.kills else "-kept")
     step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
+    text, slot = _text(entry, outcome, step, shard), cluster_state.slot_of.get(entry.worker)
+    host = slot.host if slot is not None and slot.host else None
+    return cluster_state.told(wall, kind, text, entry.worker, step=step, stacks=stacks.text, host=host, cause=cause)
+
+
+def _text(entry: Stuck, outcome: Outcome, step: int, shard: Shard | None) -> str:
     location = f"in shard {shard} of step {step}" if shard is not None else f"before step {step}"
-    frame = f", at {entry.frame}" if entry.frame else ""
-    end = entry.outcome or (Outcome.REPLACED if entry.replaced else Outcome.WAITED_FOR)  # older states have no outcome
-    if entry.device:
-        return f"the device of {entry.worker} has hung in step {step} for {entry.for_s:.0f} s{frame}: {end}"
-    return f"{entry.worker} has hung {location} for {entry.for_s:.0f} s{frame}: {end}"
+    subject, location = (
+        (f"the device of {entry.worker}", f"in step {step}") if entry.device else (entry.worker, location)
+    )
+    end = f"{f', at {entry.frame}' if entry.frame else ''}: {CONSEQUENCES[outcome]}"
+    if outcome is Outcome.WAITED_FOR:
+        return f"{subject} is slow {location} ({entry.for_s:.0f} s so far){end}"
+    return f"{subject} has hung {location} for {entry.for_s:.0f} s{end}"

@@ -106,3 +106,21 @@ class FolderChunk(_message.Message):
     DATA_FIELD_NUMBER: _ClassVar[int]
     data: bytes
     def __init__(self, data: _Optional[bytes] = ...) -> None: ...
+
+class StacksRequest(_message.Message):
+    __slots__ = ("version",)
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    version: int
+    def __init__(self, version: _Optional[int] = ...) -> None: ...
+
+class StacksAnswer(_message.Message):
+    __slots__ = ("request", "stacks")
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    STACKS_FIELD_NUMBER: _ClassVar[int]
+    request: str
+    stacks: bytes
+    def __init__(self, request: _Optional[str] = ..., stacks: _Optional[bytes] = ...) -> None: ...
+
+class SendStacksReply(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

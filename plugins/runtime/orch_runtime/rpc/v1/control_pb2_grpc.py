@@ -59,6 +59,16 @@ class CoordinatorStub(object):
                 request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.SerializeToString,
                 response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StoreCodeReply.FromString,
                 _registered_method=True)
+        self.CollectStacks = channel.unary_stream(
+                '/orch_core.rpc.v1.Coordinator/CollectStacks',
+                request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksRequest.SerializeToString,
+                response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.FromString,
+                _registered_method=True)
+        self.SendStacks = channel.unary_unary(
+                '/orch_core.rpc.v1.Coordinator/SendStacks',
+                request_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.SerializeToString,
+                response_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.SendStacksReply.FromString,
+                _registered_method=True)
 
 
 class CoordinatorServicer(object):
@@ -100,6 +110,20 @@ class CoordinatorServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CollectStacks(self, request, context):
+        """Have the leader ask all agents for their workers' stacks. Fails with UNAVAILABLE on a replica that does not lead.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SendStacks(self, request, context):
+        """An agent's answer to a request that came with the progress.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_CoordinatorServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -127,6 +151,16 @@ def add_CoordinatorServicer_to_server(servicer, server):
                     servicer.StoreCode,
                     request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.FromString,
                     response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StoreCodeReply.SerializeToString,
+            ),
+            'CollectStacks': grpc.unary_stream_rpc_method_handler(
+                    servicer.CollectStacks,
+                    request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksRequest.FromString,
+                    response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.SerializeToString,
+            ),
+            'SendStacks': grpc.unary_unary_rpc_method_handler(
+                    servicer.SendStacks,
+                    request_deserializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.FromString,
+                    response_serializer=orch__runtime_dot_rpc_dot_v1_dot_control__pb2.SendStacksReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -264,6 +298,60 @@ class Coordinator(object):
             '/orch_core.rpc.v1.Coordinator/StoreCode',
             orch__runtime_dot_rpc_dot_v1_dot_control__pb2.FolderChunk.SerializeToString,
             orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StoreCodeReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CollectStacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/orch_core.rpc.v1.Coordinator/CollectStacks',
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksRequest.SerializeToString,
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SendStacks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/orch_core.rpc.v1.Coordinator/SendStacks',
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.StacksAnswer.SerializeToString,
+            orch__runtime_dot_rpc_dot_v1_dot_control__pb2.SendStacksReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -74,6 +74,7 @@ class Told(Struct, frozen=True):
     announcement: Announcement | None = None
     training: Training | None = None
     doing: str = ""
+    in_trial: bool = False  # ends with the activity in `doing`
     epoch: int = 0
     cursor: Cursor | None = None  # of the next step, or the open one
     means: Mapping[str, float] = field(default_factory=dict)
@@ -228,7 +229,7 @@ class ControlBridge:
         assert plan is not None
         doing = f"paused: {len(plan.view.members)} of {plan.min_workers} workers"
         if self._told.doing != doing:
-            self._told = replace(self._told, doing=doing, paused=True)
+            self._told = replace(self._told, doing=doing, in_trial=False, paused=True)
             self.wake()
 
     def job_runs(self) -> bool:
@@ -272,6 +273,8 @@ class ControlBridge:
 
     def tell(self, **news: object) -> None:
         """Update fields of :class:`Told`, which the control thread sends to the leader in the next status."""
+        if "doing" in news:
+            news.setdefault("in_trial", False)
         with self._changed:
             self._told = replace(self._told, **news)
 

@@ -657,6 +657,7 @@ class ControlThread:
         return replace(
             status,
             doing=told.doing,
+            in_trial=told.in_trial,
             shards=reading.shards,
             epoch=told.epoch,
             cursor=told.cursor,

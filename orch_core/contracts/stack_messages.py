@@ -1,0 +1,48 @@
+"""The answer of a host to `orch stacks`, which the leader relays and never commits."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Literal
+
+from orch_core.contracts.ids import WorkerId
+
+
+class Unknown(StrEnum):
+    """The reason why the stack of a process is unknown."""
+
+    FROZEN = "frozen"
+    EXITED = "exited"
+    NOT_READY = "not-ready"  # it is starting, or runs another program than orch's Python
+    NO_ANSWER = "no-answer"
+    TOO_MANY_THREADS = "too-many-threads"  # Python dumps the newest 100
+    HOST_SILENT = "host-silent"
+    NO_LEADER = "no-leader"
+
+
+@dataclass(frozen=True, slots=True)
+class Frame:
+    """One call in a Python stack."""
+
+    file: str
+    line: int | None
+    function: str
+    owner: Literal["user", "library", "python", "orch"]
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessStacks:
+    """The stacks of one process of a worker, or the reason why there are none."""
+
+    worker: WorkerId
+    local_rank: int
+    pid: int | None
+    threads: tuple[tuple[Frame, ...], ...] = ()  # the script's thread first, and in each the innermost call first
+    unknown: Unknown | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class HostStacks:
+    """The stacks of all workers of one agent."""
+
+    host: str
+    processes: tuple[ProcessStacks, ...]

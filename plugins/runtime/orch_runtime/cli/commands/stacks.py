@@ -1,0 +1,95 @@
+"""The `orch stacks` subcommand, which shows where every worker of a running job is."""
+
+import asyncio
+import json
+import os
+import socket
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import click
+
+from orch_core.contracts import codec
+from orch_core.contracts.cluster_state import IncarnationState
+from orch_core.contracts.errors import ConfigurationError, Unreachable
+from orch_core.contracts.ids import process_name
+from orch_core.contracts.stack_messages import ProcessStacks, Unknown
+from orch_runtime.agent import folder, saved_states
+from orch_runtime.agent.spawn.orphan_guardian import MARKER
+from orch_runtime.cli import job_client
+from orch_runtime.cli.options.shared import job_option, json_option
+from orch_runtime.cli.output import stack_report
+from orch_runtime.coordinator.status_document import unheard
+from orch_runtime.local import proc, stack_dumps, stack_frames
+
+
+@click.command("stacks")
+@json_option
+@click.option("--threads", is_flag=True, help="Show all Python threads, not only the script's.")
+@click.option("--all", "everything", is_flag=True, help="Show orch's own calls too, and name every worker of a group.")
+@job_option
+def command(as_json: bool, threads: bool, everything: bool, job: str | None) -> None:
+    """Show where every worker is, on all hosts. Training continues.
+
+    Processes with equal stacks are grouped, and the smallest group comes first. Those that do not answer are listed
+    with the reason. Without a leader, only the workers of this host can be asked.
+
+    The exit code is 1 if some stacks are unknown, or if there is no leader.
+    """
+    path = job_client.running(job)
+    if sys.stderr.isatty():
+        click.echo("orch: asking the workers for their stacks", err=True)
+    found, has_leader = _gather(path)
+    report = stack_report.build(folder.job_of(path), found, has_leader=has_leader, all_threads=threads)
+    click.echo(json.dumps(codec.to_json(report)) if as_json else stack_report.render(report, everything=everything))
+    sys.exit(1 if report.unknown or not has_leader else 0)
+
+
+def _gather(path: Path) -> tuple[list[tuple[str, ProcessStacks]], bool]:
+    """Return the host and the stacks of each of the job's processes, and whether a leader has asked the hosts."""
+    from orch_runtime.rpc.stack_transfer import fetch_stacks
+
+    status, job = _status(path), folder.read_description(path)
+    leader = None if status["stale"] else {c["id"]: c["address"] for c in status["coordinators"]}.get(status["by"])
+    answers, has_leader = ([], False) if leader is None else asyncio.run(fetch_stacks(leader, job))
+    found = {process_name(p.worker, p.local_rank): (answer.host, p) for answer in answers for p in answer.processes}
+    hosts = {row["id"]: row["host"] for row in status["workers"]}
+    for one in stack_frames.collect({name: pid for name, pid in _local_pids(path).items() if name not in found}):
+        found[process_name(one.worker, one.local_rank)] = hosts.get(one.worker) or socket.gethostname(), one
+    answered = {answer.host for answer in answers}
+    for row in status["workers"]:
+        pids = dict(enumerate((row["pid"], *row["other_pids"])))
+        why = _why_missing(row, has_answered=row["host"] in answered, has_leader=has_leader)
+        for rank in range(job.spec.procs_per_worker):
+            missing = ProcessStacks(row["id"], rank, pids.get(rank), unknown=why)
+            found.setdefault(process_name(row["id"], rank), (row["host"], missing))
+    return [*found.values()], has_leader
+
+
+def _status(path: Path) -> dict[str, Any]:
+    """Return the job's status or, if no coordinator answers, the workers of the newest cluster state saved here."""
+    try:
+        return job_client.inspect(path)
+    except Unreachable as error:
+        if not folder.is_living(path) and not folder.is_unfinished(path):
+            raise ConfigurationError(f"job {path.name} is not running") from error
+    job = folder.read_description(path)
+    saved = saved_states.newest(path, job, saved_states.RECENT) if job.spec.coordinators_move else None
+    return {"stale": True, "workers": [] if saved is None else codec.to_json(unheard(saved).workers)}
+
+
+def _local_pids(path: Path) -> dict[str, int]:
+    """Find the job's workers on this host, which can be asked without a leader and without their agent."""
+    parts = {os.path.realpath(p) for p in folder.newest_first(path.parent) if folder.job_of(p) == folder.job_of(path)}
+    found = filter(None, map(stack_dumps.find, proc.marked(f"{MARKER}=")))
+    return {responder.process: responder.pid for responder, _ in found if responder.folder in parts}
+
+
+def _why_missing(row: Mapping[str, Any], *, has_answered: bool, has_leader: bool) -> Unknown:
+    """Return why no answer has the worker in a `row` of the status. `has_answered` refers to its host."""
+    if has_answered or not row["host"]:
+        is_new = row["state"] == IncarnationState.STARTING or (row["state"] != IncarnationState.GONE and not row["pid"])
+        return Unknown.NOT_READY if is_new else Unknown.EXITED
+    return Unknown.HOST_SILENT if has_leader else Unknown.NO_LEADER

@@ -1,0 +1,43 @@
+"""The leader's part of `orch stacks`: it passes a request to the agents, and their answers to the command.
+
+A request travels with the progress, and each agent answers in a call of its own. The leader neither decodes nor commits
+the answers, so its cost is one small message for each host.
+"""
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from orch_runtime.coordinator.publisher import Publisher
+from orch_runtime.rpc.stack_transfer import HOSTS_S
+
+
+class StackRelay:
+    """The open requests for stacks on one coordinator. Each agent answers a request once."""
+
+    def __init__(self, board: Publisher) -> None:
+        self.agents = 0  # the number of agents that have a stream to this coordinator
+        self._board = board
+        self._answers: dict[str, asyncio.Queue[bytes]] = {}
+
+    async def collect(self, forward: Callable[[bytes], Awaitable[None]]) -> None:
+        """Call `forward` with each answer, until all connected agents have answered or HOSTS_S has passed."""
+        request, answered, deadline = secrets.token_hex(8), 0, asyncio.get_running_loop().time() + HOSTS_S
+        answers = self._answers[request] = asyncio.Queue()
+        self._board.stack_requests = tuple(self._answers)
+        try:
+            with suppress(TimeoutError):
+                while answered < max(1, self.agents):  # the agents may still be looking for a new leader
+                    async with asyncio.timeout_at(deadline):
+                        answer = await answers.get()
+                    await forward(answer)
+                    answered += 1
+        finally:
+            del self._answers[request]
+            self._board.stack_requests = tuple(self._answers)
+
+    def deliver(self, request: str, answer: bytes) -> None:
+        """Accept an agent's answer, unless its request has ended."""
+        if request in self._answers:
+            self._answers[request].put_nowait(answer)

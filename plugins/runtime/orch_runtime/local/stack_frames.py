@@ -1,0 +1,69 @@
+"""The frames of a stack dump, and the line of the user's code that stands for them in messages."""
+
+import os
+import re
+import sysconfig
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from importlib.util import find_spec
+from itertools import takewhile
+from typing import Literal
+
+from orch_core.contracts.ids import worker_and_local_rank
+from orch_core.contracts.stack_messages import Frame, ProcessStacks
+from orch_runtime.local import stack_dumps
+
+ANSWER_S = 2.0
+_WAITING = ("/torch/distributed/", "/orch_runtime/local/local_ranks.py", "/orch_runtime/dataplane/")
+_FRAME = re.compile(r'^  File "(.*)", line (?:(\d+)|\?+) in (.*)$', re.MULTILINE)
+_ESCAPE = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})")
+
+
+def collect(pids: Mapping[str, int]) -> tuple[ProcessStacks, ...]:
+    """Return the stacks of the processes in `pids`, whose keys are their names. Blocks for up to ANSWER_S."""
+    found = []
+    for (name, pid), dump in zip(pids.items(), stack_dumps.take([*pids.values()], ANSWER_S), strict=True):
+        threads = tuple(map(frames, dump.text.split("\n\n"))) if dump.text else ()
+        found.append(ProcessStacks(*worker_and_local_rank(name), pid, threads, dump.unknown))
+    return tuple(found)
+
+
+def frames(text: str) -> tuple[Frame, ...]:
+    """Return the frames of the first thread in a dump from this host, innermost first."""
+    return tuple(
+        Frame(_unescaped(file), int(line) if line else None, _unescaped(function), _owner(_unescaped(file)))
+        for file, line, function in _FRAME.findall(text.partition("\n\n")[0])
+    )
+
+
+def location(stack: Sequence[Frame]) -> str:
+    """Describe the innermost frame of the user's code, as in "train.py:33 in loss".
+
+    A script may be an installed package, so a library's frame is the second choice. Without either, the result is "".
+    """
+    frame = next((one for owner in ("user", "library") for one in stack if one.owner == owner), None)
+    return "" if frame is None else f"{os.path.basename(frame.file)}:{frame.line or '?'} in {frame.function}"
+
+
+def waits_for_others(stack: Sequence[Frame]) -> bool:
+    """Return whether a script is in a call that waits for other processes."""
+    calls = takewhile(lambda frame: frame.owner != "user", stack)
+    return any(part in frame.file for frame in calls for part in _WAITING)
+
+
+@lru_cache(4096)
+def _owner(file: str) -> Literal["user", "library", "python", "orch"]:
+    """Classify a file. A user's folder may be named like a package of orch, and the demos' scripts play the user's."""
+    if "/orch_demo/script/" in file:
+        return "user"
+    for package in re.findall(r"/(orch_\w+)(?=/)", file):
+        if (spec := find_spec(package)) and spec.origin and file.startswith(f"{os.path.dirname(spec.origin)}/"):
+            return "orch"
+    if "/site-packages/" in file or "/dist-packages/" in file:
+        return "library"
+    return "python" if file.startswith((sysconfig.get_path("stdlib"), "<")) else "user"
+
+
+def _unescaped(text: str) -> str:
+    """Restore the printable characters that faulthandler has escaped because they are not ASCII."""
+    return _ESCAPE.sub(lambda found: one if (one := chr(int(found[0][2:], 16))).isprintable() else found[0], text)

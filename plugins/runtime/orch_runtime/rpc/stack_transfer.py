@@ -1,0 +1,51 @@
+"""The calls with which `orch stacks` asks the leader for all stacks, and with which agents send theirs."""
+
+import logging
+
+import grpc
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.stack_messages import HostStacks
+from orch_core.network.calls import aio_channel
+from orch_runtime.rpc import wire
+from orch_runtime.rpc.v1 import control_pb2 as pb
+from orch_runtime.rpc.v1 import control_pb2_grpc
+
+HOSTS_S = 5.0  # how long the leader waits for the agents
+
+logger = logging.getLogger(__name__)
+
+
+async def fetch_stacks(leader: str, job: JobFile) -> tuple[list[HostStacks], bool]:
+    """Return the hosts' answers, and whether the coordinator at `leader` was the leader throughout.
+
+    Raises ConfigurationError if the job runs on a release without this call.
+    """
+    answers, has_led = [], True
+    try:
+        async with aio_channel(leader, job.tls_token) as channel:
+            call = control_pb2_grpc.CoordinatorStub(channel).CollectStacks(
+                pb.StacksRequest(version=wire.VERSION), metadata=wire.metadata(job.token, "cli"), timeout=3 * HOSTS_S
+            )
+            async for answer in call:
+                answers.append(answer.stacks)
+    except grpc.aio.AioRpcError as error:
+        if error.code() is grpc.StatusCode.UNIMPLEMENTED:
+            raise ConfigurationError(f"job {job.job} runs on an older release, which cannot show stacks") from error
+        has_led = False
+    return [codec.decode(HostStacks, answer) for answer in answers], has_led
+
+
+async def send_stacks(leader: str, job: JobFile, request: str, stacks: bytes) -> None:
+    """Answer a request with an encoded `HostStacks`. If that fails, the command shows the host as silent."""
+    try:
+        async with aio_channel(leader, job.tls_token) as channel:
+            await control_pb2_grpc.CoordinatorStub(channel).SendStacks(
+                pb.StacksAnswer(request=request, stacks=stacks),
+                metadata=wire.metadata(job.token, "agent"),
+                timeout=HOSTS_S,
+            )
+    except grpc.aio.AioRpcError as error:
+        logger.warning("event=stacks-unsent why=%r", error.details())
