@@ -7,10 +7,12 @@ take turns anyway, because of the GIL.
 
 import ctypes
 
-M_ARENA_MAX = -8  # from malloc.h
+M_TRIM_THRESHOLD, M_ARENA_MAX = -1, -8  # from malloc.h
+TRIM_BYTES = 256 * 1024
 
 
 def use_one_arena() -> None:
     """Let all threads that start from now on share one heap. Programs that this process starts are not affected."""
     if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:  # only glibc has it
         mallopt(M_ARENA_MAX, 1)
+        mallopt(M_TRIM_THRESHOLD, TRIM_BYTES)  # otherwise the heap keeps twice the largest block that was ever freed

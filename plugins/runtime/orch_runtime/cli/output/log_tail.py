@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
@@ -33,6 +34,10 @@ class LogTail:
             if lines.tail:
                 self._lines[path] = lines
 
+    def has_news(self, entry: os.DirEntry[str]) -> bool:
+        """Return whether a file has changed its size since it was last read."""
+        return entry.stat().st_size != self._at.get(entry.path, 0)
+
     def end(self) -> None:
         """Show the last lines, which have no newline."""
         for path, lines in self._lines.items():
@@ -52,13 +57,16 @@ class LogTail:
         return data
 
 
-def worker_logs(folder: Path, *, all_ranks: bool = False) -> list[Path]:
-    """Return the paths of a job's worker logs, sorted by slot and incarnation. By default only local rank 0 counts."""
+def worker_logs(folder: Path, *, all_ranks: bool = False, news_for: LogTail | None = None) -> list[Path]:
+    """Return the paths of a job's worker logs, sorted by slot and incarnation. By default only local rank 0 counts.
+
+    A job has a log for each worker that it has ever had. `news_for` leaves out those that a reader has read.
+    """
     found = []
-    for path in (folder / "logs").glob("[ws]*.out"):
-        try:
-            worker, local_rank = worker_and_local_rank(path.stem)
-            found.append((worker_order(worker), local_rank, path))
-        except ValueError:
-            continue
-    return [path for _, local_rank, path in sorted(found) if all_ranks or not local_rank]
+    with suppress(OSError), os.scandir(folder / "logs") as entries:
+        for entry in entries:
+            with suppress(OSError, ValueError):
+                if entry.name.endswith(".out") and (news_for is None or news_for.has_news(entry)):
+                    worker, local_rank = worker_and_local_rank(entry.name.removesuffix(".out"))
+                    found.append((worker_order(worker), local_rank, entry.path))
+    return [Path(path) for _, local_rank, path in sorted(found) if all_ranks or not local_rank]

@@ -27,6 +27,7 @@ from orch_runtime.cli.output import job_outcome
 from orch_runtime.cli.output.display import Display
 from orch_runtime.cli.output.log_tail import LogTail, worker_logs
 from orch_runtime.cluster.submit_host_state import MESSAGES
+from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.job_summary import exit_code
 
 LOOK_S = 0.1
@@ -44,6 +45,7 @@ def attach(path: Path, *, owns: bool, detaches: bool = False, is_new: bool = Fal
         detaches: Whether to return as soon as training has begun.
         is_new: Whether the job has just been submitted, so that nothing about it has been shown yet.
     """
+    use_one_arena()
     return _Client(path, folder.read_description(path), owns=owns, is_new=is_new).run(detaches=detaches)
 
 
@@ -156,7 +158,7 @@ class _Client:
 
     def _read(self) -> None:
         self._messages.read(self._message_files())
-        self._logs.read(worker_logs(self._path))
+        self._logs.read(worker_logs(self._path, news_for=self._logs))
 
     def _ending(self) -> tuple[str, int]:
         """Return the final text and the exit code, after the folder's agent has exited."""
