@@ -207,7 +207,7 @@ class OnOrch(CountsRanks, Accelerator):
         self.loops.counted = None
 
     def log(self, values: Any, step: int | None = None, log_kwargs: Any = None) -> None:
-        """Send `values` to the trackers.
+        """Send `values` to the trackers and to the job's curves.
 
         If a divided batch is being computed, they are sent after the backward pass, merged over the whole batch.
         """
@@ -215,6 +215,7 @@ class OnOrch(CountsRanks, Accelerator):
         def log(whole: Any) -> None:
             if self.loops.training is not None:
                 self.loops.training.reports.record((whole, step, log_kwargs or {}))
+            orch_adapters.record_logged(self.run, whole)
             self.send_to_trackers((whole, step, log_kwargs or {}))
 
         if self.loops.loop is None:

@@ -94,6 +94,18 @@ class Job:
             if not orch_adapters.is_own(type(callback)):  # the script's own have run, and their state has arrived
                 callback.on_log(trainer.args, state, trainer.control, logs=dict(logs), model=trainer.model)
 
+    def record(self, logs: dict[str, Any]) -> None:
+        """Put a log entry into the job's curves. The metrics of evaluations also count for ``--keep-best``."""
+        evaluated = {
+            name: value
+            for name, value in logs.items()
+            if name.startswith("eval_") and not name.endswith(CLOCKED) and isinstance(value, int | float)
+        }
+        if evaluated and self._trainer.is_shared:
+            self.run.log(**evaluated)
+            logs = {name: value for name, value in logs.items() if name not in evaluated}
+        orch_adapters.record_logged(self.run, logs)
+
     def move_to(self, epoch: int) -> bool:
         """Advance the job's epoch loop to `epoch`, and return whether this worker has to train that epoch.
 
@@ -149,8 +161,11 @@ class Handler(CallbackHandler):
         return control if self.job.is_padding else super().on_substep_end(args, state, control, **options)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
-        self.job.training.reports.record((state.global_step, dict(logs)))
-        return super().on_log(args, state, control, logs, **options)
+        given = dict(logs)  # callbacks may add and remove entries
+        self.job.training.reports.record((state.global_step, given))
+        control = super().on_log(args, state, control, logs, **options)
+        self.job.record(given | logs)
+        return control
 
     def on_step_end(self, *args: Any, **options: Any) -> Any:
         self.job.count_epochs()
@@ -286,10 +301,3 @@ class OnOrch(Evaluates):
             self._orch.steps.logged.append(dict(logs))
             return
         super().log(logs, *args, **options)
-        evaluated = {
-            name: value
-            for name, value in logs.items()
-            if name.startswith("eval_") and not name.endswith(CLOCKED) and isinstance(value, int | float)
-        }
-        if evaluated and self.is_shared:
-            self._orch.run.log(**evaluated)
