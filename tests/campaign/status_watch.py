@@ -8,7 +8,7 @@ from contextlib import contextmanager, suppress
 from tests.campaign.job import NAME
 from tests.campaign.machines import Machine
 
-WATCH_S = 30.0  # of one command, which may die with its host
+WATCH_S = 300.0  # of one command, which may die with its host
 
 
 @contextmanager

@@ -101,6 +101,8 @@ def _compare(job: Job, injected: Sequence[Injected], statuses: Sequence[tuple[fl
     log.info("%s", job.ask("history"))
     if (history := job.status("history")) is None or not statuses:
         raise Violation("orch history or orch status has given no answer")
+    if job.layout.sync == "paramserver" and not job.layout.shared_folder:  # no host can write a whole checkpoint
+        history["incidents"] = [one for one in history["incidents"] if one["kind"] != "checkpoint-failed"]
     steps = job.steps()
     if found := [*comparison.untruths(history, injected, steps), *comparison.false_progress(statuses, steps)]:
         raise Violation("; ".join(found))
