@@ -90,11 +90,12 @@ class Machine:
     def signal_all(self, number: signal.Signals) -> None:
         """Send a signal to all of the host's processes, including those that are being forked.
 
-        That includes `nsenter`, which stops itself when its command is stopped.
+        That includes `nsenter`, which stops itself when it finds its command stopped, and so must continue last.
         """
         reached: set[int] = set()
         while pids := {*self._host.pids()} - reached:
-            for pid in pids:
+            inside = {process.pid for process in self.processes()} if number is signal.SIGCONT else pids
+            for pid in (*(pids & inside), *(pids - inside)):
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
             reached |= pids
