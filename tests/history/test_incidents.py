@@ -83,6 +83,11 @@ def test_a_host_that_returns_with_its_processes_was_not_lost():
     assert job.counts().failures == 0
 
 
+def test_a_worker_that_a_lost_host_never_got_to_start_is_not_lost():
+    job = history(*silence(20, "w1.1"), event(60, "died", "w1.2", cause="host"))
+    assert incidents(job, "hosts", "workers") == [(["b"], ["w1.1"])]
+
+
 def test_only_deaths_with_the_same_cause_are_summarized():
     deaths = [event(20 + life, "died", f"w1.{life}", cause="SIGBUS", step=life, host=None) for life in range(2, 6)]
     _, first, series = story.entries(history(event(15, "died", "w2.1", cause="SIGKILL"), *deaths))

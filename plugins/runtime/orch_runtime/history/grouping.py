@@ -169,7 +169,8 @@ class _Grouping:
             elif incident.cause == "unknown" and event.cause not in ("removed", "host"):
                 incident.cause, incident.events = event.cause or "unknown", [event, *incident.events[:-1]]
         elif event.cause == "host":
-            self._lose(self._of_host(event, "ended"), [worker], event)
+            if worker in self._ledger.host_of:  # otherwise it was allowed to start, but no agent has ever reported it
+                self._lose(self._of_host(event, "ended"), [worker], event)
         elif event.cause == "removed":
             if (incident := self._suspects.get(worker)) is not None:
                 self._lose(self._ledger.join(incident, event), [worker], event)
