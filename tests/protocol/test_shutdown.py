@@ -157,3 +157,10 @@ def test_a_repeated_orch_stop_kills_no_worker_but_ctrl_c_after_it_does():
     assert (closing.is_killed, closing.status(None, None)) == (False, JobStatus.STOPPED)
     closing.interrupt(9.0, 9.0)
     assert (closing.is_killed, closing.status(None, None)) == (True, JobStatus.INTERRUPTED)
+
+
+def test_a_failure_after_a_stop_without_a_leader_is_not_hidden():
+    shutdown = Shutdown(9.0)
+    shutdown.interrupt(0.0, 100.0, is_stop=True)
+    assert shutdown.status(None, None) is JobStatus.STOPPED
+    assert shutdown.status(None, Failure("w0.1", "script", "ValueError", at=101.0)) is JobStatus.FAILED

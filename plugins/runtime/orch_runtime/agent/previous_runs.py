@@ -108,7 +108,8 @@ def _has_checkpoints(entry: Path) -> bool:
 
 def _has_resumed(path: Path) -> bool:
     try:
-        return bool(json.loads((path / DESCRIPTION).read_bytes())["spec"]["resume"])
+        spec = json.loads((path / DESCRIPTION).read_bytes())["spec"]
+        return bool(spec["resume"] or spec["auto_resume"])
     except (OSError, ValueError, LookupError, TypeError):
         return False
 

@@ -50,9 +50,7 @@ def without_leader(
             return row | {"state": "gone", "pid": None, "doing": deaths.get(row["id"], row["doing"])}
         if row["id"] in live:
             return row | {"host": live[row["id"]][0], "step": live[row["id"]][1], "doing": ""}
-        if any(one.host == row["host"] for one in fresh):
-            return row | {"state": "gone", "pid": None, "doing": "has ended"}
-        return row | {"state": "unknown", "doing": "its host does not report"}
+        return row | {"state": "unknown", "doing": "no agent reports it as alive"}
 
     counting = [one for one in fresh if any(step is not None for step in one.workers.values())]
     newest = max(counting, key=lambda one: one.stepped_at or 0.0, default=None)
@@ -113,8 +111,11 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
             if waited_for is not None:
                 evict = f"orch evict {waited_for.worker} --dead {job}"
                 remedy += f"; the job waits, as only it may have the state. If it is gone for good, type: {evict}"
+            text = wording.title(one, names_hosts=names_hosts)
+            if one.kind is Kind.PARTITION:  # only a worker that joins shows that it is over
+                text = f"at step {one.step}: {text}, and no worker has got through since"
             if one.kind is not Kind.HOST_SILENT or one.event("host-back") is None:
-                found.append(Problem(one.kind, wording.title(one, names_hosts=names_hosts), remedy))
+                found.append(Problem(one.kind, text, remedy))
     found += [] if status["stale"] else _missing_workers(status, history)
     for one in status.get("out_of_service", ()):
         found.append(Problem(Kind.DEVICE, codec.from_json(OutOfService, one).text, wording.REMEDIES[Kind.DEVICE, ""]))

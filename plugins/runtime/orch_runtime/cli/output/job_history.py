@@ -1,6 +1,7 @@
 """The reader of a job's history (:mod:`orch_runtime.history`) from the folders of its runs and hosts."""
 
 import glob
+import logging
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
@@ -11,7 +12,7 @@ from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Event
-from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
@@ -24,6 +25,8 @@ from orch_runtime.history.job import History
 from orch_runtime.history.run import Run
 
 FOLDERS_READ = 16  # of other hosts on a shared file system, which all have a copy of the leader's events
+
+logger = logging.getLogger(__name__)
 
 
 class HistoryReader:
@@ -77,7 +80,8 @@ def with_counts(summary: Summary, path: Path) -> Summary:
     """Return the summary of the job in the folder `path` with its history's totals, if the folder can be read."""
     try:
         return replace(summary, history=HistoryReader(path).ended(codec.to_json(summary)).counts())
-    except (ConfigurationError, OSError):
+    except Exception:  # whatever the folder contains, the summary must be written
+        logger.exception("event=history-unreadable")
         return summary
 
 
@@ -96,10 +100,10 @@ def continued(path: Path) -> Iterator[Path]:
 def other_folders(path: Path, job: JobFile) -> list[Path]:
     """Return folders beside `path` in which agents have recorded the run `job`: the oldest and the newest ones.
 
-    A submitting host needs none, because it receives its agents' events with their output.
+    A launched job needs none, because its submitting host receives its agents' events with their output.
     """
-    found = []
-    for part in () if job.on or "@" not in path.name else path.parent.glob(f"{glob.escape(job.job)}@*"):
+    found, is_launched = [], job.spec.cluster is not None and bool(job.spec.cluster.backend)
+    for part in () if is_launched or "@" not in path.name else path.parent.glob(f"{glob.escape(job.job)}@*"):
         for run in (part, *part.glob(f"{PREVIOUS}*")):
             with suppress(OSError, MalformedMessage):
                 if codec.decode(JobFile, (run / DESCRIPTION).read_bytes()).started_at == job.started_at:

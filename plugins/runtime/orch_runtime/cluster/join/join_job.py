@@ -29,7 +29,7 @@ from orch_runtime.cluster import launcher_factory, sent_folder
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
-from orch_runtime.cluster.join.leaderless_reports import leaderless_reports
+from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.local.malloc_arenas import use_one_arena
@@ -201,7 +201,7 @@ async def _first(
 ) -> ClusterState:
     first = asyncio.ensure_future(anext(states))
     is_launched = launcher_factory.SUBMITTED_FROM in os.environ
-    reports = leaderless_reports(lambda text: click.echo(f"orch: {text}", err=True), lambda: is_launched)
+    reports = outage_confirmations(lambda text: click.echo(f"orch: {text}", err=True), lambda: is_launched)
     try:
         async with asyncio.timeout(patience_s), reports:
             while not (await asyncio.wait([first], timeout=LOOK_S))[0]:

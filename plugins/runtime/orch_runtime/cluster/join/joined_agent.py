@@ -23,7 +23,7 @@ from orch_runtime.agent.report.display_interface import JobDisplay
 from orch_runtime.agent.report.leaderless_report import LeaderlessReport
 from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
 from orch_runtime.cluster.fleet import Fleet
-from orch_runtime.cluster.join.leaderless_reports import leaderless_reports
+from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.output import report_lines, status_lines
 from orch_runtime.cluster.output.curve_sender import CurveSender
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
@@ -106,7 +106,7 @@ class JoinedAgent(ClusterAgent):
     async def _listen(self) -> None:
         fits = asyncio.create_task(self._check_fit(), name="check-fit")
         try:
-            async with leaderless_reports(
+            async with outage_confirmations(
                 self.announce, lambda: self._is_launched and not self._leader_connection.is_led
             ):
                 await super()._listen()

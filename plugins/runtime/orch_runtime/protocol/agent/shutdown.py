@@ -202,6 +202,8 @@ class Shutdown:
 
     def status(self, cluster_state: ClusterState | None, failure: Failure | None) -> JobStatus:
         """Return the job's final status as seen from this host. `failure` is the job's failure, if any."""
+        if self.how is JobStatus.STOPPED and failure is not None:
+            return JobStatus.FAILED  # a stopped job exits with code 0
         if self.interrupted_at is not None and failure is not None and failure.at >= self.interrupted_at:
             return self.how  # it failed because it was interrupted
         if cluster_state is not None and cluster_state.status.final:

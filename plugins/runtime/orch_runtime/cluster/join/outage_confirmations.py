@@ -9,7 +9,7 @@ from orch_runtime.protocol.agent.quorum_recovery import CONFIRM_S
 
 
 @contextlib.asynccontextmanager
-async def leaderless_reports(announce: Callable[[str], None], is_due: Callable[[], bool]) -> AsyncIterator[None]:
+async def outage_confirmations(announce: Callable[[str], None], is_due: Callable[[], bool]) -> AsyncIterator[None]:
     """Pass the report to `announce` every CONFIRM_S during an `async with` block, if `is_due` returns true then."""
 
     async def repeat() -> None:
