@@ -324,6 +324,11 @@ _SEVERITIES = {
 }
 
 
+def severity_of(kind: str) -> _logs.SeverityNumber:
+    """Return the severity of the events of this kind."""
+    return _SEVERITIES.get(kind, _logs.SeverityNumber.INFO)
+
+
 def event(kind: str, text: str, *, at_s: float, number: int | None = None, **attributes: Attribute) -> None:
     """Emit an event as an OpenTelemetry log record named ``orch.KIND``.
 
@@ -338,7 +343,7 @@ def event(kind: str, text: str, *, at_s: float, number: int | None = None, **att
     if number is not None:
         attributes["event.number"] = number
     hurry()
-    severity = _SEVERITIES.get(kind, _logs.SeverityNumber.INFO)
+    severity = severity_of(kind)
     _events.emit(
         _logs.LogRecord(
             timestamp=int(at_s * 1e9),

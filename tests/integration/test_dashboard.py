@@ -10,6 +10,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,8 @@ import pytest
 from playwright.sync_api import Locator, expect
 
 from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, Tab, chromium
+from orch_core.contracts.ids import JobName
+from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.live import LiveJob, members, plain_weights
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
@@ -135,6 +138,51 @@ def test_every_page_shows_a_death_and_a_new_leader_while_they_happen(tmp_path: P
     assert ended.summary["leader_changes"] >= 1
 
 
+@pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("with_dashboard", [False, pytest.param(True, marks=pytest.mark.thorough)])
+def test_pages_status_and_summary_agree_after_kills_and_a_resume(tmp_path: Path, with_dashboard: bool) -> None:
+    gate = tmp_path / "gate"
+    env = {"EPOCHS": EPOCHS, "GATE": str(gate), "CRAWL_AT": "200", "PAUSE": "0.1"}
+    options = ["--dashboard", "--dashboard-port", "0"] if with_dashboard else []
+    with LiveJob(tmp_path, SMALL, workers=2, shards=2, options=options, env=env) as job:
+        job.wait_step(3)
+        job.kill_worker("w1.1")
+        job.wait_settled(2)
+        job.kill(dethroned := job.leader_pid())
+        job.wait_leader(other_than=dethroned)
+        job.orch("checkpoint", "now")
+        job.wait_step(job.wait_step(0)["step"] + 5)
+    assert not job.leftovers(WAIT_S)
+    gate.touch()
+    with LiveJob(tmp_path, SMALL, workers=2, shards=2, options=[*options, "--resume"], env=env) as job:
+        summary = job.finish().summary
+    counts = json.loads(job.orch("status", "--json"))["history"]["counts"]
+    assert summary is not None
+    assert summary["history"] == counts
+    assert (counts["runs"], counts["lost_workers"], counts["failures"], counts.pop("missing_events")) == (2, 1, 2, 0)
+    with closing(DashboardProcess(JobName(job.name), job.home / job.name, 0)) as dashboard, chromium() as browser:
+        tab = Tab(browser.new_page(), dashboard.start())
+        tab.open()
+        expect(tab.page.locator("#state")).to_have_text("Finished")
+        tab.is_drawn("loss")
+        expect(tab.page.locator("#page-overview .legend.lanes")).to_contain_text("away")
+        assert [label[:2] for label in tab.labels("lanes") if re.match(r"w.*away", label)] == ["w1"]
+        if not with_dashboard:
+            expect(tab.page.locator('[data-chart="gantt"] .missing')).to_contain_text("without --dashboard")
+        tab.show("incidents")
+        expect(tab.page.locator("#counts label")).to_have_text([name.replace("_", " ") for name in counts])
+        expect(tab.page.locator("#counts b")).to_have_text([str(count) for count in counts.values()])
+        expect(tab.page.locator(".incident")).to_have_count(counts["incidents"])
+        for kind in ("worker lost", "coordinator lost", "job killed"):
+            expect(tab.page.locator(".incident .tag", has_text=kind)).to_have_count(1)
+        expect(tab.page.locator("#checkpoints tbody tr")).to_have_count(counts["checkpoints"])
+        tab.page.get_by_role("link", name="Runs").click()
+        for name in ("incidents", "failures"):
+            expect(tab.page.locator(f'.tabulator-cell[tabulator-field="{name}"]')).to_have_text(str(counts[name]))
+        tab.close()
+
+
 def every_page_is_right(tab: Tab, job: LiveJob, width: int) -> None:
     for name in CHARTS:
         tab.show(name)
@@ -148,7 +196,7 @@ def overview_is_right(tab: Tab, job: LiveJob) -> None:
     for chart in charts:
         tab.is_drawn(chart)
     tab.moves(*charts)
-    expect(page.locator(".figure", has_text="last recovery")).to_contain_text(re.compile(f"{FIGURE}0 steps lost"))
+    expect(page.locator(".figure", has_text="incidents")).to_contain_text("0 steps lost")
     expect(page.locator(".figure", has_text="workers3/3")).to_be_visible()
     expect(page.locator(".events", has_text="w1.1 was killed by signal 9")).to_be_visible()
     expect(page.locator(".alert", has_text="ThirdView")).to_contain_text("is installed")
@@ -176,7 +224,7 @@ def cluster_is_right(tab: Tab, job: LiveJob) -> None:
 
 
 def incidents_are_right(tab: Tab, job: LiveJob) -> None:
-    card = tab.page.locator(".incident", has_text="w1.1 died")
+    card = tab.page.locator(".incident", has_text="w1.1 was killed")
     expect(card).to_have_count(1)
     for part in PARTS:
         expect(card).to_contain_text(re.compile(rf"{part}\s*{FIGURE}"))

@@ -12,6 +12,7 @@ longer lists it.
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import permutations
 from typing import Any, TypeAlias
 
 from orch_core.contracts.ids import LARGE_JOB
@@ -79,6 +80,8 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bo
         views = _newest(store, "orch.view.number", now_s, late_s) if _is_settled(status, now_s - late_s) else {}
         links.look_at_leader(ages, views)
     nodes = ((leader,) if leader else ()) + tuple(links.workers)
+    if status.get("stale"):  # the workers' reports come through the leader
+        links.unknown |= {*permutations(nodes, 2)}
     unknown = tuple(sorted(links.unknown - links.cut.keys()))
     return Connectivity(leader, nodes, links.cut, unknown, cuts, count - len(workers))
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from orch_core.contracts.ids import LARGE_JOB
 from orch_core.host_summary import summarize_hosts
@@ -39,6 +39,8 @@ REACH_S = 2.0  # between two computations of a large job's connectivity
 INSIGHTS_S = 10.0
 SEAL_S = 30.0
 LATE_S = 2.0  # points of the last seconds may still be on their way to the store
+OLD_STATUS_S = 10.0  # a status is due every second, and takes some more without a leader
+SENT_BY_ALL_JOBS = ("orch.raft.term", "orch.view.number", "process.uptime")
 SILENCE_KEPT_S = 86_400.0
 NEW_PHASES_LIMIT = 20_000  # between two ticks
 NEW_SPANS_LIMIT = 2_000
@@ -133,7 +135,7 @@ class Board:
     def insights(self) -> list[Insight]:
         """The current insights. They are computed only when somebody asks, and at most every INSIGHTS_S seconds."""
         if self._insights is None:
-            self._insights = compute(Figures(self.store, self.now_s))
+            self._insights = compute(Figures(self.store, self.now_s, self.job.resumed_s))
             self.dismissed &= {insight.id for insight in self._insights}
         return self._insights
 
@@ -144,6 +146,14 @@ class Board:
         sizes = (len(status.get("workers") or ()), len((status.get("view") or {}).get("members") or ()))
         self._is_large = self._is_large or max(*sizes, status.get("wanted") or 0) > LARGE_JOB
         return self._is_large
+
+    @property
+    def telemetry(self) -> Literal["received", "missing", "off"]:
+        """Whether this run's telemetry has arrived here, has not although the job sends some, or is switched off."""
+        since_s = self.job.resumed_s
+        if any(series.ring.newest_s > since_s for name in SENT_BY_ALL_JOBS for series in self.store.named(name)):
+            return "received"
+        return "missing" if self.job.spec.get("telemetry") else "off"
 
     async def run(self) -> None:
         """Call :meth:`tick` every TICK_S seconds until cancelled."""
@@ -224,13 +234,15 @@ class Board:
     def describe_job(self) -> dict[str, Any]:
         """Return the job's status.
 
-        If the job is over, the status includes `ended_s`, and the checkpoint's age is relative to that time.
+        If the job is over, the status includes `ended_s`, and the checkpoint's age is relative to that time. If
+        `orch status` has stopped answering, `received_s` is the time of its last answer.
         """
-        status = {**self.job.status, "is_large": True} if self.is_large else self.job.status
+        status = {**self.job.status, "telemetry": self.telemetry, **({"is_large": True} if self.is_large else {})}
         if not self.job.is_over:
-            return status
+            is_old = 0 < self.job.status_at_s < self.clock() - OLD_STATUS_S
+            return {**status, "received_s": self.job.status_at_s} if is_old else status
         ended_s = self.now_s
-        if newest := status.get("checkpoint"):
+        if (newest := status.get("checkpoint")) and newest["age_s"] is not None:
             age_s = max(0.0, float(newest["age_s"]) - (self.job.status_at_s - ended_s))
             status = {**status, "checkpoint": {**newest, "age_s": age_s}}
         return {**status, "ended_s": ended_s}
@@ -331,7 +343,7 @@ class Board:
         self._due_s[self._update_insights] = now_s + INSIGHTS_S
         self._insights = None
         if self.job.is_running:
-            keep_clock_offsets(self.store, Figures(self.store, self.now_s))
+            keep_clock_offsets(self.store, Figures(self.store, self.now_s, self.job.resumed_s))
         counts = self.store.counts
         dropped = sum(count for reason, count in counts.items() if reason.startswith("dropped."))
         for name, value in {

@@ -15,6 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.orch_worker }} has not reported for {{ $value | humanizeDuration }}'
+          remedy: 'Look at its host. If the host is gone for good: orch evict {{ $labels.orch_worker }} --dead'
       - alert: FewerWorkers
         expr: min(orch_view_members) < (max(orch_view_wanted) or max(max_over_time(orch_view_members[5m])))
         for: 1m
@@ -22,6 +23,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Only {{ $value }} workers train, fewer than there should be'
+          remedy: 'orch status shows which worker is missing, and orch logs what it printed last'
       - alert: Straggler # more than 1.5 times the mean of the others, and not one that has just started or died
         expr: >-
           quantile_over_time(0.5, orch_pass_duration_seconds[2m])
@@ -35,6 +37,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.orch_worker }} needs {{ $value | humanizeDuration }} for a pass, more than 1.5 times as long as the others'
+          remedy: 'See what else runs on its host, then: orch drain {{ $labels.orch_worker }} --replace'
       - alert: ViewChurn # by default, the fourth death in one slot within ten minutes ends the job; orch torchrun restarts all slots together
         expr: >-
           count by (orch_place) (count by (orch_place, orch_worker)
@@ -45,6 +48,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Workers die again and again: {{ $value }} in ten minutes in the same slot {{ $labels.orch_place }}'
+          remedy: 'orch logs {{ $labels.orch_place }} shows why'
       - alert: RecoverySlow # the median of at least three recoveries, not counting the time of two steps; in a large job only a sample reports them
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_recovery_duration_seconds_bucket[10m])))
@@ -55,6 +59,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Recoveries take {{ $value | humanizeDuration }} (median of the last ten minutes)'
+          remedy: 'The page Incidents shows which part of a recovery takes the time'
 
   - name: coordinators
     interval: 2s
@@ -66,7 +71,8 @@ groups:
         for: 8s
         labels: {severity: critical}
         annotations:
-          summary: 'No coordinator leads: training continues, but workers cannot join or be replaced'
+          summary: 'No coordinator leads: workers cannot join or be replaced, and training pauses if one fails'
+          remedy: 'orch status shows whether training advances, and which coordinators are missing'
       - alert: QuorumLost # not if coordinators move: a new one has no quorum yet, and one that is cut off is replaced
         expr: max by (orch_process) (max_over_time(orch_raft_quorum_ratio[10s])) == 0 unless on () orch_coordinators_move
         for: 8s
@@ -74,6 +80,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.orch_process }} cannot reach a majority of the coordinators'
+          remedy: 'Check the hosts of the other coordinators, and the network between them'
       - alert: Partition
         expr: max(orch_partitions) > 0
         for: 2s
@@ -81,6 +88,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Network partitions: {{ $value }}. The Cluster page shows who cannot reach whom'
+          remedy: 'Repair the network; the processes then rejoin by themselves'
       - alert: CoordinatorLost # a busy host sends its metrics late, so only a long silence counts
         expr: >-
           count(count by (instance) (count_over_time(orch_raft_term[2m])))
@@ -90,11 +98,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Only {{ $value }} coordinators report: if one more fails, workers may not be replaced any more'
+          remedy: 'orch status shows which coordinator is missing: start it again'
       - alert: CoordinatorNotReplaced # if coordinators move; a new host may take some minutes to start
         expr: max_over_time(orch_coordinators_redundancy[3m]) < max_over_time(orch_coordinators_redundancy[1h])
         labels: {severity: warning}
         annotations:
           summary: 'A lost coordinator has no host to move to: the job survives the loss of {{ $value }} more hosts'
+          remedy: 'Give the job another host'
       - alert: SubmittingHostLost
         expr: last_over_time(orch_dashboard_standin[10m]) == 1
         labels: {severity: warning}
@@ -110,18 +120,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} coordinators act as leader at the same time'
+          remedy: 'Repair the network between the coordinators; only a leader with a majority can change the job'
       - alert: TermsDiffer
         expr: max(orch_raft_term) - min(orch_raft_term) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: 'A coordinator is {{ $value }} terms behind: it may be cut off from the others'
+          remedy: 'The page Cluster shows which one: check the network of its host'
       - alert: LeaderFlapping
         expr: max(changes(orch_raft_term[5m])) > 3
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
           summary: 'A new leader was elected {{ $value }} times in five minutes'
+          remedy: 'Check the load, the disks and the network of the hosts with coordinators'
       - alert: CommitSlow # the 90th percentile of more than twenty commits
         expr: >-
           histogram_quantile(0.9, sum by (le) (increase(orch_raft_commit_duration_seconds_bucket[5m]))) > 0.25
@@ -130,6 +143,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'One commit of ten takes {{ $value | humanizeDuration }} or longer: is the disk or the network slow?'
+          remedy: 'Check the network between the coordinators, and the disk of the job folder'
 
   - name: training
     interval: 10s
@@ -151,12 +165,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The loss is {{ $value }}'
+          remedy: 'Stop the job, and resume it from a good checkpoint: orch checkpoint ls shows them'
       - alert: LossSpike # the last minute's minimum is over twice an earlier half hour's maximum
         expr: min(min_over_time(orch_train_loss_ratio[1m])) > 2 * max(max_over_time(orch_train_loss_ratio[30m] offset 3m)) > 0
         keep_firing_for: 1m
         labels: {severity: warning}
         annotations:
           summary: 'For a minute the loss has been at least {{ $value | printf "%.4g" }}, twice as much as ever in half an hour'
+          remedy: 'Check the learning rate and the recent data; orch checkpoint ls shows what you can return to'
       - alert: GradientNormSpike
         expr: >-
           min(min_over_time(orch_train_logged_ratio{orch_name=~"(?i).*grad.*norm.*"}[1m]))
@@ -165,6 +181,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'For a minute the gradient norm has been at least {{ $value | printf "%.4g" }}, twice as much as ever in half an hour'
+          remedy: 'Check the learning rate and the recent data, or clip the gradients'
       - alert: StepsSlower # median of over ten steps in two minutes; one slot suffices, as all measure the same steps
         expr: >-
           histogram_quantile(0.5, sum by (le) (increase(orch_step_duration_seconds_bucket{orch_place="w0"}[2m])))
@@ -175,6 +192,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A step takes {{ $value | humanizeDuration }}, more than twice as long as before'
+          remedy: 'The page Overview shows which phase and which worker take the time'
 
   - name: checkpoints
     interval: 5s
@@ -192,6 +210,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The newest checkpoint is {{ $value | humanizeDuration }} old: if all workers die now, the training since then is lost'
+          remedy: 'Check the space and the speed of the checkpoint store'
       # The highest count of any worker, while no newer checkpoint is complete; "given-up" is normal after a death.
       - alert: CheckpointFailed
         expr: >-
@@ -201,6 +220,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | printf "%.0f" }} checkpoints failed in the last ten minutes: {{ $labels.orch_reason }}'
+          remedy: 'Free space, or make the store writable; the page Incidents has the reason'
 
   - name: hosts
     interval: 10s
@@ -211,6 +231,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of the memory of {{ $labels.host_name }} is in use'
+          remedy: 'Use fewer workers per host, or a smaller batch'
       - alert: MemoryRunsOut # it grew in both of the last two five-minute windows, so one allocation is no trend
         expr: >-
           predict_linear(system_memory_usage_bytes{system_memory_state="used"}[5m], 1800)
@@ -222,6 +243,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.host_name }} will need {{ $value | humanize1024 }}B of memory in half an hour, more than it has'
+          remedy: 'The page Resources shows which process grows'
       - alert: CpuSaturated # ignores hosts where the job itself uses most of the CPU time
         expr: >-
           avg_over_time(system_cpu_utilization_ratio[2m]) > 0.97
@@ -230,12 +252,14 @@ groups:
         labels: {severity: info}
         annotations:
           summary: 'The CPUs of {{ $labels.host_name }} are {{ $value | humanizePercentage }} busy, less than half of it with this job'
+          remedy: 'See what else runs on that host'
       - alert: ClockSkew
         expr: abs(orch_clock_offset_seconds) > 0.05
         for: 30s
         labels: {severity: warning}
         annotations:
           summary: 'The clock of {{ $labels.host_name }} is off by {{ $value | humanizeDuration }}'
+          remedy: 'Synchronize its clock, for example with NTP'
       - alert: DeviceOutOfService
         expr: max(orch_devices_out_of_service) > 0
         labels: {severity: warning}
@@ -246,6 +270,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value | printf "%.0f" }} errors of device {{ $labels.hw_id }} on {{ $labels.host_name }} in ten minutes'
+          remedy: 'Have the device checked; orch drain removes its worker'
 
   - name: telemetry
     interval: 10s
@@ -255,8 +280,10 @@ groups:
         labels: {severity: info}
         annotations:
           summary: '{{ $labels.instance }} has dropped {{ $value | printf "%.0f" }} spans, steps or events in five minutes'
+          remedy: 'Only charts are affected: check the load of its host, and its connection to the receiver'
       - alert: DashboardOverloaded # more than 1% of the points are dropped
         expr: sum(delta(orch_dashboard_dropped[5m])) > 0.01 * sum(delta(orch_dashboard_points[5m]))
         labels: {severity: warning}
         annotations:
           summary: 'The dashboard has refused {{ $value | printf "%.0f" }} points or series in five minutes'
+          remedy: 'Only charts and alerts are affected: send fewer series to the dashboard'

@@ -21,7 +21,8 @@ GONE_EVENTS = frozenset({DIED, "orch.exited"})
 class Figures:
     """A read-only view of the telemetry store at the time `now_s`, from which insights are computed."""
 
-    def __init__(self, store: Store, now_s: float) -> None:
+    def __init__(self, store: Store, now_s: float, resumed_s: float = 0.0) -> None:
+        self._resumed_s = resumed_s  # older events are about other processes with the same ids
         self._store = store
         self.now_s = now_s
 
@@ -97,7 +98,7 @@ class Figures:
 
     def events(self, last_s: float) -> list[Event]:
         with self._store.lock:
-            return [e for e in self._store.events if self.now_s - last_s <= e.at_s <= self.now_s]
+            return [e for e in self._store.events if max(self.now_s - last_s, self._resumed_s) <= e.at_s <= self.now_s]
 
 
 @functools.cache

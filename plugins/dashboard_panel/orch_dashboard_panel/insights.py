@@ -165,7 +165,8 @@ def small_batch(figures: Figures) -> Iterator[Insight]:
 
 def view_churn(figures: Figures) -> Iterator[Insight]:
     """Yield advice if workers die often. Deaths are counted per slot, because each replacement has a new worker id."""
-    lost = {str(e.attributes.get("orch.worker", "")) for e in figures.events(WINDOW_S) if e.name == DIED}
+    ended = [event.attributes for event in figures.events(WINDOW_S) if event.name == DIED]
+    lost = {str(one.get("orch.worker", "")) for one in ended if one.get("orch.cause") != "removed"}
     if not lost:
         return
     deaths = Counter(map(slot_of, lost))

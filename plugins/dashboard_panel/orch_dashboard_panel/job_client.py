@@ -79,9 +79,16 @@ class Job:
 
     @property
     def ended_s(self) -> float | None:
-        """The Unix time at which the job ended, or None if it has not ended or left no summary."""
-        wall_s = (self.status.get("summary") or {}).get("wall_s") if self.is_over else None
-        return None if wall_s is None else self.started_s + float(wall_s)
+        """The Unix time at which the job ended, or None if it has not ended or the time is unknown."""
+        if not self.is_over:
+            return None
+        wall_s = (self.status.get("summary") or {}).get("wall_s")
+        return (self.status.get("end") or {}).get("at") if wall_s is None else self.started_s + float(wall_s)
+
+    @property
+    def resumed_s(self) -> float:
+        """The Unix time before which ids of workers and numbers of views belong to earlier runs, or 0."""
+        return self.started_s if self.continued else 0.0
 
     @property
     def continued(self) -> list[Path]:
@@ -102,17 +109,17 @@ class Job:
             if not self.is_over:
                 await asyncio.sleep(AGAIN_S)
 
-    async def order(self, *words: str) -> str:
+    async def order(self, *words: str, timeout_s: float = ORDER_S) -> str:
         """Run an `orch` subcommand such as `drain w1` on this job and return its output.
 
         Raises JobError if the command fails or times out.
         """
         process = await self._start((*words, "--job", self.name))
         try:
-            async with asyncio.timeout(ORDER_S):
+            async with asyncio.timeout(timeout_s):
                 output, stderr_text = await process.communicate()
         except TimeoutError as error:
-            raise JobError(f"orch {words[0]} has not ended within {ORDER_S:.0f} s") from error
+            raise JobError(f"orch {words[0]} has not ended within {timeout_s:.0f} s") from error
         finally:
             await _end(process)
         if process.returncode:

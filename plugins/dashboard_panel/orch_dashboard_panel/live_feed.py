@@ -13,7 +13,7 @@ import orjson
 QUEUE_LIMIT = 64  # frames that wait for one viewer
 VIEWERS_LIMIT = 64
 TOPICS_LIMIT = 50  # of one viewer
-TOPICS: Final = ("job", "events", "alerts", "insights", "reach", "phases", "spans")
+TOPICS: Final = ("job", "events", "alerts", "insights", "reach", "phases", "spans", "backfill")
 METRIC = "metric:"  # metric:orch.train.loss
 ENCODING: Final = orjson.OPT_SERIALIZE_NUMPY | orjson.OPT_NON_STR_KEYS | orjson.OPT_SERIALIZE_DATACLASS
 

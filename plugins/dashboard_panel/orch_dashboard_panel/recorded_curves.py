@@ -1,6 +1,5 @@
 """The curves that a job has recorded in its folder, as a source for the live pages and the export of steps."""
 
-import asyncio
 import glob
 import logging
 import math
@@ -17,8 +16,6 @@ from orch_dashboard_panel.store import Logged, Store
 from orch_jobs.curve_table import Table
 from orch_jobs.job import read_curves
 
-AGAIN_S = 2.0
-READING_SHARE = 0.05  # of the time; a long job is read less often
 APART_S, POINTS_LIMIT = 0.25, 20_000  # of the points that enter the store at once
 
 logger = logging.getLogger(__name__)
@@ -42,22 +39,13 @@ def logged(curves: Mapping[str, Curve], start_s: float, end_s: float) -> Iterato
                 yield Logged(step, at_s, {name: x if math.isfinite(x) else math.nan for name, x in values.items()})
 
 
-async def feed(job: Job, store: Store) -> None:
-    """Put the recorded loss and evaluations into `store` until the job ends, for a job that sends no telemetry."""
-    clock = asyncio.get_running_loop().time
-    is_last = bool(job.spec.get("telemetry"))
-    while not is_last:
-        is_last, began = job.is_over, clock()
-        await asyncio.to_thread(_add_new, job, store)
-        await asyncio.sleep(max(AGAIN_S, (clock() - began) / READING_SHARE))
-
-
-def _add_new(job: Job, store: Store) -> None:
+def add_new(job: Job, store: Store, until_s: float = math.inf) -> None:
+    """Put the recorded loss and evaluations before `until_s` into `store`. Blocks."""
     curves = read(job)
-    if "loss" in curves.steps:
-        _add(store, "orch.train.loss", (), curves.steps["loss"])
+    if (loss := curves.steps.get("loss")) is not None:
+        _add(store, "orch.train.loss", (), loss[loss.time < until_s])
     for name, curve in curves.evaluations.items():
-        _add(store, "orch.train.evaluated", (("orch_name", name),), curve)
+        _add(store, "orch.train.evaluated", (("orch_name", name),), curve[curve.time < until_s])
 
 
 def _add(store: Store, metric: str, labels: Labels, curve: Curve) -> None:

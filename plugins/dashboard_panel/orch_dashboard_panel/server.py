@@ -25,7 +25,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_core.network import links
-from orch_dashboard_panel import recorded_curves
+from orch_dashboard_panel import backfill
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
@@ -140,7 +140,7 @@ async def serve_board(
     tasks = [
         asyncio.create_task(board.run(), name="board"),
         asyncio.create_task(board.job.watch(), name="watch"),
-        asyncio.create_task(recorded_curves.feed(board.job, board.store), name="curves"),
+        asyncio.create_task(backfill.run(board), name="backfill"),
     ]
     site.start()
     otlp = OtlpPorts(board.intake, board.job)

@@ -10,6 +10,7 @@ import logging
 import sqlite3
 import threading
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict
@@ -20,6 +21,7 @@ import numpy as np
 import orjson
 
 from orch_dashboard_panel.metric_names import Kind, Metric
+from orch_dashboard_panel.old_events import upgraded
 from orch_dashboard_panel.series_buffers import RAW, TIERS, WINDOWS, Floats, Tier
 from orch_dashboard_panel.store import (
     EVENTS_LIMIT,
@@ -225,9 +227,14 @@ class History:
             for tier in TIERS:
                 self._load_tier(store, tier, newest_s - tier.kept_s - tier.piece_s, now_s)
             self._load_phases(store)
-            store.spans.extend(Span(**json.loads(body)) for body in self._newest("spans", SPANS_LIMIT))
-            store.events.extend(Event(**json.loads(body)) for body in self._newest("events", EVENTS_LIMIT))
-            return newest_s
+            store.events.extend(upgraded(Event(**json.loads(body))) for body in self._newest("events", EVENTS_LIMIT))
+        store.spans.extend(self.spans())
+        return newest_s
+
+    def spans(self) -> list[Span]:
+        """Read the newest spans, oldest first."""
+        with self._lock:
+            return [Span(**json.loads(body)) for body in self._newest("spans", SPANS_LIMIT)]
 
     def kept(self, kind: str) -> list[str]:
         with self._lock:
@@ -303,6 +310,13 @@ class EarlierRuns:
         """Load the telemetry of all earlier runs into an empty store, oldest run first."""
         for kept in _opened(reversed(self._runs)):
             kept.load(store, now_s)
+
+    def spans(self) -> list[Span]:
+        """Read the newest spans of all earlier runs, oldest first."""
+        return [*deque((span for kept in _opened(reversed(self._runs)) for span in kept.spans()), SPANS_LIMIT)]
+
+    def phases(self, start_s: float, end_s: float) -> list[Phase]:
+        return [phase for kept in _opened(reversed(self._runs)) for phase in kept.phases(start_s, end_s)]
 
     def logged_names(self) -> list[str]:
         return [name for kept in _opened(reversed(self._runs)) for name in kept.logged_names()]

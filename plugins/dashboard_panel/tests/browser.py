@@ -79,6 +79,11 @@ class Tab:
         assert box["height"] > 100, chart
         assert box["width"] > 200, chart
 
+    def labels(self, chart: str) -> list[str]:
+        """Return the tooltips of the chart's lines or bars."""
+        script = "name => [...Bokeh.documents.map(d => d.get_model_by_name(`${name}:data`)).find(Boolean).data.label]"
+        return list(self.page.evaluate(script, chart))
+
     def moves(self, *charts: str) -> None:
         """Wait until each of the charts gains a point or bar that is newer than its current ones."""
         before = {chart: self.page.evaluate(NEWEST_X, chart) for chart in charts}

@@ -17,6 +17,7 @@ import random
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,6 +29,7 @@ from opentelemetry.sdk.metrics import Histogram, MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader, MetricsData
 from opentelemetry.sdk.metrics.view import ExponentialBucketHistogramAggregation
 
+from event_log import EventLog
 from orch_core import telemetry, telemetry_sampling
 from orch_core.contracts.exporter import ProcessResource
 from orch_dashboard_panel import receiver
@@ -35,7 +37,6 @@ from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
-from orch_dashboard_panel.store import Event
 from orch_runtime.agent.report.journals import Journals, _Journal
 from orch_runtime.local.step_journal import BACKWARD, DATA, FORWARD, OPTIMIZER, SYNC, StepRecord
 from orch_telemetry_otlp import gpu_metrics, system_metrics
@@ -134,12 +135,18 @@ class LargeJob(Job):
             span.attributes[0].value.int_value = self._ticks
 
     def _lose_host(self) -> None:
-        for row in self._rows:
-            if row["state"] == "gone":
-                text, about = f"{row['id']} {row['doing']}", {"orch.worker": row["id"]}
-                self.board.store.add_event(Event(self.now_s, "orch.died", text, "warning", about))
-        text = f"view 2: {', '.join(row['id'] for row in self.members)} ({self.status['view']['reason']})"
-        self.board.store.add_event(Event(self.now_s, "orch.view", text, attributes={"orch.view": 2}))
+        lost, members = [row for row in self._rows if row["state"] == "gone"], [row["id"] for row in self.members]
+        everybody = (*members, *(row["id"] for row in lost))
+        self._log.add(self._began_s, "view", "view 1", view=1, cause="start", workers=everybody)
+        self._log.add(self._began_s, "first-step", "training began")
+        for row in lost:
+            text = f"{row['id']} {row['doing']}"
+            self._log.add(self.now_s, "died", text, worker=row["id"], host=row["host"], cause="host")
+        self._log.add(self.now_s, "view", "view 2", view=2, cause="death", workers=tuple(members))
+
+    @cached_property
+    def _log(self) -> EventLog:
+        return EventLog(self.board.store, self._began_s)
 
     def _status(self) -> dict[str, Any]:
         reason = "; ".join(f"{row['id']} {row['doing']}" for row in self._rows if row["state"] == "gone")
@@ -151,6 +158,7 @@ class LargeJob(Job):
             "coordinators": [{"id": f"c{i}", "role": "follower" if i else "leader"} for i in range(3)],
             "leader": "c0", "term": 1, "quorum": True, "stale": False, "wanted": len(self._rows), "partitions": [],
             "started_at": self._began_s, "lost_steps": 0, "leader_changes": 0,
+            **self._log.status(self.now_s, self._ticks),
         }  # fmt: skip
 
 

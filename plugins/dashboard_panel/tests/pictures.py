@@ -54,7 +54,7 @@ def prepare(page: Page, name: str) -> None:
         page.locator("#query").fill("orch_train_loss_ratio")
         page.get_by_role("button", name="Show", exact=True).click()
     if name == "incidents":
-        page.locator("#cards .incident").nth(1).click()
+        page.locator("#cards .incident", has_text="worker lost").first.click()
     page.wait_for_timeout(SETTLED_MS)
 
 

@@ -16,15 +16,18 @@ import random
 import tempfile
 import time
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from event_log import EventLog
+from orch_core.contracts import codec
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
 from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
-from orch_dashboard_panel.store import Event, Logged, Part, Phase, Span, Store, Value
+from orch_dashboard_panel.store import Logged, Part, Phase, Span, Store
 
 HISTORY_S, EXPORT_S, STEP_S = 240.0, 0.5, 0.2
 CYCLE_S, FIRST_S, RECOVERY_S, ELECTED_S = 60.0, HISTORY_S / 2, 0.062, 150.0
@@ -143,6 +146,7 @@ class SyntheticJob(Job):
     ) -> None:
         self.store, self.workers, self._with_devices = store, workers, with_devices
         self._began_s = self.started_s - HISTORY_S
+        self.log = EventLog(store, self._began_s)
         self._random = random.Random(7)
         self._totals: dict[tuple[str, str], float] = {}
         self._reported: Story | None = None
@@ -176,7 +180,7 @@ class SyntheticJob(Job):
             for number, worker in enumerate(story.member_ids):
                 self._device(number, worker, at_s)
         self._happenings(self._reported or story, story, at_s)
-        self._reported, self.status = story, _status(story, self)
+        self._reported, self.status = story, _status(story, self) | self.log.status(at_s, story.step)
 
     def _worker(self, story: Story, worker: str, at_s: float) -> None:
         slow = SLOWNESS if worker.startswith(f"{SLOW}.") and story.at_s > HISTORY_S * 0.6 else 1.0
@@ -262,29 +266,28 @@ class SyntheticJob(Job):
         self._gauge("hw.gpu.memory.limit", "By", labels, at_s, DEVICE_SIZE)
 
     def _happenings(self, before: Story, story: Story, at_s: float) -> None:
-        lost = f"{UNLUCKY}.{story.losses}"
+        lost, tell = f"{UNLUCKY}.{story.losses}", partial(self.log.add, at_s, step=story.step)
+        pair = {"ends": (OUT_OF_REACH, UNLUCKY), "workers": (f"{OUT_OF_REACH}.1", lost)}
         if story.is_dead and not before.is_dead:
-            self._event(at_s, "orch.died", f"{lost} was killed by signal 9", "warning", {"orch.worker": lost})
+            tell("died", story.cause[1], worker=lost, cause="SIGKILL", host="alpha")
         if story.is_cut and not before.is_cut:
-            self._event(at_s, "orch.partition", story.cause[1], "warning", {"orch.ends": f"{OUT_OF_REACH},{UNLUCKY}"})
-        if story.view > before.view:
+            tell("partition", story.cause[1], cause="unreachable", **pair)
+            tell("removed", f"{lost} is removed", cause="unreachable", workers=(lost,))
+        if story.view > before.view or story is before:
             self._new_view(story, at_s)
+        if story is before:
+            tell("first-step", "training began")
         if before.is_cut and not story.is_cut:
-            self._healed(
-                at_s,
-                f"{OUT_OF_REACH} and {UNLUCKY} can reach each other again",
-                HEALED_S - CUT_S,
-                f"{OUT_OF_REACH},{UNLUCKY}",
-            )
+            tell("healed", f"{OUT_OF_REACH} and {UNLUCKY} can reach each other again", took_s=HEALED_S - CUT_S, **pair)
         if story.is_mute and not before.is_mute:
             text = f"coordinator {MUTE} does not answer the leader: it is dead, or its network has failed"
-            self._event(at_s, "orch.partition", text, "warning", {"orch.ends": MUTE})
+            tell("partition", text, ends=(MUTE,), coordinator=MUTE, cause="silence")
         if before.is_mute and not story.is_mute:
-            self._healed(at_s, f"coordinator {MUTE} answers again", HEARD_S - MUTE_S, MUTE)
+            tell("healed", f"coordinator {MUTE} answers again", took_s=HEARD_S - MUTE_S, ends=(MUTE,), coordinator=MUTE)
         if story.saves > before.saves:
             self._save(story, at_s)
         if story.term > before.term:
-            self._event(at_s, "orch.leader", f"a new leader has taken over in term {story.term}", "warning")
+            tell("leader", f"a new leader has taken over in term {story.term}")
             told = {"orch.term": story.term}
             self.store.add_span(_span(f"{story.term:032x}", "election", at_s, at_s + 0.08, "c1", told))
 
@@ -301,25 +304,25 @@ class SyntheticJob(Job):
             self.store.add_span(_span(trace, "write", copied_s, copied_s + WRITE_S, worker, told, whole.id))
         if failed:
             text = "w0.1 could not write its part: w1.1 has not written its part within 60 s"
-            self._event(at_s, "orch.checkpoint-failed", text, "warning")
+            self.log.add(at_s, "checkpoint-failed", text, step=story.step, cause="unwritten")
             return
-        self._event(at_s, "orch.checkpoint", f"checkpoint {name} is complete")
+        self.log.add(at_s, "checkpoint", f"checkpoint {name} is complete", step=story.step, checkpoint=name)
         self._gauge("orch.checkpoint.size", "By", _labels("worker", story.member_ids[0]), at_s, SIZE)
-
-    def _healed(self, at_s: float, text: str, took_s: float, ends: str) -> None:
-        told: dict[str, Value] = {"orch.took_s": took_s, "orch.ends": ends}
-        self._event(at_s, "orch.healed", f"{text} after {took_s:.1f} s", attributes=told)
 
     def _new_view(self, story: Story, at_s: float) -> None:
         (cause, reason), trace = story.cause, f"{0xABC0000 + story.view:032x}"
         told: dict[str, Any] = {"orch.view": story.view, "orch.step": story.step, "orch.cause": cause}
-        self._event(at_s, "orch.view", f"view {story.view}: {', '.join(story.member_ids)} ({reason})", attributes=told)
+        tell = partial(self.log.add, view=story.view, step=story.step)
+        text = f"view {story.view}: {', '.join(story.member_ids)} ({reason})"
+        tell(at_s, "view", text, cause=cause, workers=story.member_ids)
+        tell(at_s, "formed", f"view {story.view} is formed")
         about = {**told, "orch.members": len(story.member_ids), "orch.reason": reason}
         self.store.add_span(_span(trace, "view", at_s + 0.004, at_s + 0.02, story.leader, about))
         if cause == "death":
             lost = {"orch.worker": f"{UNLUCKY}.{story.losses}", **told}
             self.store.add_span(_span(trace, "death", at_s, at_s + 0.03, "agent", lost))
-        if cause != "join":
+        if cause not in ("start", "join"):
+            tell(at_s + RECOVERY_S, "recovered", f"recovered at step {story.step}", took_s=RECOVERY_S)
             self._recovery(story, trace, told, at_s)
 
     def _recovery(self, story: Story, trace: str, told: dict[str, Any], at_s: float) -> None:
@@ -332,11 +335,6 @@ class SyntheticJob(Job):
             for name, part in PARTS.items():
                 self.store.add_span(_span(trace, name, begin, begin + part * lasted, worker, told, whole.id))
                 begin += part * lasted
-
-    def _event(
-        self, at_s: float, name: str, text: str, severity: str = "info", attributes: dict[str, Value] | None = None
-    ) -> None:
-        self.store.add_event(Event(at_s, name, text, severity, attributes or {}))
 
     def _gauge(self, name: str, unit: str, labels: Labels, at_s: float, value: float) -> None:
         self._add(Metric(name, Kind.GAUGE, unit), labels, at_s, value)
@@ -456,14 +454,17 @@ def past(root: Path, started_s: float) -> Path:
     job.begin(board.store, until_s=ended_s)
     asyncio.run(board.close())
     view = {**job.status["view"], "members": [member["worker"] for member in job.status["view"]["members"]]}
-    summary = {"status": "finished", "steps": job.status["step"], "wall_s": LASTED_S, "views": [view]}
+    view["at_s"] += HISTORY_S
+    folder_of(root, started_s - HISTORY_S)
+    (folder / "events.jsonl").write_text("".join(f"{json.dumps(codec.to_json(one))}\n" for one in job.log.events))
+    summary = {"status": "finished", "steps": job.status["step"], "wall_s": HISTORY_S + LASTED_S, "views": [view]}
     (folder / "summary.json").write_text(json.dumps(summary))
     return folder
 
 
 def folder_of(root: Path, started_s: float | None = None) -> Path:
     folder = root / "demo"
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     described = {
         "job": "demo",
         "agent_pid": os.getpid(),

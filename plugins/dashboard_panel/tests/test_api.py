@@ -94,6 +94,34 @@ def test_a_view_whose_leader_died_before_it_told_is_known_from_its_event(ask: As
     assert views[0]["reason"] == "w1.1 was killed by signal 9 (SIGKILL)"
 
 
+def test_views_come_from_the_fields_of_this_runs_events(ask: Ask, board: Board) -> None:
+    board.job.status["continues"] = ["previous"]
+    for at_s, number in ((NOW - 100, 9), (NOW, 4)):
+        fields: dict[str, Any] = {"orch.view": number, "orch.workers": "w0.1,w2.1", "orch.cause": "death"}
+        board.store.add_event(Event(at_s, "orch.view", "any wording", "info", fields))
+    newest = ask("GET", "/api/v1/views").json()["views"][0]
+    assert newest == {"number": 4, "members": ["w0.1", "w2.1"], "cause": "death", "reason": "any wording", "at_s": NOW}
+
+
+def test_an_incident_gets_only_a_recovery_of_its_own_run(ask: Ask, board: Board) -> None:
+    runs = [{"number": 1, "started_at": NOW - 500}, {"number": 2, "started_at": NOW - 60}]
+    board.job.status["history"] = {"runs": runs, "incidents": [{"run": run, "views": [2, 3]} for run in (1, 2)]}
+    earlier, later = ask("GET", "/api/v1/history").json()["incidents"]
+    assert (earlier["recovery"], later["recovery"]["trace"]) == (None, TRACE)
+
+
+@pytest.mark.parametrize(("age_s", "received_s"), [(1, None), (30, NOW - 30)])
+def test_an_old_status_has_its_time(ask: Ask, board: Board, age_s: float, received_s: float | None) -> None:
+    board.job.status_at_s = NOW - age_s
+    assert ask("GET", "/api/v1/job").json()["status"].get("received_s") == received_s
+
+
+def test_without_a_leader_no_link_is_known_to_work(ask: Ask, board: Board) -> None:
+    rows = [{"id": "w0.1"}, {"id": "w1.1"}]
+    board.job.status |= {"stale": True, "leader": None, "workers": rows, "view": {"members": ["w0.1", "w1.1"]}}
+    assert ask("GET", "/api/v1/reach").json()["unknown"] == [["w0.1", "w1.1"], ["w1.1", "w0.1"]]
+
+
 def test_a_query_has_prometheus_form(ask: Ask) -> None:
     answer = ask("GET", "/api/v1/query", params={"query": 'orch_train_loss_ratio{orch_worker="w0"}'}).json()
     assert answer == {

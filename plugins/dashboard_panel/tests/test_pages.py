@@ -110,7 +110,7 @@ def test_the_line_above_all_pages_says_who_leads(open_page: Callable[..., Tab], 
     expect(tab.page.locator("#workers")).to_contain_text("w2.1")
     expect(tab.page.locator("#views")).to_contain_text("was killed by signal 9")
     numbers = [int(cell) for cell in tab.page.locator("#views td:first-child").all_inner_texts()]
-    assert numbers == list(range(numbers[0], 1, -1))
+    assert numbers == list(range(numbers[0], 0, -1))
     expect(tab.page.locator("#coordinators tr", has_text="c0").locator("td").nth(3)).to_have_text("0")
 
 
@@ -118,8 +118,8 @@ def test_the_line_above_all_pages_says_who_leads(open_page: Callable[..., Tab], 
 def test_a_recovery_has_a_card_with_its_parts_and_a_replay(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
     tab.show("incidents")
-    card = tab.page.locator(".incident", has_text="died").first
-    for text in ("died", "detect", "agree", "reform", "redo", "view"):
+    card = tab.page.locator(".incident", has_text="worker lost").first
+    for text in ("was killed by signal 9", "detect", "agree", "reform", "redo", "view"):
         expect(card).to_contain_text(text)
     card.click()
     expect(tab.page.locator(".incident.here")).to_have_count(1)
@@ -138,7 +138,7 @@ def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab
       row.click()
       return row.cells[2].textContent.trim().split(" ")[0]
     }""")
-    expect(tab.page.locator(".incident.here")).to_contain_text(f"{died} died")
+    expect(tab.page.locator(".incident.here")).to_contain_text(f"{died} was killed")
     tab.page.go_back()
     tab.page.locator("#page-overview .events a.replay").first.focus()
     tab.page.keyboard.press("Enter")
@@ -152,7 +152,7 @@ def test_a_recovery_is_a_bar_of_the_live_timeline(open_page: Callable[..., Tab])
     told = """async () => { // at the end of what has come, whenever the job's next one is due
       const { state } = await import("/static/orch/feed.js"), newest = state.phases.at(-1)
       const { end_s, worker } = newest
-      state.recoveries.set("here", { start_s: end_s - 0.1, end_s, worker, trace: "0" })
+      state.recoveries.set("here", { start_s: end_s - 0.1, end_s, worker })
     }"""
     tab.page.evaluate(told)
     tab.page.wait_for_function(f"() => ({COLORS})('gantt').has('#f4516c')")
@@ -203,14 +203,8 @@ def test_more_flags_than_there_is_room_for_keep_their_lines_only(open_page: Call
 @pytest.mark.thorough
 @needs_chromium
 def test_checkpoints_are_triangles(open_page: Callable[..., Tab]) -> None:
-    tab = open_page()
-    tab.page.evaluate("""async () => {
-      const { state } = await import("/static/orch/feed.js")
-      state.events.unshift({ at_s: state.events[0].at_s, name: "orch.checkpoint", text: "step 9", severity: "info" })
-    }""")
-    tab.page.wait_for_function(
-        "() => Bokeh.documents.map(d => d.get_model_by_name('loss:marks')).find(Boolean).data.label.includes('step 9')"
-    )
+    open_page().page.wait_for_function("""() => Bokeh.documents.map(d => d.get_model_by_name("loss:marks"))
+      .find(Boolean).data.label.some(label => label.startsWith("checkpoint of step"))""")
 
 
 @pytest.mark.thorough
@@ -220,8 +214,8 @@ def test_checkpoints_have_an_age_and_what_each_cost(open_page: Callable[..., Tab
     expect(tab.page.locator(".figure", has_text="checkpoint age")).to_contain_text("287 MiB")
     tab.show("incidents")
     rows = tab.page.locator("#checkpoints tr")
-    expect(rows.filter(has_text="complete").first).to_contain_text("287 MiB")
-    expect(rows.filter(has_text="failed: late").first).to_be_visible()
+    expect(rows.last).to_contain_text("287 MiB")
+    expect(tab.page.locator(".incident", has_text="checkpoint failed").first).to_contain_text("could not write")
 
 
 @pytest.mark.thorough
@@ -254,7 +248,7 @@ def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lan
       const labels = { instance: "demo/c7", orch_process: "c7" }, times = [9, 6, 4, 1].map(before => now() - before)
       const told = values => ["c7", { labels, times, values }]
       state.series.get("orch.raft.term").set(...told([3, 3, 3, 3]))
-      state.series.set("process.uptime", new Map([told([100, 103, 0.5, 3.5])]))
+      state.job.history.incidents.push({ kind: "coordinator-lost", at: now() - 5, coordinators: ["c7"], workers: [] })
       drawLanes("lanes")
       state.series.get("orch.raft.term").delete("c7")
       const { data } = Bokeh.documents.map(d => d.get_model_by_name("lanes:data")).find(Boolean)
@@ -266,16 +260,12 @@ def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lan
 @pytest.mark.thorough
 @needs_chromium
 def test_a_member_that_is_busy_is_not_away(open_page: Callable[..., Tab]) -> None:
-    """Views decide who was absent: w7 has only been silent for half a minute, but w8 is no longer a member."""
+    """Views decide who was absent: w7 has only sent no metrics, but w8 is no longer a member."""
     away = open_page().page.evaluate("""async () => {
       const { state, now } = await import("/static/orch/feed.js"), { drawLanes } = await import("/static/orch/lanes.js")
-      const views = state.series.get("orch.view.number"), times = [60, 59, 31, 30].map(before => now() - before)
-      const told = worker => ({ labels: { orch_worker: `${worker}.1` }, times, values: [1, 1, 1, 1] })
-      views.set("w7", told("w7")).set("w8", told("w8"))
-      const newest = state.events.find(({ name }) => name === "orch.view")
-      state.events.unshift({ name: "orch.view", at_s: now() - 20, text: `${newest.text.replace(" (", ", w7.1 (")}` })
+      const view = (before, workers) => ({ at_s: now() - before, attributes: { "orch.workers": workers } })
+      state.viewEvents = [view(20, "w7.1"), view(60, "w7.1,w8.1")]; state.job.view = null
       drawLanes("lanes")
-      state.events.shift(); views.delete("w7"); views.delete("w8")
       const { data } = Bokeh.documents.map(d => d.get_model_by_name("lanes:data")).find(Boolean)
       return [...data.label].filter(label => /^w[78]: away/.test(label)).map(label => label.slice(0, 2))
     }""")
@@ -458,3 +448,29 @@ def test_without_figures_every_card_says_what_is_missing(browser: Browser, addre
             expect(place).to_have_class(re.compile("empty"))
             expect(place.locator(".missing")).not_to_be_empty()
     tab.close()
+
+
+def pin_status(tab: Tab, **fields: Any) -> None:
+    """Replace fields of the job's status in the tab, and ignore further updates."""
+    script = """async fields => {
+      const { state } = await import("/static/orch/feed.js"), job = { ...state.job, ...fields }
+      Object.defineProperty(state, "job", { get: () => job, set: () => {} })
+    }"""
+    tab.page.evaluate(script, fields)
+
+
+@needs_chromium
+def test_a_job_that_stands_still_is_not_drawn_as_training(open_page: Callable[..., Tab]) -> None:
+    tab = open_page()
+    problems = [{"kind": "no-leader", "text": "no leader on <b>node</b>", "remedy": "orch stop"}]
+    stalled = {"state": "stalled", "idle_s": 42, "text": "training stands still"}
+    pin_status(tab, progress=stalled, problems=problems, stale=True, age_s=40)
+    expect(tab.page.locator("#state")).to_have_text("Stalled")
+    expect(tab.page.locator(".problem", has_text="<b>node</b>").locator(".remedy")).to_have_text("orch stop")
+    for text in ("no step for 42 s", "throughput0/s", "workers?/4"):
+        expect(tab.page.locator("#figures")).to_contain_text(text)
+    assert "w0.1: paused for 42 s" in tab.labels("lanes")
+    pin_status(tab, progress={"state": "unknown", "text": "no worker reports"})
+    expect(tab.page.locator("#state")).to_have_text("Progress unknown")
+    expect(tab.page.locator("#figures")).to_contain_text("as of 40 s ago")
+    assert "w0.1: no report for 40 s" in tab.labels("lanes")

@@ -88,6 +88,7 @@ def test_the_defaults_are_few_enough_to_read_and_each_says_something() -> None:
     for each in rules:
         assert each.severity in SEVERITIES
         assert alert_message_renderer.render(dict(each.annotations)["summary"], {}, 3.0)
+        assert "remedy" in dict(each.annotations) or "orch " in dict(each.annotations)["summary"], each.name
 
 
 @pytest.mark.parametrize(

@@ -1,16 +1,14 @@
 """API routes for the job's status, its workers, its views and their connectivity."""
 
-import re
-from typing import Any, Final
+from typing import Any
 
 from fastapi import APIRouter
 
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import Json
 from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.old_events import upgraded
 from orch_dashboard_panel.store import Event, Span
-
-_VIEW_EVENT: Final = re.compile(r"view (?P<number>\d+)(?::| has) (?P<members>[^(]+) \((?P<reason>.*)\)", re.DOTALL)
 
 
 def router(board: Board) -> APIRouter:
@@ -20,7 +18,8 @@ def router(board: Board) -> APIRouter:
     async def job() -> Json:
         spec = {key: value for key, value in board.job.spec.items() if key != "token"}
         started = telemetry_export.iso(board.job.started_s)
-        return Json({"name": board.job.name, "spec": spec, "started_at": started, "status": board.describe_job()})
+        described = {"name": board.job.name, "spec": spec, "started_at": started, "now_s": board.now_s}
+        return Json({**described, "status": board.describe_job()})
 
     @api.get("/cluster", summary="Leader, term, quorum, coordinators and the present view")
     async def cluster() -> Json:
@@ -47,14 +46,19 @@ def router(board: Board) -> APIRouter:
 
 
 def _views(board: Board) -> list[dict[str, Any]]:
-    """Return all known views, newest first, merged from spans, events, the job's summary and its current status.
+    """Return this run's views, newest first, merged from spans, events, the job's summary and its current status.
 
     Spans are not enough: a leader that dies loses those of its last half second, whereas events come from the agent.
     """
-    found: dict[int, dict[str, Any]] = {}
+    since_s = board.job.resumed_s
     with board.store.lock:
-        reported = [_view_of_span(span) for span in board.store.spans if span.name == "view"]
-        reported += [view for event in board.store.events if (view := _view_of_event(event)) is not None]
+        spans = [span for span in board.store.spans if span.name == "view" and span.end_s >= since_s]
+        events = [
+            e for e in board.store.events if e.name == "orch.view" and "orch.view" in e.attributes and e.at_s >= since_s
+        ]
+    # An event's text stands in for the reason unless another source has it.
+    found: dict[int, dict[str, Any]] = {int(e.attributes["orch.view"]): {"reason": e.text} for e in events}
+    reported = [*map(_view_of_span, spans), *map(_view_of_event, events)]
     status = board.job.status
     for view in [*((status.get("summary") or {}).get("views") or ()), status.get("view")]:
         if isinstance(view, dict) and isinstance(view.get("number"), int):
@@ -72,11 +76,9 @@ def _view_of_span(span: Span) -> dict[str, Any]:
     return {**reported, "number": number, "at_s": span.end_s}
 
 
-def _view_of_event(event: Event) -> dict[str, Any] | None:
-    """Parse a view from an event such as `view 4: w0.1, w2.1 (w1.1 was killed by signal 9)`; None for other events."""
-    read = _VIEW_EVENT.fullmatch(event.text) if event.name == "orch.view" else None
-    if read is None:
-        return None
-    counted = re.fullmatch(r"(\d+) members", read["members"])
-    members = int(counted[1]) if counted else read["members"].split(", ")
-    return {"number": int(read["number"]), "members": members, "reason": read["reason"], "at_s": event.at_s}
+def _view_of_event(event: Event) -> dict[str, Any]:
+    reported = {key.removeprefix("orch."): value for key, value in upgraded(event).attributes.items()}
+    view: dict[str, Any] = {name: reported[name] for name in ("members", "cause", "reason") if name in reported}
+    if "workers" in reported:
+        view["members"] = str(reported["workers"]).split(",")
+    return {**view, "number": int(reported["view"]), "at_s": event.at_s}

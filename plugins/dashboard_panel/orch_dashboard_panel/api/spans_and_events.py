@@ -10,6 +10,8 @@ from fastapi import APIRouter, HTTPException, Path, Query
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, PAGE_LIMIT, Json, Limit, Moment, seconds_or
 from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.job_history import detailed
+from orch_dashboard_panel.sqlite_storage import EarlierRuns
 from orch_dashboard_panel.trace_summaries import checkpoints, incidents
 
 
@@ -29,6 +31,8 @@ def router(board: Board) -> APIRouter:
         since_s = float(np.nextafter(board.store.phases_since_s, 0.0))
         if start_s <= since_s:
             found = await asyncio.to_thread(board.history.phases, start_s, min(end_s, since_s)) + found
+        if not found and start_s < board.job.resumed_s:
+            found = await asyncio.to_thread(EarlierRuns(board.job.continued).phases, start_s, end_s)
         chosen = [phase for phase in found if worker in (None, phase.worker)]
         return Json({"phases": chosen[-limit:], "total": len(chosen)})
 
@@ -52,6 +56,12 @@ def router(board: Board) -> APIRouter:
             raise HTTPException(404, f"there is no trace {trace}")
         return Json({"trace": trace, "spans": sorted(spans, key=lambda span: span.start_s)})
 
+    @api.get("/history", summary="Counts, times, runs, incidents and checkpoints of all runs, as in orch status")
+    async def history() -> Json:
+        with board.store.lock:
+            spans = [*board.store.spans]
+        return Json(detailed(board.job.status.get("history") or {}, spans))
+
     @api.get("/incidents", summary="Recoveries with the time of each part, newest first")
     async def recoveries(limit: Limit = 100) -> Json:
         with board.store.lock:
@@ -69,12 +79,13 @@ def router(board: Board) -> APIRouter:
         since: Moment | None = None,
         severity: Literal["debug", "info", "warning", "error"] | None = None,
         name: Annotated[str | None, Query(max_length=200, description="or how it begins")] = None,
+        without: Annotated[str | None, Query(max_length=200, description="a name to leave out")] = None,
         limit: Limit = 200,
     ) -> Json:
         since_s = seconds_or(since, 0.0)
         with board.store.lock:
             found = [e for e in board.store.events if e.at_s >= since_s and severity in (None, e.severity)]
-        found = [event for event in found if name is None or event.name.startswith(name)]
+        found = [event for event in found if event.name != without and event.name.startswith(name or "")]
         rows = [{"time": telemetry_export.iso(event.at_s), **asdict(event)} for event in found[::-1][:limit]]
         return Json({"events": rows, "total": len(found)})
 

@@ -85,6 +85,7 @@ def _frame(jobs: Sequence[Job], metrics: Sequence[str]) -> tuple[pd.DataFrame, d
         "steps": [job.steps for job in jobs],
         "duration": [round(job.duration_s) for job in jobs],
         "failures": [job.failures for job in jobs],
+        "incidents": [job.counts.incidents for job in jobs],
     }
     titles = {name: name for name in columns} | {"started": "started\nUTC"}
     for number, name in enumerate(metrics):
@@ -98,9 +99,9 @@ def _frame(jobs: Sequence[Job], metrics: Sequence[str]) -> tuple[pd.DataFrame, d
 def _formats(columns: Sequence[str]) -> dict[str, Any]:
     numbers = [name for name in columns if name not in TEXT_COLUMNS]
     formatters: dict[str, Any] = {
-        name: ScientificFormatter(precision=4, nan_format="", null_format="") for name in numbers[3:]
+        name: ScientificFormatter(precision=4, nan_format="", null_format="") for name in numbers[4:]
     }
     formatters |= {"steps": NumberFormatter(format="0,0"), "duration": NumberFormatter(format="00:00:00")}
     right = dict.fromkeys(numbers, "right")
-    widths = {"job": 210, "state": 90, "started": 160, "steps": 85, "duration": 80, "failures": 70}
+    widths = {"job": 210, "state": 90, "started": 160, "steps": 85, "duration": 80, "failures": 70, "incidents": 80}
     return {"formatters": formatters, "text_align": right, "header_align": right, "widths": widths}

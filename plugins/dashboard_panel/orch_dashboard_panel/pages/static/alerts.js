@@ -1,4 +1,5 @@
 // The Alerts page: rules and their states, the alert history, and silences.
+import { isMeasured, isOver, unmeasured } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { clock, esc, fill, lasted, none, short, table, tag } from "./text.js"
 import { SEVERITY } from "./colors.js"
@@ -16,10 +17,10 @@ function drawRules() {
     <td><code>${esc(rule.query)}</code>${rule.error ? `<br><span class="state" style="--hue:var(--bad)">${esc(rule.error)}</span>` : ""}</td>
     <td class="number">${rule.for_s ? lasted(rule.for_s) : "at once"}</td><td class="number">${valuesOf(rule)}</td></tr>`)
   put("rules", rows.length ? table(["rule", "state", "severity", "query", "for", "value"], rows) : none("The rules are being loaded."))
-  put("rules-told", value?.error ? esc(value.error) : `${rows.length} rules; add your own in ${esc(value?.file ?? "alerts.yaml")}`)
+  if (value) put("rules-told", value.error ? esc(value.error) : `${rows.length} rules${isOver() ? ", as they were at the end" : ""}; add your own in ${esc(value.file ?? "alerts.yaml")}`)
 }
-const STATES = { firing: "var(--bad)", pending: "var(--warn)", inactive: "var(--dim)" }
-const stateOf = rule => { const word = rule.error ? "error" : rule.state; return `<span class="state" style="--hue:${STATES[word] ?? "var(--bad)"}">${esc(word)}</span>` }
+const STATES = { firing: "var(--bad)", pending: "var(--warn)", inactive: "var(--dim)", "no data": "var(--dim)" }
+const stateOf = rule => { const word = rule.error ? "error" : rule.state === "inactive" && !isMeasured() ? "no data" : rule.state; return `<span class="state" style="--hue:${isOver() && !rule.error ? "var(--dim)" : STATES[word] ?? "var(--bad)"}">${esc(word)}</span>` }
 const VALUES_LIMIT = 3
 function valuesOf({ values }) { // one value per label set for which the rule currently holds
   if (!values.length) return "–"
@@ -29,7 +30,7 @@ function drawHistory() {
   const { value } = history()
   const rows = (value?.history ?? []).map(row => `<tr class="${esc(row.state)}"><td class="number">${clock(row.at_s)}</td>
     <td>${row.state === "resolved" ? tag("resolved", "var(--ok)") : tag("fired", SEVERITY[row.severity] ?? "var(--warn)")}</td><td>${esc(row.summary)}</td></tr>`)
-  put("history", rows.length ? table(["at", "", "what"], rows) : absent(value, "No alert has fired in this job."))
+  put("history", rows.length ? table(["at", "", "what"], rows) : absent(value, unmeasured("No alert has fired in this job.", "No alert has fired in this job.")))
 }
 function drawSilences() {
   const { value } = silences()

@@ -10,7 +10,11 @@ export function asking(path, every_ms = 3000) {
     if (!isAsking && performance.now() >= due_ms) {
       isAsking = true
       ask(path).then(value => { kept.value = value; kept.error = "" }, error => { kept.error = error.message })
-        .finally(() => { isAsking = false; due_ms = performance.now() + every_ms })
+        .finally(() => {
+          const isFirst = due_ms < 0
+          isAsking = false; due_ms = performance.now() + every_ms
+          if (isFirst) dispatchEvent(new Event("answered"))
+        })
     }
     return kept
   }

@@ -1,19 +1,20 @@
 // The Cluster page: workers, coordinators, shard assignment, views and connectivity.
-import { finished, isFresh, isLarge, isOver, latest, lines, now, orderedSteps, place, process, state, unseen } from "./feed.js"
+import { finished, isFresh, isLarge, isOver, latest, lines, now, orderedSteps, place, process, state, unmeasured, unseen } from "./feed.js"
 import { drawBars, drawLines, legend, note } from "./draw.js"
 import { absent, asking } from "./asking.js"
-import { clock, count, esc, fill, lasted, none, table } from "./text.js"
+import { clamped, count, esc, fill, lasted, none, table } from "./text.js"
 import { LINES, PHASES, STEP_PHASES } from "./colors.js"
 import { drawLanes } from "./lanes.js"
-import { briefReason, drawEvents } from "./lists.js"
+import { drawEvents } from "./lists.js"
+import { silentSince, when } from "./history.js"
 import { drawOrders } from "./orders.js"
 import { drawReach } from "./reach.js"
 import { extremes, natural, slowest } from "./crowd.js"
 import { chosenHost, drawHosts, highest } from "./hosts.js"
 export { open } from "./hosts.js"
 
-const views = asking("views"), OVER = "The job is over: its workers have ended."
-const HUES = { member: "var(--ok)", leader: "var(--leader)", follower: "var(--text)", gone: "var(--bad)", unknown: "var(--dim)", starting: "var(--info)", ready: "var(--info)", leaving: "var(--warn)" }
+const views = asking("views"), OVER = "The job is over: its workers have ended.", NO_LEADER = "Unknown, because no leader answers."
+const HUES = { member: "var(--ok)", leader: "var(--leader)", follower: "var(--text)", gone: "var(--bad)", unknown: "var(--dim)", starting: "var(--info)", ready: "var(--info)", leaving: "var(--warn)", silent: "var(--warn)" }
 const stateOf = word => `<span class="state" style="--hue:${HUES[word] ?? "var(--dim)"}">${esc(word)}</span>`
 const put = (id, html) => fill(document.getElementById(id), html)
 
@@ -21,26 +22,27 @@ export function draw() {
   if (isLarge()) drawHosts()
   drawLanes("members"); drawWorkers(); drawOrders(); drawCoordinators(); drawReach(); drawShards(); drawViews(); drawEvents(); drawShares()
   const end_s = now(), start_s = end_s - state.window_s
-  if (isLarge()) drawSummary("worker_times", "orch.pass.duration", start_s, end_s, "No pass has been reported yet.", 1000)
+  if (isLarge()) drawSummary("worker_times", "orch.pass.duration", start_s, end_s, unmeasured("No pass has been reported recently."), 1000)
   else drawWorkerTimes(start_s, end_s)
-  drawProcesses("terms", "orch.raft.term", process, start_s, end_s, "No coordinator has reported its term yet.")
-  drawProcesses("heartbeats", "orch.worker.heartbeat.age", labels => place(labels.orch_worker), start_s, end_s, "No leader has reported heartbeats yet.")
+  drawProcesses("terms", "orch.raft.term", process, start_s, end_s, unmeasured("No coordinator has reported its term recently."))
+  drawProcesses("heartbeats", "orch.worker.heartbeat.age", labels => place(labels.orch_worker), start_s, end_s, unmeasured("No leader has reported heartbeats recently."))
 }
 function drawWorkers() {
   const { job } = state, ages = new Map(latest("orch.worker.heartbeat.age").map(({ labels, value, at_s }) => [labels.orch_worker, [value, at_s]]))
-  const front = job.step ?? 0, isOwned = (job.workers ?? []).some(worker => worker.owned_bytes)
+  const silent = silentSince(), front = job.step ?? 0, isOwned = (job.workers ?? []).some(worker => worker.owned_bytes)
   const rows = shownWorkers().map(worker => {
     const [age_s, at_s] = ages.get(worker.id) ?? [NaN, 0], isHeard = isFresh(at_s)
-    return `<tr><td><b>${esc(worker.id)}</b></td><td>${stateOf(worker.state)}</td><td class="dim">${esc(worker.host)}</td><td class="number">${[worker.pid ?? "–", ...worker.other_pids ?? []].join(" ")}</td>
+    return `<tr><td><b>${esc(worker.id)}</b></td><td>${stateOf(worker.state === "member" && silent.has(worker.id) ? "silent" : worker.state)}</td><td class="dim">${esc(worker.host)}</td><td class="number">${[worker.pid ?? "–", ...worker.other_pids ?? []].join(" ")}</td>
       <td class="number">${count(worker.step ?? NaN)}</td><td class="number">${worker.step == null ? "–" : count(Math.max(0, front - worker.step))}</td>
       <td class="number">${worker.pass_ms ? `${worker.pass_ms.toFixed(1)} ms` : "–"}</td>${isOwned ? `<td class="number">${((worker.owned_bytes ?? 0) / 1e6).toFixed(1)} MB</td>` : ""}
       ${isLarge() ? "" : `<td class="number">${isHeard ? lasted(age_s) : "–"}</td>`}<td class="dim">${esc(worker.doing)}</td></tr>`
   })
-  put("workers", rows.length ? table(["worker", "state", "host", "pid", "step", "behind", "pass", ...(isOwned ? ["owns"] : []), ...(isLarge() ? [] : ["last heard"]), "doing"], rows) : none(isOver() ? OVER : "The job has not reported any workers yet."))
-  put("workers-told", job.stale && !isOver() ? "out of date, because no leader answers" : isLarge() && rows.length ? esc(`of ${chosenHost()}; click another host to see its workers`) : "")
+  put("workers", rows.length ? table(["worker", "state", "host", "pid", "step", "behind", "pass", ...(isOwned ? ["owns"] : []), ...(isLarge() ? [] : ["last heard"]), "doing"], rows) : none(isOver() ? OVER : job.stale ? NO_LEADER : "The job has not reported any workers yet."))
+  put("workers-told", job.stale && !isOver() ? `no leader answers; ${job.age_s == null ? "the age of these rows is unknown" : `as of ${lasted(job.age_s)} ago`}` : isLarge() && rows.length ? esc(`of ${chosenHost()}; click another host to see its workers`) : "")
 }
-const shownWorkers = () => (state.job.workers ?? []).filter(({ host }) => !isLarge() || host === chosenHost())
+const shownWorkers = () => isOver() ? [] : (state.job.workers ?? []).filter(({ host }) => !isLarge() || host === chosenHost())
 function drawCoordinators() {
+  if (isOver()) return put("coordinators", none("The job is over: its coordinators have ended."))
   const told = metric => new Map(latest(metric).filter(({ at_s }) => isFresh(at_s)).map(({ labels, value }) => [labels.orch_process || labels.instance, value]))
   const terms = told("orch.raft.term"), touch = told("orch.raft.quorum"), commits = lines("orch.raft.commit.index"), entries = id => commits.filter(({ labels }) => process(labels) === id)
   const mute = new Set(state.reach.partitions.filter(({ healed_s }) => healed_s === null).flatMap(({ ends }) => ends))
@@ -66,13 +68,13 @@ function drawShards() {
   const ids = [...new Set(owners.map(([, id]) => id))].sort(natural), color = id => LINES[ids.indexOf(id) % LINES.length]
   const legend = ids.map(id => `<span><i style="--c:${color(id)}"></i>${esc(id)}: ${owners.filter(([, owner]) => owner === id).length}</span>`).join("")
   put("shards", owners.length ? `<div class="grid">${owners.map(([shard, id]) => `<span class="number" style="--c:${color(id)}" title="shard ${shard}: ${esc(id)}">${shard}</span>`).join("")}</div><div class="legend">${legend}</div>`
-    : none(isOver() ? OVER : unseen("shards", "No worker has reported its shards yet.")))
+    : none(isOver() ? OVER : unseen("shards", state.job.stale ? NO_LEADER : "No worker has reported its shards yet.")))
 }
 function drawViews() {
   const { value } = views()
-  const rows = (value?.views ?? []).slice(0, 60).map(view => `<tr><td class="number"><b>${view.number}</b></td><td class="number">${clock(view.at_s)}</td>
-    <td class="number">${esc(Array.isArray(view.members) ? view.members.length : view.members ?? "–")}</td><td>${esc(view.cause ?? "")}</td><td class="dim">${briefReason(view.reason)}</td></tr>`)
-  put("views", rows.length ? table(["view", "at", "members", "cause", "reason"], rows) : absent(value, "There is no view yet."))
+  const rows = (value?.views ?? []).slice(0, 60).map(view => `<tr><td class="number"><b>${view.number}</b></td><td class="number">${when(view.at_s)}</td>
+    <td class="number">${esc(Array.isArray(view.members) ? view.members.length : view.members ?? "–")}</td><td>${esc(view.cause ?? "")}</td><td class="dim">${clamped(view.reason)}</td></tr>`)
+  put("views", rows.length ? table(["view", "at", "members", "cause", "reason"], rows) : absent(value, isOver() ? "No view was recorded." : "There is no view yet."))
 }
 function drawShares() {
   const spent = new Map()
@@ -90,7 +92,7 @@ function drawShares() {
     }
   }
   note("worker_shares", told)
-  drawBars("worker_shares", rows, bars, { start: 0, end: 100, absent: "No step has been reported yet." })
+  drawBars("worker_shares", rows, bars, { start: 0, end: 100, absent: unmeasured("No step has been reported recently.") })
   legend("step_phases", STEP_PHASES)
 }
 function drawWorkerTimes(start_s, end_s) {
@@ -101,7 +103,7 @@ function drawWorkerTimes(start_s, end_s) {
   }
   const shown = extremes([...found.values()].sort((a, b) => natural(a.label, b.label)))
   const from = Math.max(start_s, Math.min(...shown.map(line => line.times[0])))
-  drawLines("worker_times", shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: "No finished step has been reported yet." })
+  drawLines("worker_times", shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: unmeasured("No finished step has been reported recently.") })
   legend("worker_times", shown.map((line, i) => [line.label, line.color ?? LINES[i % LINES.length]]))
 }
 // Draw a large job's summary of a metric. If it has several directions, draw only the median and the highest of each.
@@ -124,7 +126,7 @@ export function drawProcesses(name, metric, labelOf, start_s, end_s, absent) {
   return shown.length > 0
 }
 // Merge series with the same label, such as a slot's incarnations or the reports of successive leaders, into one line.
-function joined(found, labelOf) {
+export function joined(found, labelOf) {
   const kept = new Map()
   for (const { labels, times, values } of [...found].sort((a, b) => (a.times[0] ?? 0) - (b.times[0] ?? 0))) {
     const label = labelOf(labels) ?? "", line = kept.get(label) ?? kept.set(label, { label, times: [], values: [] }).get(label)

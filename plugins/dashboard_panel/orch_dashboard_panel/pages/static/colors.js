@@ -5,7 +5,7 @@ export const PHASES = {
 }
 export const STEP_PHASES = Object.entries(PHASES).filter(([name]) => name !== "checkpoint" && name !== "recovery") // the phases that step spans report
 export const PARTS = { detect: "#ef7d57", agree: "#a974f5", reform: "#4f9cf9", redo: "#22b8a5" }
-export const STATES = { member: "#24b58f", gone: "#f4516c", joining: "#5aa9ff", leader: "#a974f5", follower: "#3f5c7a", cut: "#f5a524" }
+export const STATES = { member: "#24b58f", gone: "#f4516c", joining: "#5aa9ff", leader: "#a974f5", follower: "#3f5c7a", cut: "#f5a524", paused: "#ef7d57", unknown: "#8494a7" }
 export const LINES = ["#4f9cf9", "#2dd4a7", "#a974f5", "#ef7d57", "#e0b341", "#f4516c", "#7fb650", "#22b8c8", "#d27be8", "#9aa7b5"]
 export const SEVERITY = { critical: "var(--bad)", error: "var(--bad)", warning: "var(--warn)", info: "var(--info)", debug: "var(--dim)" }
 export const hue = name => getComputedStyle(document.documentElement).getPropertyValue(name).trim() // reads a CSS color of the current theme

@@ -35,7 +35,7 @@ export function span(name, start, end) { model(`${name}:x`).setv({ start, end, r
 // lines: [{ label, times (s), values, color?, width?, alpha? }]
 export function drawLines(name, given, { start_s, end_s, floor = null, flags = [], marks = [], absent = "", fixed = false }) {
   const shown = given.map(line => inside(line, start_s, end_s)).filter(line => line.values.some(Number.isFinite))
-  missing(name, shown.length ? "" : absent)
+  missing(name, !shown.length ? absent : shown.some(({ times }) => times.length > 1) ? "" : "There is only one value in this period, too few for a line.")
   if (!shown.length) return
   if (!fixed) span(name, start_s * 1000, end_s * 1000)
   const near = flags.filter(flag => flag.at_s >= start_s && flag.at_s <= end_s)

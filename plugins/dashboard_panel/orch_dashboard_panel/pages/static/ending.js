@@ -6,10 +6,9 @@ const MANY = 12 // history entries shown; the oldest are hidden first
 
 export function drawEnding() {
   const { end, story = [] } = state.job, card = document.getElementById("ending")
-  card.hidden = !(isOver() && end) && !story.length
+  card.hidden = !(isOver() && end)
   if (card.hidden) return
-  card.classList.toggle("beside", Boolean(isOver() && end))
-  fill(card, (isOver() && end ? answers(end) : "") + happened(story))
+  fill(card, answers(end) + happened(story))
   const ago = document.getElementById("ended-ago") // updated separately, to keep a text selection in the card
   if (ago) ago.textContent = `${lasted(Math.max(0, Date.now() / 1000 - end.at))} ago`
 }
@@ -30,8 +29,8 @@ function answers({ how, why, step, at, checkpoint, command }) {
 }
 function happened(story) {
   if (!story.length) return ""
-  const hidden = story.length - MANY, more = hidden > 0 ? [`<tr><td class="number dim">...</td><td class="dim">${hidden} earlier ones: orch status --json</td></tr>`] : []
-  const rows = story.slice(-MANY).map(({ at, text, more, until }) =>
-    `<tr><td class="number dim">${moment(at).slice(5, 16)}</td><td>${esc(text)}${until ? ` <span class="dim">(${more} more like this until ${moment(until).slice(5, 16)})</span>` : ""}</td></tr>`)
-  return `<div><h2>${isOver() ? "How it came to this" : "Before this run"} <small>without what is routine</small></h2><div class="list">${table(["at", "what"], [...more, ...rows])}</div></div>`
+  const hidden = story.length - MANY, more = hidden > 0 ? [`<tr><td class="number dim">...</td><td class="dim">${hidden} earlier ones: orch history</td></tr>`] : []
+  const rows = story.slice(-MANY).map(({ at, text, until }) =>
+    `<tr><td class="number dim">${moment(at).slice(5, 16)}</td><td>${esc(text)}${until ? ` <span class="dim">(until ${moment(until).slice(5, 16)})</span>` : ""}</td></tr>`)
+  return `<div><h2>History <small>without routine events</small></h2><div class="list">${table(["at", "what"], [...more, ...rows])}</div></div>`
 }

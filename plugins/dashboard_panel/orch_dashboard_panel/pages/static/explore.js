@@ -1,5 +1,5 @@
 // The Explore page: charts any metric or query, and exports it as JSON or CSV.
-import { isLarge, range, now, state } from "./feed.js"
+import { isLarge, range, now, state, unmeasured } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { drawLines, legend, missing } from "./draw.js"
 import { count, esc, fill, table } from "./text.js"
@@ -61,7 +61,7 @@ function drawCatalogue() {
   const { value } = catalogue(), known = value?.metrics ?? []
   const name = metric => metric.kind === "histogram" ? `histogram_quantile(0.5, sum by (le) (rate(${metric.prometheus}_bucket[30s])))` : metric.prometheus
   const rows = known.map(metric => `<tr data-metric="${esc(name(metric))}"><td><a href="#explore/${esc(encodeURIComponent(name(metric)))}"><b>${esc(metric.name)}</b></a></td><td>${esc(metric.kind)}</td><td>${esc(metric.unit)}</td><td class="number">${count(metric.series)}</td><td><code>${esc(metric.prometheus)}</code></td><td class="dim">${esc(metric.description)}</td></tr>`)
-  fill(byId("catalogue"), rows.length ? table(["metric", "kind", "unit", "series", "in queries", "meaning"], rows) : absent(value, "There are no metrics yet: start the job with --telemetry otlp."))
+  fill(byId("catalogue"), rows.length ? table(["metric", "kind", "unit", "series", "in queries", "meaning"], rows) : absent(value, unmeasured("There are no metrics yet.")))
   fill(byId("metrics"), known.map(metric => `<option value="${esc(metric.prometheus)}">`).join(""))
   const isTyping = byId("query").value || document.activeElement === byId("query")
   if (!query && known.length && !isTyping) {

@@ -1,5 +1,5 @@
 // The parts of the Cluster page for a large job: outliers, the table of hosts, and the choice of a host.
-import { isOver } from "./feed.js"
+import { isOver, state } from "./feed.js"
 import { absent, asking } from "./asking.js"
 import { bytes, count, esc, fill, lasted, percent, table, tag } from "./text.js"
 
@@ -18,7 +18,7 @@ export const highest = metric => summary().value?.highest[metric]
 
 export function drawHosts() {
   const { value } = summary(), { outliers = [], hosts = [], states = {}, pass_ms = {} } = value ?? {}
-  const over = isOver() ? "The job is over: its workers have ended." : ""
+  const over = isOver() ? "The job is over: its workers have ended." : state.job.stale ? "Unknown, because no leader answers." : ""
   const found = outliers.map(one => `<tr><td>${problem(one.problem)}</td><td>${link(one.host)}</td><td><b>${esc(one.slots)}</b></td><td class="dim">${esc(one.detail)}</td></tr>`)
   put("outliers", found.length ? table(["problem", "host", "workers", "detail"], found) : absent(value, over || "No worker is dead, joining, slow or often restarted."))
   put("outliers-told", esc(Object.entries(states).map(([state, many]) => `${count(many)} ${state}`).join(", ")))

@@ -44,8 +44,13 @@ document.getElementById("pause").onclick = event => {
   event.target.textContent = isPaused ? "Resume" : "Pause"
   event.target.setAttribute("aria-pressed", String(isPaused))
 }
-document.getElementById("window").onchange = async event => { state.window_s = Number(event.target.value); await load(); draw() }
+document.getElementById("window").onchange = async ({ target: { value } }) => {
+  state.isWhole = value === "all"
+  if (!state.isWhole) state.window_s = Number(value)
+  await load(); draw()
+}
 addEventListener("hashchange", show)
+addEventListener("answered", draw)
 listenToActs()
 const filled = start().catch(error => say(`The dashboard does not answer: ${error.message}`)) // while Bokeh draws
 await Promise.all([ready(), ...FONTS.map(font => document.fonts.load(font))]) // charts do not wait for fonts, so we do

@@ -1,37 +1,24 @@
-// Event markers on time charts: lines for deaths, joins, elections and partitions, and triangles for checkpoints.
-import { installed, isLarge, state } from "./feed.js"
+// Markers on time charts: lines for incidents, resumes, elections and joins, and triangles for checkpoints.
+import { state } from "./feed.js"
+import { LOSSES, history, kindOf, runAt, views } from "./history.js"
+import { count, named } from "./text.js"
 
-const KINDS = { // most severe first, which is the order in which labels are placed
-  "orch.lost": ["--bad", () => "steps lost"],
-  "orch.leader": ["--leader", event => word(event.text, /term \d+/) ?? "new leader"],
-  "orch.died": ["--bad", event => `${event.attributes?.["orch.worker"] ?? "a worker"} died`],
-  "orch.partition": ["--warn", () => "partition"],
-  "orch.healed": ["--ok", () => "healed"],
-  "orch.scale": ["--info", () => "scaled"],
-  "orch.drain": ["--info", () => "drained"],
-}
-const RANKS = Object.keys(KINDS), CHECKPOINT = "orch.checkpoint"
-const word = (text, form) => form.exec(text ?? "")?.[0]
+const EVENTS = { "orch.leader": ["--leader", "new leader"], "orch.scale": ["--info", "scaled"], "orch.drain": ["--info", "drained"] }
 
-export function flags() {
-  const found = together(state.events.filter(({ name }) => name in KINDS)).map(([event, many]) => {
-    const [hue, labelOf] = KINDS[event.name]
-    return { at_s: event.at_s, hue, label: many > 1 && event.name === "orch.died" ? `${many} died` : labelOf(event), rank: RANKS.indexOf(event.name) }
-  })
-  installed().forEach(({ at_s, members }, i, views) => { // members that were not in the previous view have joined
-    const before = new Set(views[i - 1]?.members), fresh = i ? members.filter(name => !before.has(name)) : []
-    if (fresh.length) found.push({ at_s, hue: "--ok", rank: RANKS.length, label: fresh.length > 2 ? `${fresh.length} joined` : `${fresh.join(", ")} joined` })
-  })
-  return found
+export function flags() { // labels with a lower rank are placed first
+  const { incidents, runs } = history()
+  return [
+    ...incidents.map(one => ({ at_s: one.at, hue: kindOf(one).hue, label: labelOf(one), rank: 0 })),
+    ...runs.slice(1).map(({ started_at }) => ({ at_s: started_at, hue: "--info", label: "resumed", rank: 1 })),
+    ...state.events.filter(({ name }) => name in EVENTS).map(({ name, at_s }) => ({ at_s, hue: EVENTS[name][0], label: EVENTS[name][1], rank: 2 })),
+    ...views().flatMap(({ at_s, members }, i, all) => {
+      const before = new Set(all[i - 1]?.members), fresh = i && runAt(at_s) === runAt(all[i - 1].at_s) ? members.filter(name => !before.has(name)) : []
+      return fresh.length ? [{ at_s, hue: "--ok", label: `${named(fresh, 2)} joined`, rank: 3 }] : []
+    }),
+  ]
 }
-// Return [event, count] pairs. In a large job, events of one kind within a moment count as one, as when a host is lost.
-const MOMENT_S = 2
-function together(events) {
-  const found = []
-  for (const event of events) {
-    const near = isLarge() && found.find(([other]) => other.name === event.name && Math.abs(other.at_s - event.at_s) < MOMENT_S)
-    near ? near[1]++ : found.push([event, 1])
-  }
-  return found
+function labelOf(incident) {
+  const { kind, hosts, workers, coordinators } = incident
+  return LOSSES.has(kind) ? `${named(kind === "host-lost" ? hosts : [...workers, ...coordinators], 2)} lost` : kindOf(incident).word
 }
-export const checkpoints = () => state.events.filter(({ name }) => name === CHECKPOINT).map(({ at_s, text }) => ({ at_s, label: text }))
+export const checkpoints = () => history().checkpoints.map(({ at, step }) => ({ at_s: at, label: `checkpoint of step ${count(step)}` }))

@@ -1,13 +1,16 @@
 // The Overview page: the job's health, throughput and bottlenecks.
-import { bucketed, finished, isLarge, isOver, latest, lines, now, orderedSteps, place, state, unseen } from "./feed.js"
+import { bucketed, finished, isFresh, isLarge, isOver, latest, lines, now, orderedSteps, place, state, unmeasured, unseen } from "./feed.js"
 import { drawArea, drawBars, drawLines, legend, note } from "./draw.js"
-import { bytes, count, duration, esc, fill, lasted, none, percent, short } from "./text.js"
+import { bytes, count, duration, esc, figure, fill, lasted, none, percent, plural, short } from "./text.js"
 import { PHASES, STEP_PHASES, heat } from "./colors.js"
-import { drawAlerts, drawEvents, drawInsights, ago } from "./lists.js"
+import { drawAlerts, drawEvents, drawInsights } from "./lists.js"
+import { joined } from "./cluster.js"
 import { drawLanes } from "./lanes.js"
 import { drawEnding } from "./ending.js"
 import { drawTimeline } from "./timeline.js"
 import { checkpoints, flags } from "./markers.js"
+import { history, silentSince, views } from "./history.js"
+import { drawTime, running_s } from "./time.js"
 import { slowest } from "./crowd.js"
 
 const GANTT_S = [5, 10, 20, 30, 60, 120, 300], GANTT_STEPS = 4, LATE_S = 2, EMA = 0.2, EMA_FEW = 10
@@ -18,7 +21,7 @@ export function draw() {
   const loss = bucketed("orch.train.loss"), throughput = state.job.mode ? { times: [], values: [] } : bucketed("orch.train.samples", { sum: true, rate: !isLarge() })
   const smooth = ema(loss.values), marks = flags()
   const found = evaluated(), losses = colored(found.filter(({ label }) => isLoss(label)))
-  drawEnding()
+  drawEnding(); drawTime()
   drawFigures(loss, smooth, throughput)
   drawEvaluation(colored(found.filter(({ label }) => !isLoss(label))), { start_s, end_s })
   legend("loss", losses.length ? [["training", "#4f9cf9"], ...losses.map(({ label, color }) => [`${label}, evaluated`, color])] : [])
@@ -26,15 +29,15 @@ export function draw() {
     { label: "loss", ...loss, color: "#4f9cf9", alpha: 0.35, width: 1 },
     { label: "loss, smoothed", times: loss.times, values: smooth, color: "#4f9cf9", width: 2.2 },
     ...losses.map(line => ({ ...line, label: `${line.label}, evaluated` })),
-  ], { start_s, end_s, flags: marks, marks: checkpoints(), absent: unseen("loss", "No loss yet: log one with run.log(loss=loss).") })
+  ], { start_s, end_s, flags: marks, marks: checkpoints(), absent: unseen("loss", "No loss was logged in this period. A script logs it with run.log(loss=loss).") })
   drawLines("throughput", [{ label: "samples/s", ...throughput, color: "#2dd4a7", width: 2 }],
-    { start_s, end_s, floor: 0, flags: marks.filter(({ hue }) => hue === "--bad"), absent: unseen("samples", "No samples have been reported yet.") })
+    { start_s, end_s, floor: 0, flags: marks.filter(({ hue }) => hue === "--bad"), absent: unseen("samples", unmeasured("No samples have been reported recently.")) })
   drawArea("throughput", throughput, start_s, end_s)
   drawShares()
   const step_s = median(orderedSteps().slice(-20).map(([, workers]) => span(workers))) || 0
   const told_s = toldUntil(end_s, step_s), shown_s = GANTT_S.find(seconds => seconds >= GANTT_STEPS * step_s) ?? GANTT_S.at(-1)
   fill(document.getElementById("gantt-span"), `last ${lasted(shown_s)}`)
-  drawTimeline("gantt", state.phases, [...state.recoveries.values()], told_s - shown_s, told_s, `No step in the last ${lasted(shown_s)}.`)
+  drawTimeline("gantt", state.phases, [...state.recoveries.values()], told_s - shown_s, told_s, unmeasured(`No step was reported in the last ${lasted(shown_s)}.`))
   drawHeat()
   drawPhaseTimes(start_s, end_s)
   drawLanes("lanes"); drawAlerts(); drawInsights(); drawEvents()
@@ -43,15 +46,15 @@ export function draw() {
 // their step ends. If phases have stopped arriving, return `end_s`.
 function toldUntil(end_s, step_s) {
   const newest_s = Math.max(...state.phases.slice(-200).map(phase => phase.end_s))
-  return end_s - newest_s < LATE_S + 2 * step_s ? newest_s : end_s
+  return isOver() && state.phases.length || end_s - newest_s < LATE_S + 2 * step_s ? newest_s : end_s
 }
 // An evaluation result is exported repeatedly until there is a newer one, so keep a point only where it changes.
 const EVALUATED = ["#f5a524", "#2dd4a7", "#a974f5", "#f4516c", "#7fb650", "#5aa9ff"]
 const isLoss = name => /loss/i.test(name)
 function evaluated() {
-  const found = lines("orch.train.evaluated").map(({ labels, times, values }) => {
+  const found = joined(lines("orch.train.evaluated"), labels => labels.orch_name).map(({ label, times, values }) => {
     const kept = times.map((_, i) => i).filter(i => Number.isFinite(values[i]) && (values[i] !== values[i - 1] || i === times.length - 1))
-    return { label: labels.orch_name ?? "", times: kept.map(i => times[i]), values: kept.map(i => values[i]) }
+    return { label, times: kept.map(i => times[i]), values: kept.map(i => values[i]) }
   })
   return found.filter(({ times }) => times.length).sort((a, b) => a.label < b.label ? -1 : 1)
 }
@@ -64,12 +67,8 @@ function drawEvaluation(found, span) {
   legend("evaluated", found.map(({ label, values, color }) => [`${label} ${short(values.at(-1), 4)}`, color]))
   drawLines("evaluated", found, { ...span, absent: "Nothing has been evaluated: see run.evaluate." })
 }
-function lastRecovery() { // every survivor reports its own recovery; use the longest
-  const told = [...state.recoveries.values()], newest = told.reduce((found, one) => !found || one.start_s > found.start_s ? one : found, null)
-  return told.filter(({ trace }) => trace === newest?.trace).reduce((found, one) => !found || one.end_s - one.start_s > found.end_s - found.start_s ? one : found, null)
-}
 function first() {
-  let found = Infinity
+  let found = views()[0]?.at_s ?? Infinity
   for (const name of ["orch.train.loss", "orch.step.number"]) for (const { times } of lines(name)) if (times.length) found = Math.min(found, times[0])
   return Number.isFinite(found) ? found : 0
 }
@@ -85,35 +84,52 @@ const last = values => values.findLast(Number.isFinite)
 
 function drawFigures(loss, smooth, throughput) {
   const { job } = state, steps = orderedSteps().slice(-120), taken = steps.map(([, workers]) => span(workers)).filter(Number.isFinite)
-  const shares = partShares(steps), useful = 1 - (shares.wait ?? 0) - (shares.recovery ?? 0) - (shares.data ?? 0)
-  const members = job.view?.members?.length, wanted = job.wanted ?? (job.workers?.length || null) // unknown for a finished job
-  const rate = last(throughput.values), middle = duration(median(taken))
-  const step = Math.max(job.step ?? 0, ...latest("orch.step.number").map(({ value }) => value || 0))
-  const recovery = lastRecovery(), healed = recovery ? duration(recovery.end_s - recovery.start_s) : null
+  const step = isOver() ? job.step : Math.max(job.step ?? 0, ...latest("orch.step.number").filter(({ at_s }) => isFresh(at_s)).map(({ value }) => value || 0))
+  const usual_s = job.progress?.usual_step_s ?? (job.steps_per_s ? 1 / job.steps_per_s : NaN), { time } = history()
   fill(document.getElementById("figures"), [
-    figure("step", count(step), "", Number.isFinite(job.steps_per_s) ? `${short(job.steps_per_s)} steps/s${Number.isFinite(job.remaining_s) ? `, ${lasted(job.remaining_s)} left` : ""}` : `epoch ${job.epoch ?? 0}`),
-    figure("loss (smoothed)", short(last(smooth), Math.abs(last(smooth)) < 0.01 ? 2 : 4), "", "all workers", "", spark(smooth, "#4f9cf9")),
-    job.mode ? figure("throughput", "–", "", "not measured") : figure("throughput", count(rate), "/s", members ? `${count(rate / members)} each` : "samples", "", spark(throughput.values, "#2dd4a7")),
-    figure("step time p50", ...middle, "slowest worker", "", spark(taken, "#a974f5")),
-    job.mode ? figure("goodput", "–", "", "not measured") : figure("goodput", Object.keys(shares).length ? percent(useful) : "–", Object.keys(shares).length ? "%" : "", "of workers' time", useful < 0.7 ? "var(--warn)" : ""),
-    figure("workers", wanted === null ? String(members ?? "–") : `${members ?? "–"}/${wanted}`, "", `${job.procs_per_worker > 1 ? `× ${job.procs_per_worker} processes, ` : ""}view ${job.view?.number ?? "–"}`, wanted !== null && members < wanted ? "var(--warn)" : ""),
-    healed ? figure("last recovery", ...healed, `${job.lost_steps ?? 0} steps lost, ${ago(recovery.start_s)}`, "var(--ok)")
-      : figure("last recovery", "none", "", "no worker has died"),
-    checkpoint(job) ?? figure("leader changes", count(job.leader_changes), "", `term ${job.term ?? "–"}`),
+    figure("step", count(step || (job.progress && !isIdle() ? 0 : NaN)), "", pace(job), isIdle() ? "var(--warn)" : ""),
+    figure("loss (smoothed)", short(last(smooth), Math.abs(last(smooth)) < 0.01 ? 2 : 4), "", !smooth.length ? "none recorded" : isIdle() ? "at the last step" : "all workers", "", spark(smooth, "#4f9cf9")),
+    rate(job, throughput),
+    taken.length ? figure("step time p50", ...duration(median(taken)), isIdle() ? "of the last steps" : "slowest worker", "", spark(taken, "#a974f5")) : figure("step time", ...duration(usual_s), usual_s ? "of a usual step" : "not measured"),
+    running_s() && job.progress?.state !== "unknown" ? figure("goodput", percent(time.training_s / running_s()), "%", "of the runs' time is training") : figure("goodput", "–", "", "unknown"),
+    workers(job), incidents(), checkpoint(job),
   ].join(""))
 }
-// The checkpoint's age is the work that would be lost if all workers died. Returns null if the job writes no
-// checkpoints.
-const OVERDUE = 3 // times the interval
-function checkpoint({ checkpoint: newest }) {
-  const told = name => latest(name).reduce((found, one) => one.at_s > (found?.at_s ?? 0) ? one : found, null)?.value ?? NaN
-  const age_s = isOver() && newest ? newest.age_s ?? NaN : told("orch.checkpoint.age"), size = told("orch.checkpoint.size")
-  if (!newest && !Number.isFinite(age_s)) return null
-  const about = newest ? `step ${count(newest.step)}${Number.isFinite(size) ? `, ${bytes(size)}` : ""}` : "none yet"
-  return figure("checkpoint age", ...duration(age_s), about, !isOver() && age_s > OVERDUE * told("orch.checkpoint.interval") ? "var(--warn)" : "")
+const isIdle = () => ["stalled", "unknown"].includes(state.job.progress?.state)
+function pace({ progress, age_s, steps_per_s, remaining_s }) {
+  if (progress?.state === "stalled") return `no step for ${progress.is_lower_bound ? "at least " : ""}${lasted(progress.idle_s)}`
+  if (isIdle()) return age_s == null ? "last known" : `as of ${lasted(age_s)} ago`
+  if (!steps_per_s) return isOver() ? "at the end" : progress?.state ?? "unknown"
+  return `${short(steps_per_s)} steps/s${Number.isFinite(remaining_s) ? `, ${lasted(remaining_s)} left` : ""}`
 }
-const figure = (label, value, unit, note, hue = "", drawn = "") =>
-  `<div class="figure${drawn ? " drawn" : ""}"${hue ? ` style="--hue:${hue}"` : ""}><label>${label}</label><b>${value}</b><em>${unit}</em><p>${esc(note)}</p>${drawn}</div>`
+function rate(job, { values }) {
+  if (isIdle()) return job.progress.state === "stalled" ? figure("throughput", "0", "/s", "training stands still", "var(--warn)") : figure("throughput", "–", "", "unknown")
+  const value = isOver() ? median(values) : last(values) ?? job.samples_per_s, members = job.view?.members?.length
+  if (job.mode || !Number.isFinite(value)) return figure("throughput", "–", "", "not measured")
+  return figure("throughput", count(value), "/s", isOver() ? "median" : members ? `${count(value / members)} each` : "samples", "", spark(values, "#2dd4a7"))
+}
+function workers(job) {
+  const processes = job.procs_per_worker > 1 ? `× ${job.procs_per_worker} processes, ` : ""
+  if (isOver()) return figure("workers", count(views().at(-1)?.members.length), "", `${processes}at the end`)
+  if (job.stale || !job.workers) return figure("workers", job.wanted ? `?/${job.wanted}` : "–", "", "no leader answers", job.status === "running" ? "var(--warn)" : "")
+  const silent = silentSince(), members = job.workers.filter(({ id, state }) => state === "member" && !silent.has(id)).length
+  return figure("workers", `${members}/${job.wanted}`, "", `${processes}view ${job.view?.number ?? "–"}`, members < job.wanted ? "var(--warn)" : "")
+}
+function incidents() {
+  const { counts, incidents } = history(), newest = incidents.at(-1)
+  if (!newest) return figure("incidents", count(counts.incidents), "", counts.incidents === 0 ? "none recorded" : "unknown")
+  return figure("incidents", count(counts.incidents), "", `${plural(counts.lost_steps, "step")} ${isOver() ? "repeated" : `lost; the last ${lasted(Math.max(1, Math.round(now() - newest.at)))} ago`}`, !isOver() && incidents.some(one => one.is_open) ? "var(--warn)" : "")
+}
+// The checkpoint's age is the work that would be lost if all workers died.
+const OVERDUE = 3 // times the interval
+function checkpoint(job) {
+  const told = name => latest(name).reduce((found, one) => one.at_s > (found?.at_s ?? 0) ? one : found, null)?.value ?? NaN
+  const written = history().checkpoints.at(-1), newest = job.checkpoint ?? written
+  if (!newest) return figure("checkpoint", "–", "", job.mode ? "up to the script" : !job.history ? "unknown" : isOver() ? "none" : "none yet")
+  const age_s = newest.age_s ?? (written?.name === newest.name ? Math.max(0, now() - written.at) : NaN), size = told("orch.checkpoint.size")
+  if (isOver()) return figure("checkpoint", count(newest.step), "", "newest saved step")
+  return figure("checkpoint age", ...duration(age_s), `step ${count(newest.step)}${size ? `, ${bytes(size)}` : ""}`, age_s > OVERDUE * told("orch.checkpoint.interval") ? "var(--warn)" : "")
+}
 
 const SPARK_PART = 0.04 // minimum y range as a fraction of the value, so that small changes look small
 function spark(values, color) {
@@ -137,10 +153,10 @@ function partShares(steps) {
 function drawShares() {
   const shares = partShares(orderedSteps().slice(-200)), names = Object.keys(PHASES).filter(name => name in shares)
   const place = document.getElementById("shares")
-  if (!names.length) return fill(place, none("No step has been reported yet."))
+  if (!names.length) return fill(place, none(unmeasured("No step has been reported recently.")))
   const useful = 1 - (shares.wait ?? 0) - (shares.recovery ?? 0) - (shares.data ?? 0)
   fill(place, `${state.job.mode ? "<small>forward includes loading the data, and backward includes waiting for other ranks</small>"
-    : `<span class="big">${percent(useful)}%</span> <small>of the workers' time is spent on training</small>`}
+    : `<span class="big">${percent(useful)}%</span> <small>of a step is work, not waiting</small>`}
     <div class="share">${names.map(name => `<i style="--c:${PHASES[name]};flex:${(100 * shares[name]).toFixed(2)}" title="${name}"></i>`).join("")}</div>
     <div class="shares">${names.map(name => `<div><span class="key" style="--c:${PHASES[name]}"></span>${name}<span class="number">${percent(shares[name])}%</span></div>`).join("")}</div>`)
 }
@@ -161,7 +177,7 @@ function drawHeat() {
   const { rows, told } = slowest(new Set(bars.map(({ row }) => row))), kept = new Set(rows)
   note("heatmap", told)
   const from = steps[0]?.[0] ?? 0, to = steps.at(-1)?.[0] ?? 1
-  drawBars("heatmap", rows, bars.filter(({ row }) => kept.has(row)), { start: from - 0.5, end: to + 0.5, absent: "No finished step has been reported yet." })
+  drawBars("heatmap", rows, bars.filter(({ row }) => kept.has(row)), { start: from - 0.5, end: to + 0.5, absent: unmeasured("No finished step has been reported recently.") })
   legend("heat", [["0.9", heat(0.9)], ["1.1", heat(1.1)], ["1.25", heat(1.25)], ["1.4 and more", heat(1.4)]])
 }
 function drawPhaseTimes(start_s, end_s) {
@@ -175,5 +191,5 @@ function drawPhaseTimes(start_s, end_s) {
   }
   legend("step_phases", STEP_PHASES)
   const from = Math.max(start_s, Math.min(...lines.map(line => line.times[0] ?? Infinity)))
-  drawLines("phase_times", lines, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: "No step has been reported yet." })
+  drawLines("phase_times", lines, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: unmeasured("No step has been reported recently.") })
 }

@@ -1,6 +1,7 @@
 // The connectivity matrix, with a cell per direction, and the list of current and past network partitions.
 import { isOver, now, state } from "./feed.js"
 import { clock, esc, fill, lasted, none, table, tag } from "./text.js"
+import { networkPartitions } from "./history.js"
 import { natural } from "./crowd.js"
 
 const NODES_LIMIT = 16
@@ -8,14 +9,15 @@ const SIGNS = { ok: ["✓", "receives from"], cut: ["✕", "receives nothing fro
 const put = (id, html) => fill(document.getElementById(id), html)
 
 export function drawReach() {
-  const { nodes, cut, unknown, partitions } = state.reach
-  put("reach", nodes.length ? matrix(nodes, cut, unknown) : none(isOver() ? "The job is over: its processes have ended." : "No leader has reported yet."))
+  const { cut, unknown } = state.reach, nodes = isOver() ? [] : state.reach.nodes, partitions = networkPartitions()
+  put("reach", nodes.length ? matrix(nodes, cut, unknown) : none(isOver() ? "The job is over: its processes have ended." : "Unknown, because no leader answers."))
   put("reach-told", nodes.length ? verdict(cut, partitions) : "")
   put("partitions", partitions.length ? table(["", "between", "since", "lasted", "what was seen"], partitions.map(row))
-    : none(nodes.length ? "There was no network partition in this job." : "Network partitions are listed here, with how long they lasted."))
+    : none("No network partition has been recorded."))
 }
 function verdict(cut, partitions) {
   const open = partitions.filter(({ healed_s }) => healed_s === null).length
+  if (state.job.stale) return "unknown, because no leader answers"
   if (cut.length) return `${cut.length} direction${cut.length > 1 ? "s" : ""} broken`
   return open && !isOver() ? `${open} partition${open > 1 ? "s" : ""}, see the list` : "no connection is known to be broken"
 }

@@ -1,5 +1,5 @@
 // The Resources page: CPU, memory, network, disk and GPU usage, per process and per host.
-import { isFresh, isLarge, isOver, latest, lines, now, process, state } from "./feed.js"
+import { isFresh, isLarge, isOver, latest, lines, now, process, state, unmeasured } from "./feed.js"
 import { drawLines, legend } from "./draw.js"
 import { bytes, esc, fill, percent, table } from "./text.js"
 import { drawProcesses, drawSummary } from "./cluster.js"
@@ -7,27 +7,27 @@ import { natural } from "./crowd.js"
 import { LINES } from "./colors.js"
 
 const host = labels => labels.host_name || labels.instance || "host"
-const ABSENT = "There are no values yet. They need --telemetry otlp."
+const absent = () => unmeasured("No values have arrived in this period.")
 
 export function draw() {
   const end_s = now(), start_s = end_s - state.window_s
-  drawProcesses("memory", "process.memory.usage", process, start_s, end_s, ABSENT)
-  drawProcesses("cpu", "process.cpu.utilization", process, start_s, end_s, ABSENT)
-  drawProcesses("host_cpu", "system.cpu.utilization", host, start_s, end_s, ABSENT)
-  drawProcesses("host_memory", "system.memory.utilization", host, start_s, end_s, ABSENT)
+  drawProcesses("memory", "process.memory.usage", process, start_s, end_s, absent())
+  drawProcesses("cpu", "process.cpu.utilization", process, start_s, end_s, absent())
+  drawProcesses("host_cpu", "system.cpu.utilization", host, start_s, end_s, absent())
+  drawProcesses("host_memory", "system.memory.utilization", host, start_s, end_s, absent())
   drawRates("network", "system.network.io", labels => `${host(labels)} ${labels.network_io_direction ?? ""}`, start_s, end_s)
   drawRates("disk", "system.disk.io", labels => `${host(labels)} ${labels.disk_io_direction ?? ""}`, start_s, end_s)
   drawDevices(start_s, end_s)
 }
 // A host's counters predate the job, so the jump from a series' initial 0 is not a rate.
 function drawRates(name, metric, labelOf, start_s, end_s) {
-  if (isLarge()) return drawSummary(name, metric, start_s, end_s, ABSENT)
+  if (isLarge()) return drawSummary(name, metric, start_s, end_s, absent())
   const shown = lines(metric).map(({ labels, times, values }) => ({
     label: labelOf(labels), times: times.slice(1),
     values: times.slice(1).map((at, i) => values[i + 1] >= values[i] && values[i] > 0 ? (values[i + 1] - values[i]) / (at - times[i]) : NaN),
   }))
   const from = Math.max(start_s, Math.min(...shown.map(({ times }) => times[0] ?? Infinity)))
-  drawLines(name, shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: ABSENT })
+  drawLines(name, shown, { start_s: Number.isFinite(from) ? from : start_s, end_s, floor: 0, absent: absent() })
   legend(name, shown.map((line, i) => [line.label, LINES[i % LINES.length]]))
 }
 // The GPU cards appear only once a GPU has been reported.

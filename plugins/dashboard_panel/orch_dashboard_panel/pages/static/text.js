@@ -23,9 +23,18 @@ export const lasted = seconds => duration(seconds).join(" ").trim()
 export const none = sentence => `<p class="none">${esc(sentence)}</p>`
 export const tag = (word, hue) => `<span class="tag" style="--hue:${hue}">${esc(word)}</span>`
 
+export const plural = (many, noun) => `${count(many)} ${noun}${many === 1 ? "" : "s"}`
+export const capital = word => word[0].toUpperCase() + word.slice(1)
+export const named = (names, limit = 6) => names.slice(0, limit).join(", ") + (names.length > limit ? ` and ${names.length - limit} more` : "")
+export const clamped = text => `<span class="clamped" title="${esc(text)}">${esc(text)}</span>`
+export const remedy = text => text ? `<span class="remedy">${esc(text)}</span>` : ""
+export const figure = (label, value, unit, note, hue = "", drawn = "") =>
+  `<div class="figure${drawn ? " drawn" : ""}"${hue ? ` style="--hue:${hue}"` : ""}><label>${label}</label><b>${value}</b><em>${unit}</em><p>${esc(note)}</p>${drawn}</div>`
+
 export function table(heads, rows) {
   return `<table><thead><tr>${heads.map(head => `<th>${esc(head)}</th>`).join("")}</tr></thead><tbody>${rows.join("")}</tbody></table>`
 }
+export const fillAll = (selector, html) => document.querySelectorAll(selector).forEach(place => fill(place, html))
 export function fill(element, html) { // skip unchanged content, to keep the user's selection and scroll position
   if (!element || element.shown === html) return
   const { activeElement: active } = document, focused = element.contains(active) && active
