@@ -134,7 +134,8 @@ def test_the_time_is_divided_without_gaps_or_overlaps():
         last_step=75,
     )
     spent = {"queue_s": 2, "startup_s": 8, "waiting_s": 10, "recovery_s": 4, "recomputed_s": 19, "training_s": 57}
-    assert job.json()["time"] == spent | {"between_runs_s": 0}
+    assert job.json()["time"] == spent | {"between_runs_s": 0, "unknown_s": 0}
+    assert history(unknown_s=60.0).json()["time"]["training_s"] == 30
     assert incidents(job, "lost_steps") == [(None,), (25,)]
 
 

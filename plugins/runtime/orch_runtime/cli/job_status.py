@@ -71,8 +71,11 @@ class StatusReader:
             status["checkpoint"] = status.get("checkpoint") or _last_reported_checkpoint(history)
         *earlier, run = history.runs
         stepped_at = run.until - status["progress"]["idle_s"] if status.get("progress") else None
-        history = History([*earlier, replace(run, last_step=status["step"], stepped_at=stepped_at)])
-        return status, history
+        is_unknown = stepped_at is None and status["status"] == "running"
+        unknown_s = (status.get("age_s") or 0.0) if is_unknown else 0.0
+        return status, History(
+            [*earlier, replace(run, last_step=status["step"], stepped_at=stepped_at, unknown_s=unknown_s)]
+        )
 
 
 def read(path: Path) -> StatusJson:

@@ -26,6 +26,7 @@ class Run:
     why: str = ""
     last_step: int | None = None
     stepped_at: float | None = None  # when it made its last step, if that is known
+    unknown_s: float = 0.0  # for how long nothing has been known about its workers
 
     def first(self, kind: str) -> Event | None:
         """Return the run's first event of a kind, or None."""

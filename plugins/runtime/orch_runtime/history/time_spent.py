@@ -2,7 +2,7 @@
 
 from bisect import bisect
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from orch_runtime.history.incident import Kind
@@ -23,6 +23,7 @@ class TimeSpent:
     startup_s: float = 0.0  # until the first step of each run
     queue_s: float = 0.0  # until the hosts of each run's first view had arrived
     between_runs_s: float = 0.0
+    unknown_s: float = 0.0  # since a running job's workers were last heard of
 
 
 def time_spent(runs: Sequence[Run], unsaved_steps: Sequence[int]) -> TimeSpent:
@@ -34,6 +35,8 @@ def time_spent(runs: Sequence[Run], unsaved_steps: Sequence[int]) -> TimeSpent:
 
 
 def _of_run(run: Run, unsaved_steps: int) -> dict[str, float]:
+    unknown_s = min(run.unknown_s, run.until - run.started_at)
+    run = replace(run, until=run.until - unknown_s) if unknown_s else run
     view, first = run.first("view"), run.first("first-step")
     if first is None and view is not None and view.number is None:
         first = view  # earlier releases have not recorded the first step
@@ -53,6 +56,7 @@ def _of_run(run: Run, unsaved_steps: int) -> dict[str, float]:
         "waiting_s": max(0.0, waiting_s),
         "startup_s": trained_from - hosted_at,
         "queue_s": hosted_at - run.started_at,
+        "unknown_s": unknown_s,
     }
 
 

@@ -16,7 +16,7 @@ REMEDIES: dict[tuple[Kind, str], str] = {  # by kind and cause; "" stands for an
     (Kind.HOST_LOST, ""): "check that host and its network",
     (Kind.HOST_SILENT, ""): "check that host's load and network",
     (Kind.PARTITION, ""): "check the network and the firewalls between them",
-    (Kind.COORDINATOR_LOST, "silence"): "check its host and network; if you started it by hand, start it again",
+    (Kind.COORDINATOR_LOST, "silence"): "check its host's load and network",
     (Kind.NO_LEADER, ""): "keep most coordinators' hosts running and connected",
     (Kind.LOST_LOG, ""): "keep the coordinators' folders on disks that outlast a restart",
     (Kind.DEVICE, ""): "run orch doctor on that host",
@@ -80,6 +80,9 @@ def title(incident: Incident, *, names_hosts: bool) -> str:
         case Kind.HOST_SILENT:
             workers = [*dict.fromkeys(one for event in incident.events if event.host for one in event.workers)]
             return f"host {host} fell silent{_with_processes(incident, workers)}"
+        case Kind.COORDINATOR_LOST if incident.cause == "silence":
+            where = f" on {host}" if names_hosts and incident.hosts else ""
+            return f"coordinator {listed(incident.coordinators)}{where} stopped answering the leader"
         case Kind.NO_LEADER if incident.ended_at is not None:
             length = lasted(incident.ended_at - incident.at)
             return f"the job had no leader for {length}: most coordinators were down or cut off"

@@ -1,5 +1,4 @@
 // The bar that divides the time of all the job's runs into training and everything else.
-import { state } from "./feed.js"
 import { history } from "./history.js"
 import { fillAll, lasted, none, percent, plural } from "./text.js"
 
@@ -17,7 +16,7 @@ export function drawTime() {
   const { time, counts } = history(), whole_s = running_s()
   if (!whole_s) return fillAll(".time", none("Nothing is known about the job's time yet."))
   const amount = seconds => seconds ? `<b>${lasted(seconds)}</b> ${percent(seconds / whole_s)}%` : seconds === 0 ? "<b>0</b>" : "<b>unknown</b>"
-  fillAll(".time-total", `${lasted(whole_s)} in ${plural(counts.runs, "run")}${time.between_runs_s ? `, and ${lasted(time.between_runs_s)} between them` : ""}${state.job.progress?.state === "unknown" ? "; uncertain while progress is unknown" : ""}`)
+  fillAll(".time-total", `${lasted(whole_s)} in ${plural(counts.runs, "run")}${time.between_runs_s ? `, and ${lasted(time.between_runs_s)} between them` : ""}${time.unknown_s ? `; nothing is known about the last ${lasted(time.unknown_s)}` : ""}`)
   fillAll(".time", `<div class="share">${PARTS.filter(([field]) => time[field]).map(([field, label, color]) => `<i style="--c:${color};flex:${percent(time[field] / whole_s)}" title="${label}"></i>`).join("")}</div>
     <div class="facts">${PARTS.map(([field, label, color, meaning]) => `<span title="${meaning}"><span class="key" style="--c:${color}"></span>${label} ${amount(time[field])}</span>`).join("")}</div>`)
 }
