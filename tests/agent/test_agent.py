@@ -328,7 +328,7 @@ sys.exit("no space for a vote")
     )
     job.wait_for_files("up-w0", "up-w1")
     (job.folder / "full").touch()
-    job.wait_until(lambda: "training continues" in job.output.read_text(), "nobody was told")
+    job.wait_until(lambda: "without a leader" in job.output.read_text(), "nobody was told")
     (job.folder / "finish").touch()
     outcome, text = job.end()
     assert outcome == {"exit_code": 0, "status": "finished", "failure": None}, text
