@@ -152,7 +152,7 @@ def test_pages_status_and_summary_agree_after_kills_and_a_resume(tmp_path: Path,
         job.kill(dethroned := job.leader_pid())
         job.wait_leader(other_than=dethroned)
         job.orch("checkpoint", "now")
-        job.wait_step(job.wait_step(0)["step"] + 5)
+        job.wait_step(job.wait("the checkpoint", lambda status: status["checkpoints"])["step"] + 5)
     assert not job.leftovers(WAIT_S)
     gate.touch()
     with LiveJob(tmp_path, SMALL, workers=2, shards=2, options=[*options, "--resume"], env=env) as job:
