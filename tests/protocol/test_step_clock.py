@@ -23,3 +23,9 @@ def test_an_observer_that_was_suspended_does_not_take_old_steps_for_new_ones():
     clock.sample({"w0.1": 1}, 10)
     clock.sample({"w0.1": 5}, 70)
     assert clock.stepped_at == 10
+
+
+def test_the_steps_between_two_leaders_are_estimated_from_both():
+    clock = StepClock(earlier=(16.0, 44))
+    clock.sample({"w0.1": 52}, 20.0)
+    assert clock.step_at(17.5) == 47

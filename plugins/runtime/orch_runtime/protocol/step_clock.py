@@ -16,7 +16,9 @@ class StepClock:
     first time, or has read a checkpoint, may have been waiting for hours.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, earlier: tuple[float, int] | None = None) -> None:
+        """Begin without samples. `earlier` is a time with its step count, which another observer has recorded."""
+        self._earlier = earlier
         self.step: int | None = None  # the highest count in the last sample that had any
         self.stepped_at: float | None = None  # None until a step has been observed
         self._counts: Mapping[str, int] = {}
@@ -45,6 +47,11 @@ class StepClock:
         return True
 
     def step_at(self, wall: float) -> int | None:
-        """Return the step count at a recent time, the oldest known one for an earlier time, or None without any."""
-        oldest = self._changes[0][1] if self._changes else None
-        return next((step for at, step in reversed(self._changes) if at <= wall), oldest)
+        """Return the step count at a time, or None without any sample. Before the oldest one, it is an estimate."""
+        if not self._changes:
+            return None
+        first_at, first = self._changes[0]
+        if self._earlier is not None and self._earlier[0] < wall < first_at:
+            since, known = self._earlier
+            return round(known + (first - known) * (wall - since) / (first_at - since))
+        return next((step for at, step in reversed(self._changes) if at <= wall), first)

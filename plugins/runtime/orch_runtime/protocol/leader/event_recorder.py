@@ -35,8 +35,8 @@ class EventRecorder:
     """The recorder of one leader's term, which begins with `cluster_state`. In all methods, `wall` is Unix time."""
 
     def __init__(self, cluster_state: ClusterState) -> None:
-        self._clock, self._hosts = StepClock(), SilentHosts(cluster_state)
         self._last_step: tuple[float, int] = cluster_state.reached_at, cluster_state.reached_step
+        self._clock, self._hosts = StepClock(self._last_step), SilentHosts(cluster_state)
         self._watched_since: float | None = None
         self._resumed: list[Event] = []
         self._unexplained: deque[WorkerId] = deque(maxlen=UNEXPLAINED_KEPT)  # dead, without a report of their exit
