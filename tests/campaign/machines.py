@@ -90,12 +90,12 @@ class Machine:
     def signal_all(self, number: signal.Signals) -> None:
         """Send a signal to all of the host's processes, including those that are being forked.
 
-        That includes `nsenter`, which stops itself when it finds its command stopped, and so must continue last.
+        `nsenter` stops itself when it finds its command stopped. So it gets only SIGCONT, and gets that last.
         """
         reached: set[int] = set()
         while pids := {*self._host.pids()} - reached:
-            inside = {process.pid for process in self.processes()} if number is signal.SIGCONT else pids
-            for pid in (*(pids & inside), *(pids - inside)):
+            inside = {process.pid for process in self.processes()}
+            for pid in (*(pids & inside), *(pids - inside if number is signal.SIGCONT else ())):
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
             reached |= pids
