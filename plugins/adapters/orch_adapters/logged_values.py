@@ -4,7 +4,7 @@ Unlike those of ``run.log``, these values are not part of the job's state. So th
 may log them anywhere, and whatever is not a number is left out.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from numbers import Real
 from typing import Any
 
@@ -28,11 +28,15 @@ def record_logged(run: Run, values: Mapping[Any, Any]) -> None:
         run._session.steps.curves.add_to_step(dict(_numbers(values)))
 
 
-def record_evaluation(run: Run, values: Mapping[Any, Any]) -> None:
-    """Record `values` as a result of the steps so far."""
+def record_evaluation(run: Run, values: Mapping[Any, Any], logged: Collection[str] = ()) -> None:
+    """Record `values` as a result of the steps so far.
+
+    `logged` names those that were also given to ``run.log``, which records an evaluation only between steps.
+    """
     steps = run._session.steps
+    skipped = (*COUNTERS, *logged) if run._session.loops.batch_loop.batch is None else COUNTERS
     if not steps.repeats:
-        numbers = {name: float(value) for name, value in _numbers(values) if name not in COUNTERS}
+        numbers = {name: float(value) for name, value in _numbers(values) if name not in skipped}
         steps.curves.evaluation(steps.global_step, numbers)
 
 

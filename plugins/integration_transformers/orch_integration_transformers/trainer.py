@@ -103,8 +103,9 @@ class Job:
         }
         if evaluated and self._trainer.is_shared:
             self.run.log(**evaluated)
-            logs = {name: value for name, value in logs.items() if name not in evaluated}
-        orch_adapters.record_logged(self.run, logs)
+            orch_adapters.record_evaluation(self.run, logs, logged=evaluated)
+        else:
+            orch_adapters.record_logged(self.run, logs)
 
     def move_to(self, epoch: int) -> bool:
         """Advance the job's epoch loop to `epoch`, and return whether this worker has to train that epoch.
