@@ -55,13 +55,14 @@ def entries(history: History, *, summarizes: bool = True) -> Iterator[Entry]:
             yield Entry(run.until, ENDED, _end(run))
 
 
-def totals(counts: HistoryCounts) -> str:
-    """Return the line with a job's totals."""
+def totals(counts: HistoryCounts, mode: str = "") -> str:
+    """Return the line with a job's totals. With a `mode`, orch does not see the script's checkpoints."""
     parts = [counted(counts.incidents, "incident")]
     parts += [
         f"{counted(n, noun)} lost" for n, noun in ((counts.lost_workers, "worker"), (counts.lost_hosts, "host")) if n
     ]
-    parts += [f"{counted(counts.lost_steps, 'step')} repeated", counted(counts.checkpoints, "checkpoint")]
+    parts += [f"{counted(counts.lost_steps, 'step')} repeated"]
+    parts += [] if mode else [counted(counts.checkpoints, "checkpoint")]
     parts += [counted(counts.leader_changes, "leader change")] if counts.leader_changes else []
     parts += [f"in {counts.runs} runs"] if counts.runs > 1 else []
     missing = counts.missing_events

@@ -26,7 +26,7 @@ REMEDIES: dict[tuple[Kind, str], str] = {  # by kind and cause; "" stands for an
         Kind.CHECKPOINT_FAILED,
         "",
     ): "make room in the checkpoints' store or repair it, and type: orch checkpoint now {job}",
-    (Kind.SLOW, ""): "orch stacks {job} shows where it is; with --step-timeout such a worker is replaced",
+    (Kind.SLOW, ""): "orch stacks {job} shows where it is; if it hangs, kill -9 its pid, and it is replaced",
     (Kind.HANG, ""): "orch stacks {job} shows where it is; if it does not continue, stop and resume the job",
     (Kind.BAD_STEP, ""): "orch replay can find the sample",
     (Kind.DIFFERENCE, ""): "if this recurs, run orch check on the script, and orch doctor on the hosts",

@@ -397,7 +397,7 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     rows.append(("views", _views(summary)))
     rows.append(("recoveries", _recoveries(summary)))
     if summary.history is not None:
-        rows.append(("history", totals(summary.history)))
+        rows.append(("history", totals(summary.history, summary.mode)))
     if summary.mode and (summary.recoveries or summary.lost_steps):
         unknown = sum(recovery.repeated_steps is None for recovery in summary.recoveries)
         more = f", and an unknown number after {counted(unknown, 'restart')}" if unknown else ""

@@ -113,7 +113,7 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
                 remedy += f"; the job waits, as only it may have the state. If it is gone for good, type: {evict}"
             text = wording.title(one, names_hosts=names_hosts)
             if one.kind is Kind.PARTITION:  # only a worker that joins shows that it is over
-                text = f"at step {one.step}: {text}, and no worker has got through since"
+                text = f"at step {one.step}: {text}, which may still keep a replacement from joining"
             if one.kind is not Kind.HOST_SILENT or one.event("host-back") is None:
                 found.append(Problem(one.kind, text, remedy))
     found += [] if status["stale"] else _missing_workers(status, history)
@@ -159,7 +159,8 @@ def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
     job, cluster = history.job_option, history.runs[-1].spec.cluster
     paused = f"; training is paused until there are at least {counted(status.get('min_workers', 1), 'worker')}"
     paused = paused if status["status"] == "waiting" and not status.get("mode") else ""
-    slots = [token[1] for one in history.open_incidents for token in one.awaited if token[0] == "slot"]
+    incidents = (one for one in history.open_incidents if one.kind is not Kind.PARTITION)  # a problem of its own
+    slots = [token[1] for one in incidents for token in one.awaited if token[0] == "slot"]
     if many := status.get("unhosted"):
         is_launched = cluster is not None and cluster.backend
         remedy = f"wait for {cluster} to provide one" if is_launched else "start orch on another host"

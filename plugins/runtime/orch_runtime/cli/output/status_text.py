@@ -1,6 +1,7 @@
 """The screen of `orch status`. A large job gets one screen too, with totals, outliers, and the first hosts."""
 
 import io
+import shlex
 import shutil
 import time
 from collections.abc import Iterable, Sequence
@@ -195,7 +196,17 @@ def _end(status: StatusJson) -> list[str]:
     if not status.get("end"):
         return []
     end = codec.from_json(End, status["end"])
-    return ["", *(_cell(line) for line in (*because(end), *_unsaved(end, status), *end.words()))]
+    return ["", *(_cell(line) for line in (*because(end), *_traceback(status), *_unsaved(end, status), *end.words()))]
+
+
+def _traceback(status: StatusJson) -> list[str]:
+    """Return a line that says where the traceback of the script's exception is."""
+    failure = status.get("failure") or {}
+    if failure.get("kind") != "script":
+        return []
+    return [
+        f"fix that first; for the traceback: {shlex.join(['orch', 'logs', failure['worker'], '--job', status['job']])}"
+    ]
 
 
 def _unsaved(end: End, status: StatusJson) -> list[str]:
@@ -228,7 +239,7 @@ def _history(status: StatusJson, limit: int) -> list[str]:
     times = [
         f"{TIME_NAMES.get(name, name[:-2])} {lasted(seconds)}" for name, seconds in spent.items() if seconds >= 0.5
     ]
-    totals = [f"in all: {story.totals(counts)}", *[f"time: {', '.join(times)}"] * bool(times)]
+    totals = [f"in all: {story.totals(counts, status.get('mode', ''))}", *[f"time: {', '.join(times)}"] * bool(times)]
     return _wrapped([Text(""), table, *map(Text, totals)])
 
 
@@ -281,7 +292,9 @@ def _headlines(status: StatusJson) -> list[str]:
     if newest := status.get("checkpoint"):
         age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
         lines.append(f"newest checkpoint: step {newest['step']}{age}")
-    elif not end and not status.get("mode") and status["status"] != "starting":
+    elif not end and status.get("mode"):
+        lines.append("the script writes its own checkpoints, from which all workers restart after a failure")
+    elif not end and status["status"] != "starting":
         lines.append("newest checkpoint: none is known")
     if status["status"] not in FINAL:
         lines.append(f"leader {status.get('leader') or 'none'}, term {status.get('term')}")
