@@ -109,6 +109,25 @@ def test_after_a_failure_the_next_one_comes_when_it_would_have_come_anyway():
     )
 
 
+def failure(number, why="full"):
+    return Observed({A: Heard(WorkerStatus(A, 1, 1, "", "", Phase.TRAINING, unsaved=(number, why)), 0.0, 0.0)})
+
+
+@pytest.mark.parametrize(
+    ("later", "reports"),
+    [
+        pytest.param([told("step-7", 2), failure(3)], 2, id="after a success"),
+        pytest.param([failure(2, "permission denied")], 2, id="another reason"),
+        pytest.param([told("step-7", 1), failure(2)], 1, id="only another host has succeeded"),
+    ],
+)
+def test_a_second_failure_is_reported_if_it_is_news(later, reports):
+    cluster_state = job()
+    for observed in failure(1), *later:
+        cluster_state = checkpoint_schedule.take_in(cluster_state, observed, START + 66)
+    assert [event.kind for event in cluster_state.events].count("checkpoint-failed") == reports
+
+
 def test_a_person_may_order_one():
     assert checkpoint_schedule.order_now(job(), START + 9).save == 1
     with pytest.raises(ConfigurationError, match="--checkpoint off"):

@@ -39,9 +39,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     warned: set[str] = set()
     for status in statuses:
         if status.unsaved is not None and cluster_state.saved < status.unsaved[0] > cluster_state.unsaved:
-            cluster_state = replace(cluster_state, unsaved=status.unsaved[0])
-            text = f"{status.worker} could not write its part of a checkpoint: {status.unsaved[1]}"
-            cluster_state = _warn_once(cluster_state, wall, text, "unwritten", status.worker)
+            cluster_state = _record_failure(cluster_state, wall, status.worker, *status.unsaved)
         for text in status.warnings:
             if text not in warned:
                 warned.add(text)
@@ -123,6 +121,15 @@ def has_member_left(cluster_state: ClusterState) -> bool:
     """Return whether a member has left the view since the newest checkpoint request."""
     changes = pairwise(cluster_state.views_from(cluster_state.save_in))
     return any(not {*before.workers} <= {*after.workers} for before, after in changes)
+
+
+def _record_failure(cluster_state: ClusterState, wall: float, worker: WorkerId, number: int, why: str) -> ClusterState:
+    """Record that a request has failed. After a successful request this is news, even if the reason is the same."""
+    failed = replace(cluster_state, unsaved=number)
+    text = f"{worker} could not write its part of a checkpoint: {why}"
+    if cluster_state.saved > cluster_state.unsaved:
+        return failed.told(wall, "checkpoint-failed", text, worker, cause="unwritten")
+    return _warn_once(failed, wall, text, "unwritten", worker)
 
 
 def _warn_once(

@@ -18,7 +18,7 @@ from orch_runtime.checkpoints import doubts, manifests, tensor_pool
 from orch_runtime.protocol.checkpoint.retention import Kept, Rule, keep
 
 RESERVE = 64 << 20  # bytes that a checkpoint leaves free for the coordinators' logs
-KEPT_FREE = f"{RESERVE / 1e6:,.0f} MB are kept for the coordinators"
+
 
 logger = logging.getLogger(__name__)
 
@@ -131,11 +131,12 @@ class CheckpointCleanup:
 
     def why_not(self, size: int) -> str:
         """Return the error message for a checkpoint of `size` bytes that does not fit into the store."""
-        free = self._store.free()
-        there = "the store is full" if free is None else f"of the {free / 1e6:,.0f} MB that are free {KEPT_FREE}"
+        reserve = (
+            "" if self._store.free() is None else f" and a reserve of {RESERVE / 1e6:,.0f} MB for the coordinators"
+        )
         return (
-            f"it needs {size / 1e6:,.0f} MB, and {there}. No older checkpoint can make way for it: free some space, or "
-            f"name another place with --checkpoint"
+            f"the store has no room for its {max(0.1, size / 1e6):,.1f} MB{reserve}. No older checkpoint can make way "
+            "for it: free some space, or name another place with --checkpoint"
         )
 
     def make_room(self, size: int, *, full: bool = False) -> None:
