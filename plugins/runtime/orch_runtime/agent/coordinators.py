@@ -43,6 +43,7 @@ logger = logging.getLogger(__name__)
 @dataclass(slots=True)
 class _Replica:
     id: CoordinatorId
+    on_exit: Callable[["_Replica", Child], None]  # a method of its current supervisor
     child: Child | None = None
     failed_starts: int = 0
     due_at: float = float("-inf")
@@ -68,7 +69,7 @@ class Coordinators:
         changed: Callable[[], None],
     ) -> None:
         self._folder = folder
-        self._replicas = [_Replica(which) for which in ids]
+        self._replicas = [_Replica(which, self._ended) for which in ids]
         self._spawner = spawner
         self._program = program
         self._environment = environment
@@ -92,13 +93,14 @@ class Coordinators:
         for replica in self._replicas:
             if replica.id not in ids and replica.child is not None:
                 replica.child.signal(signal.SIGKILL)
-        self._replicas = [known.get(which) or _Replica(which) for which in ids]
+        self._replicas = [known.get(which) or _Replica(which, self._ended) for which in ids]
         self._changed()
 
     def take_over(self, earlier: "Coordinators") -> None:
         """Supervise the coordinators that `earlier` has started in this process, and no others."""
-        self._replicas, earlier._replicas, earlier._changed = earlier._replicas, [], self._changed
-        earlier._report_death = self._report_death  # type: ignore[method-assign]  # it still watches the processes
+        self._replicas, earlier._replicas = earlier._replicas, []
+        for replica in self._replicas:
+            replica.on_exit = self._ended
 
     def reconcile(self, now: float) -> float | None:
         """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
@@ -157,7 +159,12 @@ class Coordinators:
         finally:
             os.close(output)
         replica.child = child
-        child.watch(lambda _: self._ended(replica, child))
+
+        def ended(_: Child) -> None:
+            self._spawner.forget(child)
+            replica.on_exit(replica, child)
+
+        child.watch(ended)
 
     def _open_log(self, replica: _Replica) -> int:
         """Open a coordinator's log file for its direct output, because a pipe to this process could block it."""
@@ -169,7 +176,6 @@ class Coordinators:
             return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
 
     def _ended(self, replica: _Replica, child: Child) -> None:
-        self._spawner.forget(child)
         logger.info("event=coordinator-ended coordinator=%s exit_code=%s", replica.id, child.exit_code)
         self._report_death(replica, child.exit_code)
         if time.monotonic() - child.started_at >= STEADY_S:
