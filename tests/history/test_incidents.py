@@ -6,6 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.job import JobSpec
+from orch_runtime.cli.output import job_health
 from orch_runtime.history import story
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.job import History
@@ -86,6 +87,18 @@ def test_a_host_that_returns_with_its_processes_was_not_lost():
 def test_a_worker_that_a_lost_host_never_got_to_start_is_not_lost():
     job = history(*silence(20, "w1.1"), event(60, "died", "w1.2", cause="host"))
     assert incidents(job, "hosts", "workers") == [(["b"], ["w1.1"])]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_an_election_belongs_to_the_leaders_death_whichever_is_recorded_first(order):
+    events = [
+        event(20, "coordinator-died", coordinator="c0", cause="SIGKILL"),
+        event(20.4, "leader", coordinator="c1", cause="election", took_s=0.4),
+    ]
+    _, death = story.entries(history(*events[::order]))
+    assert "a new leader took over" in death.text
+    _, later_death = story.entries(history(events[1], replace(events[0], at=22.5)))
+    assert "leader" not in later_death.text
 
 
 def test_only_deaths_with_the_same_cause_are_summarized():
@@ -171,3 +184,20 @@ def test_a_host_whose_new_agent_has_got_a_worker_is_no_longer_blamed():
         event(90, "removed", workers=("w1.2",), host="b", cause="frozen"),
     )
     assert incidents(job, "kind", "workers") == [("host-lost", ["w1.1"]), ("worker-lost", ["w1.2"])]
+
+
+@pytest.mark.parametrize(
+    ("every_steps", "step", "until", "is_overdue"),
+    [
+        (0, 900, 200.0, False),
+        (0, 900, 300.0, True),
+        (0, 31, 9000.0, False),
+        (500, 900, 9000.0, False),
+        (50, 900, 300.0, True),
+    ],
+)
+def test_checkpoints_that_stop_without_an_error_are_a_problem(every_steps, step, until, is_overdue):
+    spec = JobSpec("job", checkpoint="store", checkpoint_every_steps=every_steps)
+    job = History([Run(spec, 0.0, until, [event(10, "first-step"), event(70, "checkpoint", checkpoint="x")])])
+    status = {"status": "running", "step": step, "stale": False, "quorum": True, "progress": {"state": "advancing"}}
+    assert [one.kind for one in job_health.problems(status, job)] == ["checkpoint-overdue"] * is_overdue

@@ -20,6 +20,7 @@ from orch_runtime.history.incident import Incident, Kind
 from orch_runtime.history.ledger import LAG_S, Ledger, add_names, began_at
 
 RESTART_S = 15.0  # a coordinator that has died answers again within this time
+SKEW_S = 0.5  # between the clocks of two hosts
 OWN_FAULTS = ("frozen", "SIGTERM", "unknown")  # the causes of a removal that a broken link does not explain
 
 
@@ -65,6 +66,7 @@ class _Grouping:
         self._suspects: dict[str, Incident] = {}  # workers that are silent or unreachable, but not lost yet
         self._silent: dict[str | None, Incident] = {}  # the newest incident of each host
         self._members: dict[str, str] = {}  # by slot
+        self._election: Event | None = None  # the newest, if no incident explains it
 
     def take(self, event: Event) -> None:
         """Begin an incident with the event, add it to one, or skip it as routine."""
@@ -91,7 +93,7 @@ class _Grouping:
             case "healed":
                 self._healed(event)
             case "coordinator-died":
-                self._ledger.begin(Kind.COORDINATOR_LOST, event)
+                self._coordinator_died(event)
             case "leader" | "coordinator":
                 self._coordinators_changed(event)
             case "assigned":
@@ -305,6 +307,13 @@ class _Grouping:
                 if self._suspects.get(worker) is incident:
                     del self._suspects[worker]
 
+    def _coordinator_died(self, event: Event) -> None:
+        """Begin an incident. A leader's death is recorded only after the election that it has caused."""
+        incident = self._ledger.begin(Kind.COORDINATOR_LOST, event)
+        if self._election is not None and -SKEW_S < self._election.at - event.at < LAG_S:
+            incident.events.append(self._election)
+            self._election = None
+
     def _coordinators_changed(self, event: Event) -> None:
         """Add an election, or the removal of a coordinator, to the incident that has made it necessary."""
         for one in self._ledger.recent:
@@ -312,6 +321,8 @@ class _Grouping:
             if is_about and event.at - one.at < RESTART_S and event.cause != "promoted":
                 one.events.append(event)
                 return
+        if (event.kind, event.cause) == ("leader", "election"):
+            self._election = event
 
     # ---------------------------------------------------------------- repairs
 

@@ -17,6 +17,7 @@ from orch_runtime.history.wording import counted, lasted, listed
 from orch_runtime.protocol.step_clock import PATIENCE_S
 
 FRESH_S = 5.0  # an older report of an agent says nothing about the present
+OVERDUE_INTERVALS, OVERDUE_S = 3, 120.0  # checkpoints are overdue after both
 # Open incidents of the other kinds show as missing workers or coordinators.
 LASTING = (Kind.HOST_SILENT, Kind.PARTITION, Kind.LOST_LOG, Kind.DISK_FULL, Kind.CHECKPOINT_FAILED)
 
@@ -117,6 +118,8 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
             if one.kind is not Kind.HOST_SILENT or one.event("host-back") is None:
                 found.append(Problem(one.kind, text, remedy))
     found += [] if status["stale"] else _missing_workers(status, history)
+    if state == "advancing" and not any(one.kind in (Kind.NO_LEADER, Kind.CHECKPOINT_FAILED) for one in found):
+        found += _overdue_checkpoint(status, history)
     for one in status.get("out_of_service", ()):
         found.append(Problem(Kind.DEVICE, codec.from_json(OutOfService, one).text, wording.REMEDIES[Kind.DEVICE, ""]))
     if state == "stalled" and not any(
@@ -153,6 +156,21 @@ def _coordinators(status: StatusJson, history: History) -> Iterator[Problem]:
         yield Problem(
             Kind.COORDINATOR_LOST, silent, "nothing: orch replaces them" if spec.coordinators_move else remedy
         )
+
+
+def _overdue_checkpoint(status: StatusJson, history: History) -> Iterator[Problem]:
+    """Yield a problem if checkpoints have stopped without an error, as they do when the store hangs."""
+    run = history.runs[-1]
+    marks = [event for event in run.events if event.kind in ("first-step", "checkpoint")]
+    if not (run.spec.checkpoint and marks) or status.get("mode"):
+        return
+    waited_s, steps = run.until - marks[-1].at, status["step"] - (marks[-1].step or 0)
+    every = run.spec.checkpoint_every_steps
+    intervals = steps / every if every else min(steps, waited_s / max(1.0, run.spec.checkpoint_every_s))
+    if intervals > OVERDUE_INTERVALS and waited_s > OVERDUE_S:
+        text = f"checkpoints are overdue: none has been completed for {lasted(waited_s)}"
+        remedy = f"check whether their store hangs or is slow: orch stacks --threads {history.job_option}"
+        yield Problem("checkpoint-overdue", text, remedy)
 
 
 def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
