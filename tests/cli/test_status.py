@@ -18,9 +18,11 @@ LIVE = {
     "term": 3,
     "quorum": True,
     "stale": False,
-    "view": {"number": 2, "reason": "w1.1 was killed\x1b[2J by signal 9"},
+    "view": {"number": 2, "reason": "w1.1 was killed by signal 9", "members": ["w0.1"]},
     "coordinators": [{"id": "c1", "pid": 5, "address": "127.0.0.1:1", "role": "leader"}],
-    "workers": [{"id": "w0.1", "pid": 7, "host": "h", "state": "member", "shards": [0, 1], "step": 12, "doing": ""}],
+    "workers": [
+        {"id": "w0.1", "pid": 7, "host": "h", "state": "member", "shards": [0, 1], "step": 12, "doing": "\x1b[2J"}
+    ],
     "checkpoints": [],
     "means": {"loss": 0.5, "bad": None},
     "training": {"epochs": 2, "samples": 240, "batch_size": 24},

@@ -44,8 +44,6 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     """
     view = status.get("view") or {}
     is_large = max(len(status.get("workers", ())), len(view.get("members") or ())) > LARGE_JOB and not everything
-    if is_large and view:
-        status = {**status, "view": {**view, "reason": f"{len(view['members'])} members"}}
     placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
     coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
     for row in status.get("coordinators", ()):
@@ -288,7 +286,7 @@ def _headlines(status: StatusJson) -> list[str]:
     if (processes := status.get("procs_per_worker", 1)) > 1:
         lines.append(f"each worker has {processes} processes")
     if view and not end:
-        lines.append(f"view {view.get('number')}: {_cell(view.get('reason'))}")
+        lines.append(f"view {view.get('number')}: {counted(len(view.get('members') or ()), 'member')}")
     if newest := status.get("checkpoint"):
         age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
         lines.append(f"newest checkpoint: step {newest['step']}{age}")
