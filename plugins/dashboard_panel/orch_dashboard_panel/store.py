@@ -231,9 +231,11 @@ class Store:
             return series.ring.between(start_s, end_s, row)
 
     def metrics(self) -> dict[Metric, int]:
-        """Return the number of series of each metric."""
+        """Return the number of series of each metric. A metric has the longest description of its sources."""
         with self.lock:
-            return dict(Counter(series.metric for series in self.series.values()))
+            metrics = sorted((series.metric for series in self.series.values()), key=lambda one: len(one.description))
+        described = {(one.name, one.kind, one.unit): one for one in metrics}
+        return dict(Counter(described[one.name, one.kind, one.unit] for one in metrics))
 
     def phases(self, start_s: float, end_s: float, name: str | None = None) -> list[Phase]:
         """Return the phases that start between `start_s` and `end_s`, oldest first, optionally only those called

@@ -35,6 +35,13 @@ def test_a_nan_does_not_hide_the_extremes_of_its_window() -> None:
     assert np.isnan(rows[MEAN, 0])
 
 
+def test_a_metric_is_listed_once_although_only_some_of_its_sources_describe_it() -> None:
+    store, described = Store(), Metric(LOSS.name, LOSS.kind, LOSS.unit, "The newest loss")
+    store.series_of(described, "", (("orch_worker", "w0"),))
+    store.series_of(LOSS, "", ())
+    assert store.metrics() == {described: 2}
+
+
 def test_points_that_are_not_newer_are_dropped_and_counted() -> None:
     store = Store()
     series = store.series_of(LOSS, "", ())
