@@ -84,6 +84,26 @@ def test_a_host_that_returns_with_its_processes_was_not_lost():
     assert job.counts().failures == 0
 
 
+def test_a_host_that_has_restarted_without_a_leader_can_have_further_incidents():
+    restart = [event(20, "agent-restarted", host="b"), event(30, "died", "w1.1", cause="host")]
+    silent = event(62, "host-silent", host="b", took_s=2.0)
+    assert incidents(history(*restart, silent), "at") == [(20,), (60,)]
+    assert incidents(history(restart[1], silent), "at") == [(30,), (60,)]
+    joined = [event(31, "assigned", "w1.2", host="b"), *view(40, 3, "w0.1", "w1.2")]
+    cut = event(60, "partition", workers=("w0.1", "w1.2"), ends=("w0", "w1"), cause="unreachable")
+    assert incidents(history(*restart, *joined, cut), "kind") == [("host-lost",), ("partition",)]
+
+
+def test_the_broken_links_that_a_host_reports_on_its_return_belong_to_its_silence():
+    absence = [
+        event(20, "partition", "w1.1", workers=("w1.1",), ends=("w1",), cause="host-silence"),
+        event(20.3, "healed", "w1.1", workers=("w1.1",), ends=("w1",), cause="returned"),
+    ]
+    cut = event(20.6, "partition", workers=("w0.1", "w1.1"), ends=("w0", "w1"), cause="unreachable")
+    assert incidents(history(*absence, cut), "kind") == [("host-silent",)]
+    assert incidents(history(*absence, replace(cut, at=30)), "kind") == [("host-silent",), ("partition",)]
+
+
 def test_a_worker_that_a_lost_host_never_got_to_start_is_not_lost():
     job = history(*silence(20, "w1.1"), event(60, "died", "w1.2", cause="host"))
     assert incidents(job, "hosts", "workers") == [(["b"], ["w1.1"])]
@@ -97,8 +117,8 @@ def test_an_election_belongs_to_the_leaders_death_whichever_is_recorded_first(or
     ]
     _, death = story.entries(history(*events[::order]))
     assert "a new leader took over" in death.text
-    _, later_death = story.entries(history(events[1], replace(events[0], at=22.5)))
-    assert "leader" not in later_death.text
+    _, unrelated = story.entries(history(*[replace(events[0], at=12 if order > 0 else 22.5), events[1]][::order]))
+    assert "leader" not in unrelated.text
 
 
 def test_only_deaths_with_the_same_cause_are_summarized():

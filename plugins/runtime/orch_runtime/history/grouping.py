@@ -65,6 +65,7 @@ class _Grouping:
         self._lost: dict[str, Incident] = {}  # by worker
         self._suspects: dict[str, Incident] = {}  # workers that are silent or unreachable, but not lost yet
         self._silent: dict[str | None, Incident] = {}  # the newest incident of each host
+        self._returned_at: dict[Incident | None, float] = {}  # when the host of such an incident has reported again
         self._members: dict[str, str] = {}  # by slot
         self._election: Event | None = None  # the newest, if no incident explains it
 
@@ -220,8 +221,7 @@ class _Grouping:
     def _silent_host(self, host: str | None, event: Event) -> Incident | None:
         """Return the incident of a host that is silent at the time of the event, or has only just returned."""
         incident = self._silent.get(host)
-        back = None if incident is None else incident.event("host-back")
-        return incident if back is None or event.at < back.at + LAG_S else None
+        return incident if event.at < self._returned_at.get(incident, event.at) + LAG_S else None
 
     def _of_host(self, event: Event, cause: str = "") -> Incident:
         """Add evidence against a host to its incident, or begin one. A `cause` proves that its processes are gone."""
@@ -238,8 +238,10 @@ class _Grouping:
         return incident
 
     def _host_silent(self, event: Event) -> None:
-        if (earlier := self._silent.get(event.host)) is not None and earlier.event("host-silent") is not None:
-            del self._silent[event.host]
+        if (earlier := self._silent.get(event.host)) is not None:
+            has_restarted = earlier.cause == "ended" and began_at(event) > earlier.at  # as it has reported since
+            if has_restarted or earlier in self._returned_at or earlier.event("host-silent") is not None:
+                del self._silent[event.host]
         incident = self._of_host(event)
         self._suspects |= dict.fromkeys(event.workers, incident)
         if all(worker in self._lost for worker in event.workers):  # the job has nothing to wait for
@@ -248,6 +250,7 @@ class _Grouping:
     def _host_back(self, event: Event) -> None:
         if (incident := self._silent.get(event.host)) is None:
             return
+        self._returned_at[incident] = event.at
         self._ledger.join(incident, event)
         self._ledger.resolve(event, "host", event.host or "")
         if event.cause == "restarted":
@@ -301,7 +304,7 @@ class _Grouping:
         for incident in self._ledger.resolve(event, *token):
             if event.cause == "returned" and event.workers and incident.event("host-silent") is None:
                 for host in [host for host in incident.hosts if self._silent.get(host) is incident]:
-                    del self._silent[host]
+                    self._returned_at.setdefault(incident, event.at)
                     self._ledger.resolve(event, "host", host)
             for worker in event.workers if incident.event("host-silent") is None else ():
                 if self._suspects.get(worker) is incident:
@@ -316,9 +319,10 @@ class _Grouping:
 
     def _coordinators_changed(self, event: Event) -> None:
         """Add an election, or the removal of a coordinator, to the incident that has made it necessary."""
+        within_s = RESTART_S if event.took_s is None else event.took_s + LAG_S
         for one in self._ledger.recent:
             is_about = event.coordinator in one.coordinators or (event.kind == "leader" and one.coordinators)
-            if is_about and event.at - one.at < RESTART_S and event.cause != "promoted":
+            if is_about and event.at - one.at < within_s and event.cause != "promoted":
                 one.events.append(event)
                 return
         if (event.kind, event.cause) == ("leader", "election"):
@@ -353,7 +357,9 @@ class _Grouping:
             member = self._members.get(token[1])
             if member is not None and member not in self._lost and event.kind != "scale":
                 for incident in self._ledger.resolve(event, *token):
-                    incident.replacements[member] = self._ledger.host_of.get(member, "")
+                    incident.replacements[member] = host = self._ledger.host_of.get(member, "")
+                    if self._silent.get(host) is incident and incident.event("host-silent") is None:
+                        del self._silent[host]  # it works again, and no event will say so
             elif member is None and (event.cause == "complete" or event.kind == "restart"):
                 self._ledger.resolve(event, *token)
         if event.kind != "scale":

@@ -145,6 +145,8 @@ def _coordinators(status: StatusJson, history: History) -> Iterator[Problem]:
         return
     if status["stale"] or not status["quorum"]:
         why = silent if absent else "the coordinators cannot reach each other, or are still electing one"
+        if learners := listed(row["id"] for row in rows if row["role"] == "joining"):
+            why += f"; {learners} cannot vote yet"
         text = f"NO QUORUM, so there is no leader, and no worker can be removed or replaced: {why}"
         give_up = f"orch stop {job}, and then the command that orch status {job} shows"
         is_manual = history.names_hosts and not (spec.cluster is not None and spec.cluster.backend)
