@@ -32,6 +32,9 @@ def untruths(history: Status, injected: Sequence[Injected], steps: Sequence[Step
     for incident in incidents:
         if not any(_explains(one, incident, outages) for one in injected):
             yield f"no fault explains incident {incident['id']}: {incident['text']}"
+        for at in _later_silences(incident, history["events"]):
+            if not any(_explains(one, incident, outages) and _is_during(one, at, outages) for one in injected):
+                yield f"incident {incident['id']} includes a silence that began {at - incident['at']:.0f} s later"
     for one in injected:
         yield from (f"{one.fault}: {text}" for text in _check(one, injected, incidents, outages, steps))
     lost = Counter(worker for one in incidents if one["kind"] != "slow" for worker in one["workers"])
@@ -44,6 +47,12 @@ def false_progress(statuses: Sequence[tuple[float, str]], steps: Sequence[Step])
         still_s = at - max((step.at for step in steps if step.at <= at), default=0.0)
         if state == "advancing" and still_s > STILL_S:
             yield f"orch status said that training advances, {still_s:.1f} s after the last step"
+
+
+def _later_silences(incident: Incident, events: Sequence[Status]) -> list[float]:
+    """Return when the silences of hosts began that an incident includes, although it is much older."""
+    silences = (one for one in events if (one["incident"], one["kind"]) == (incident["id"], "host-silent"))
+    return [at for one in silences if (at := one["at"] - one["took_s"]) > incident["at"] + LATE_S]
 
 
 def _hosts(incident: Incident) -> set[str]:
@@ -104,7 +113,7 @@ def _check(
     if kind in (Kind.FREEZE, Kind.SUSPEND) and first["cause"] == "ended":
         yield f"incident {first['id']} says that the host's processes have ended"
     # A link that nothing uses is missed only later.
-    until = first["at"] if kind in CUTS else one.at
+    until = first["at"] if kind in CUTS else one.at + one.onset_s
     margin_s = 0.0 if kind is Kind.KILL_WORKER else REPORT_S
     low, high = sorted(_step_at(steps, at) for at in (one.at - margin_s, until + margin_s))
     if first["step"] is None or not low - 1 <= first["step"] <= high + 1:

@@ -29,6 +29,7 @@ class Injected:
     hosts: list[str]  # those that it affects
     has_coordinator: bool  # the victim's host had one
     victim: str = ""  # the worker, slot or coordinator that was killed
+    onset_s: float = 0.0  # it took effect within this time after `at`, which can be seconds on a busy machine
 
 
 class Injector:
@@ -83,6 +84,7 @@ class Injector:
             case Kind.POWER if not self._has_agent_besides(machine):
                 return False  # over ssh, no program would be left that could start anything
         self._active.append(fault)
+        record.at = time.time()
         self._cut_links()
         match fault.kind:
             case Kind.POWER:
@@ -91,6 +93,7 @@ class Injector:
                 machine.signal_all(signal.SIGSTOP)
             case Kind.FULL_DISK:
                 machine.fill_disk()
+        record.onset_s = time.time() - record.at
         return True
 
     def _end(self, fault: Fault, machine: Machine) -> None:

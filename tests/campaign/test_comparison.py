@@ -26,8 +26,13 @@ DEATH |= {"hosts": ["n1"], "workers": ["w1.1"], "coordinators": []}
     ],
 )
 def test_an_untrue_history_is_noticed(incidents, words):
-    assert [*untruths({"incidents": [DEATH]}, [KILL], STEPS)] == []
-    assert words in " ".join(untruths({"incidents": incidents}, [KILL], STEPS))
+    assert [*untruths({"incidents": [DEATH], "events": []}, [KILL], STEPS)] == []
+    assert words in " ".join(untruths({"incidents": incidents, "events": []}, [KILL], STEPS))
+
+
+def test_an_incident_that_includes_a_later_fault_is_noticed():
+    silence = {"incident": 1, "kind": "host-silent", "at": 49.0, "took_s": 2.0}
+    assert "17 s later" in " ".join(untruths({"incidents": [DEATH], "events": [silence]}, [KILL], STEPS))
 
 
 def test_progress_that_is_claimed_during_a_standstill_is_noticed():
