@@ -306,6 +306,7 @@ _SEVERITIES = {
     "rejected": _logs.SeverityNumber.WARN,
     "coordinator-died": _logs.SeverityNumber.WARN,
     "host-silent": _logs.SeverityNumber.WARN,
+    "leader-paused": _logs.SeverityNumber.WARN,
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,
     "recalled": _logs.SeverityNumber.WARN,

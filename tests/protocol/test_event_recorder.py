@@ -93,6 +93,35 @@ def test_slightly_slower_steps_without_a_leader_are_no_pause(made, pauses):
     assert [event.took_s for event in recorder.record(state, state, Observed(), 1.0, 601.0).events[1:]] == pauses
 
 
+@pytest.mark.parametrize(
+    ("rounds", "count"),
+    [
+        pytest.param([(5, 5)], 0, id="a short pause"),
+        pytest.param([(20, 20), (20.5, 20.5)], 1, id="a long pause"),
+        pytest.param([(7, 7), (13, 13)], 1, id="the event's own commit is slow"),
+        pytest.param([(1.5, 600)], 0, id="the wall clock jumps"),
+    ],
+)
+def test_a_leader_that_continues_after_a_long_pause_records_it_once(rounds, count):
+    job = Job(2)
+    for monotonic, wall in [(1, 1), *rounds]:
+        job.recorder.awake("c1", monotonic, wall)
+        job.hears([0, 1], wall).records(wall)
+    assert job.incidents() == [("no-leader", "paused", [], [])] * count
+
+
+@pytest.mark.parametrize(("last_step", "pauses"), [(36, []), (7, [29.0])])
+def test_an_old_status_after_the_leaders_pause_proves_no_pause_of_training(last_step, pauses):
+    state = ClusterState(JobSpec("job"), 0.0)
+    recorder = EventRecorder(state)
+    for wall, step in ((2.0, 2), (3.0, 3), (33.0, 3), (33.1, 4), (36.0, last_step)):
+        recorder.awake("c0", wall, wall)
+        row = WorkerProgress("w0.1", 1, "", "member", (), step)
+        recorder.timed(Progress(step, steps_per_s=1.0, workers=(row,)), state, wall)
+        state = recorder.record(state, state, Observed(), wall, wall)
+    assert [event.took_s for event in state.events if event.kind == "resumed"] == pauses
+
+
 def test_silent_hosts_survive_the_loss_of_the_log():
     known = replace(Job(1).state.told(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1)
     copies = [known, for_workers(replace(known, revision=2))]

@@ -269,7 +269,9 @@ class Coordinator(Process):
         self.register.led_at = wall
         if wall - self._sampled_at >= PROGRESS_S:
             self._sampled_at = wall
-            leader.timed(next_cluster_state.progress(leader.cluster_state, leader.observed, leader.now), wall)
+            leader.timed(
+                next_cluster_state.progress(leader.cluster_state, leader.observed, leader.now), self.name, wall
+            )
 
     def _obey(self) -> ClusterState | None:
         """The document with the next command that changes it."""

@@ -113,3 +113,12 @@ def an_election_does_not_bring_a_dead_member_back(play: Play) -> None:
         lambda: any(event.cause == "returned" for event in play.cluster_state.events),
         lambda: hold(False, "a dead worker or its host is reported to be back"),
     )
+
+
+@_hosts(coordinators=1, steps=80)
+def the_pause_of_a_leader_that_nobody_can_replace_is_one_incident(play: Play) -> None:
+    play.when(play.applies("w0.1", 5), play.freeze_leader, play.later(8.0, play.thaw_leader), play.reached)
+    play.expect(
+        "the history has the leader's pause, and blames no host for it",
+        lambda: [(one.kind, one.cause) for one in play.simulation.history.incidents()] == [(Kind.NO_LEADER, "paused")],
+    )

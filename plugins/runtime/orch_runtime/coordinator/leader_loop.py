@@ -360,7 +360,8 @@ class _LeaderLoop:
         if to_workers:
             self._showed_workers_at = now
         progress = self.rules.progress(self._state, self._leader_state.observed, self._leader_state.now)
-        self._board.show(self._leader_state.timed(progress, self._wall()), to_workers=to_workers)
+        progress = self._leader_state.timed(progress, self._consensus.status().id, self._wall())
+        self._board.show(progress, to_workers=to_workers)
         self._measure(self._state, now)
 
     def _measure(self, cluster_state: ClusterState, now: float) -> None:

@@ -1,15 +1,16 @@
 """The periods in which a job had no leader, and so could record nothing itself.
 
 An agent that misses the leader cannot tell whether there is none, or whether its own host is cut off. There was none if
-a new leader says so, or if no leader has recorded anything since.
+a leader says so, or if no leader has recorded anything since.
 """
 
 from collections.abc import Iterator, Sequence
 
 from orch_core.contracts.cluster_state import Event
 from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.history.ledger import add_names
+from orch_runtime.protocol.leader.event_recorder import OUTAGE_S
 
-OUTAGE_S = 5.0  # a shorter time is an ordinary election
 CAUSE = "no-leader"  # of the agents' events
 
 
@@ -29,6 +30,13 @@ def find(events: Sequence[Event], until: float) -> Iterator[Incident]:
                 yield Incident(
                     Kind.NO_LEADER, "no-quorum", since, event.step, [*missed.values(), event], ended_at=event.at
                 )
+            missed.clear()
+        elif event.kind == "leader-paused":
+            since = event.at - (event.took_s or 0.0)
+            paused = Incident(Kind.NO_LEADER, "paused", since, event.step, [event], ended_at=event.at)
+            add_names(paused.hosts, [event.host])
+            add_names(paused.coordinators, [event.coordinator])
+            yield paused
             missed.clear()
         elif event.kind in ("ended", "failed"):
             return

@@ -17,6 +17,7 @@ REMEDIES: dict[tuple[Kind, str], str] = {  # by kind and cause; "" stands for an
     (Kind.HOST_SILENT, ""): "check that host's load and network",
     (Kind.PARTITION, ""): "check the network and the firewalls between them",
     (Kind.COORDINATOR_LOST, "silence"): "check its host's load and network",
+    (Kind.NO_LEADER, "paused"): "check the load and the disk of its host",
     (Kind.NO_LEADER, ""): "keep most coordinators' hosts running and connected",
     (Kind.LOST_LOG, ""): "keep the coordinators' folders on disks that outlast a restart",
     (Kind.DEVICE, ""): "run orch doctor on that host",
@@ -83,6 +84,8 @@ def title(incident: Incident, *, names_hosts: bool) -> str:
         case Kind.COORDINATOR_LOST if incident.cause == "silence":
             where = f" on {host}" if names_hosts and incident.hosts else ""
             return f"coordinator {listed(incident.coordinators)}{where} stopped answering the leader"
+        case Kind.NO_LEADER if incident.cause == "paused":
+            pass  # its event says so
         case Kind.NO_LEADER if incident.ended_at is not None:
             length = lasted(incident.ended_at - incident.at)
             return f"the job had no leader for {length}: most coordinators were down or cut off"

@@ -19,9 +19,12 @@ from orch_runtime.protocol.step_clock import StepClock
 
 UNEXPLAINED_KEPT = 32
 PAUSE_S = 2.0  # statuses arrive too irregularly to measure a shorter pause
+OUTAGE_S = 5.0  # a shorter time without a leader is an ordinary election
 VARIATION = 0.5  # steps may take this much longer than usual, also all those that were made without a leader
 # After an event of another kind, a long step is the script's own: an evaluation, for example.
-DISTURBANCES = frozenset({"died", "host-silent", "leader", "partition", "removed", "slow", "stuck", "view", "waiting"})
+DISTURBANCES = frozenset(
+    {"died", "host-silent", "leader", "leader-paused", "partition", "removed", "slow", "stuck", "view", "waiting"}
+)
 REMOVALS = {
     "frozen": "frozen by a signal, a debugger or a cgroup",
     "silence": "silent",
@@ -38,29 +41,44 @@ class EventRecorder:
         self._last_step: tuple[float, int] = cluster_state.reached_at, cluster_state.reached_step
         self._clock, self._hosts = StepClock(self._last_step), SilentHosts(cluster_state)
         self._watched_since: float | None = None
-        self._resumed: list[Event] = []
+        self._awake_at: float | None = None
+        self._outdated_until = 0.0  # the first statuses after a pause may be as old as its beginning
+        self._pending: list[Event] = []
         self._unexplained: deque[WorkerId] = deque(maxlen=UNEXPLAINED_KEPT)  # dead, without a report of their exit
+
+    def awake(self, leader: str, monotonic: float, wall: float) -> None:
+        """Note that the leader runs. If no other replica could take over, only a gap shows that it was paused."""
+        gap_s, self._awake_at = monotonic - (self._awake_at or monotonic), monotonic
+        if gap_s >= OUTAGE_S:
+            text = f"the leader {leader} was paused or blocked for {gap_s:.0f} s, and no other coordinator took over"
+            step, self._outdated_until = GlobalStep(self._last_step[1]), wall + PAUSE_S
+            self._pending.append(
+                Event(wall, "leader-paused", text, step=step, took_s=round(gap_s, 3), coordinator=leader)
+            )
 
     def timed(self, progress: Progress, cluster_state: ClusterState, wall: float) -> Progress:
         """Sample the members' steps, and return `progress` with the time of the last one."""
         clock, self._watched_since = self._clock, self._watched_since or wall
         usual_s = clock.usual_s or (1 / progress.steps_per_s if progress.steps_per_s else None)
         members = (row for row in progress.workers if row.state in ("member", "leaving"))
-        if clock.sample({row.id: row.step for row in members if row.step is not None}, wall):
+        has_advanced = clock.sample({row.id: row.step for row in members if row.step is not None}, wall)
+        if has_advanced and wall >= self._outdated_until:
             (since, step), self._last_step = self._last_step, (wall, progress.step)
             expected_s = max(1, progress.step - step) * (usual_s or 0.0)
             pause_s, least_s = wall - since - expected_s, max(PAUSE_S, VARIATION * expected_s)
             events = (event for event in cluster_state.events if event.at > since - PAUSE_S)
             if since and pause_s > least_s and any(event.kind in DISTURBANCES for event in events):
                 text = f"training advances again after a pause of {pause_s:.1f} s"
-                self._resumed = [Event(wall, "resumed", text, took_s=round(pause_s, 3))]
+                self._pending.append(Event(wall, "resumed", text, took_s=round(pause_s, 3)))
         return replace(progress, stepped_at=clock.stepped_at, usual_step_s=usual_s, watched_since=self._watched_since)
 
     def record(
         self, before: ClusterState, after: ClusterState, observed: Observed, now: float, wall: float
     ) -> ClusterState:
         """Return the cluster state `after` with complete events for its differences from `before`."""
-        events, self._resumed = [] if before.status.final else self._resumed, []
+        events, self._pending = [] if before.status.final else self._pending, []
+        if any(event.kind == "leader-paused" for event in events):
+            self._awake_at = None  # on a slow disk, the commit of one such event would cause the next
         if after.first_step_at is not None and before.first_step_at is None:
             events.append(Event(after.first_step_at, "first-step", "the first step is done", step=after.resumed_at))
         if not after.job.mode:  # a mode restarts all workers, and has its own event for that

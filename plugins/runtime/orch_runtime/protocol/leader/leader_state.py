@@ -80,7 +80,7 @@ class LeaderState:
         self.agents: dict[AgentId, Heard[AgentStatus]] = {}
         self.observed = Observed(self.workers, self.agents)
         self.heard_at = 0.0  # when any status last arrived, on the leader's clock
-        self._clock = LeaderClock(clock)
+        self._monotonic, self._clock = clock, LeaderClock(clock)
         self._decide = decide
         self._memory = Memory(alone=alone)
         self._posted: dict[WorkerId | AgentId, Status] = {}
@@ -176,9 +176,10 @@ class LeaderState:
         assert self.cluster_state is not None
         return self._recorder.record(self.cluster_state, new, self.observed, self.now, wall)
 
-    def timed(self, progress: Progress, wall: float) -> Progress:
+    def timed(self, progress: Progress, leader: str, wall: float) -> Progress:
         """Return `progress` with the time of the last step. Call this at least twice a second."""
         assert self.cluster_state is not None
+        self._recorder.awake(leader, self._monotonic(), wall)
         return self._recorder.timed(progress, self.cluster_state, wall)
 
     def committed(self, cluster_state: ClusterState) -> None:
