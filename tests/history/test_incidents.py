@@ -104,6 +104,29 @@ def test_the_broken_links_that_a_host_reports_on_its_return_belong_to_its_silenc
     assert incidents(history(*absence, replace(cut, at=30)), "kind") == [("host-silent",), ("partition",)]
 
 
+def test_an_idle_host_that_returns_was_not_lost_and_has_paused_nothing():
+    job = history(
+        event(22, "host-silent", host="f", took_s=2.0),
+        event(27, "assigned", "w5.1", host="f"),
+        event(30, "host-back", host="f", cause="returned", took_s=10.0),
+        event(40, "resumed", took_s=28.0),
+    )
+    assert incidents(job, "kind", "pause_s") == [("host-silent", None)]
+
+
+def test_a_coordinator_that_falls_silent_just_before_its_host_belongs_to_the_hosts_incident():
+    unheard, *others = silence(20, "w1.1", "c1")
+    job = history(replace(unheard, at=19.5), *others)
+    assert incidents(job, "kind", "workers", "coordinators") == [("host-lost", ["w1.1"], ["c1"])]
+
+
+def test_a_mode_has_lost_a_silent_host_once_it_restarts_without_it():
+    silent = event(22, "host-silent", workers=("w1.1",), host="b", took_s=2.0)
+    (run,) = history(silent, *view(40, 2, "w0.2", "w1.2")).runs
+    job = History([replace(run, spec=JobSpec("job", mode="torchrun"))])
+    assert incidents(job, "kind", "workers", "is_open") == [("host-lost", ["w1.1"], False)]
+
+
 def test_a_worker_that_a_lost_host_never_got_to_start_is_not_lost():
     job = history(*silence(20, "w1.1"), event(60, "died", "w1.2", cause="host"))
     assert incidents(job, "hosts", "workers") == [(["b"], ["w1.1"])]

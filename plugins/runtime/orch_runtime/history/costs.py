@@ -4,7 +4,8 @@ from orch_core.contracts.cluster_state import Event
 from orch_runtime.history.incident import Incident, Kind
 from orch_runtime.history.ledger import LAG_S, Ledger
 
-PAUSING = (Kind.HOST_LOST, Kind.HOST_SILENT, Kind.PARTITION, Kind.SLOW, Kind.HANG, Kind.DIFFERENCE)
+OF_HOSTS = (Kind.HOST_LOST, Kind.HOST_SILENT)
+PAUSING = (*OF_HOSTS, Kind.PARTITION, Kind.SLOW, Kind.HANG, Kind.DIFFERENCE)
 
 
 class Costs:
@@ -42,7 +43,8 @@ class Costs:
         """Charge a pause that the leader has estimated to the incidents that began in it."""
         took_s = event.took_s or 0.0
         for one in self._ledger.recent:
-            is_cause = one.kind in PAUSING or not self.left_in.keys().isdisjoint(one.workers)
+            has_workers = one.kind not in OF_HOSTS or any(e.worker or e.workers for e in one.events)
+            is_cause = (one.kind in PAUSING and has_workers) or not self.left_in.keys().isdisjoint(one.workers)
             if is_cause and one.at >= event.at - took_s - LAG_S:
                 one.events.append(event)
                 self._estimated_s[one] = self._estimated_s.get(one, 0.0) + took_s

@@ -242,10 +242,19 @@ class _Grouping:
             has_restarted = earlier.cause == "ended" and began_at(event) > earlier.at  # as it has reported since
             if has_restarted or earlier in self._returned_at or earlier.event("host-silent") is not None:
                 del self._silent[event.host]
+        first_sign = self._partition_of([event.host], event)
+        if first_sign is not None and first_sign.kind is Kind.COORDINATOR_LOST and first_sign.awaited:
+            self._widen_to_host(first_sign, event.host or "")
         incident = self._of_host(event)
         self._suspects |= dict.fromkeys(event.workers, incident)
         if all(worker in self._lost for worker in event.workers):  # the job has nothing to wait for
             self._lose(incident, (), event)
+
+    def _widen_to_host(self, incident: Incident, host: str) -> None:
+        """Turn the incident of a link or a coordinator into that of the silent host which has caused it."""
+        incident.kind, incident.cause, incident.hosts = Kind.HOST_SILENT, "silence", [host]
+        self._silent[host] = incident
+        self._ledger.wait_for(incident, "host", host)
 
     def _host_back(self, event: Event) -> None:
         if (incident := self._silent.get(event.host)) is None:
@@ -266,10 +275,8 @@ class _Grouping:
         known = silent or next(filter(None, map(self._lost.get, event.workers)), None) or self._recent_death(event)
         if known is None and (known := self._partition_of(hosts, event)) is not None and event.workers:
             known.kind, known.cause = Kind.PARTITION, event.cause or ""
-            if event.cause == "host-silence" and not known.workers:  # the whole host was the reason for that
-                known.kind, known.cause, self._silent[event.host or ""] = Kind.HOST_SILENT, "silence", known
-                known.hosts = [event.host or ""]
-                self._ledger.wait_for(known, "host", *known.hosts)
+            if event.cause == "host-silence" and not known.workers:
+                self._widen_to_host(known, event.host or "")
         if known is not None:
             incident = self._ledger.join(known, event)
         elif event.cause == "host-silence":
@@ -335,7 +342,7 @@ class _Grouping:
         if (own := self._silent.get(event.host)) is not None and own.event("host-back") is None:
             silence = own.event("host-silent")  # an agent that is started by hand returns under another id
             if event.at > (own.at + RESTART_S if silence is None else silence.at + LAG_S):
-                del self._silent[event.host]
+                self._returned_at.setdefault(own, event.at - LAG_S)
         for worker in [
             one for one in self._suspects if _slot(one) == _slot(event.worker or "") and one != event.worker
         ]:
@@ -347,7 +354,8 @@ class _Grouping:
         before, self._members = self._members, {_slot(worker): worker for worker in event.workers}
         left = [worker for slot, worker in before.items() if self._members.get(slot) != worker]
         self._costs.left_in |= dict.fromkeys(left, event)
-        for worker in left if event.cause is None else ():  # earlier releases have no event for a removal
+        # Earlier releases have no event for a removal, and a mode has none for a second host that it gives up.
+        for worker in left if event.cause is None or self._restarts_all else ():
             if worker in self._suspects:
                 self._lose(self._suspects[worker], [worker], event)
 

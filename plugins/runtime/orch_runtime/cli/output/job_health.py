@@ -145,7 +145,7 @@ def _coordinators(status: StatusJson, history: History) -> Iterator[Problem]:
         return
     if status["stale"] or not status["quorum"]:
         why = silent if absent else "the coordinators cannot reach each other, or are still electing one"
-        if learners := listed(row["id"] for row in rows if row["role"] == "joining"):
+        if learners := listed(row["id"] for row in rows if row["role"] in ("joining", "learner")):
             why += f"; {learners} cannot vote yet"
         text = f"NO QUORUM, so there is no leader, and no worker can be removed or replaced: {why}"
         give_up = f"orch stop {job}, and then the command that orch status {job} shows"
@@ -171,7 +171,10 @@ def _overdue_checkpoint(status: StatusJson, history: History) -> Iterator[Proble
     intervals = steps / every if every else min(steps, waited_s / max(1.0, run.spec.checkpoint_every_s))
     if intervals > OVERDUE_INTERVALS and waited_s > OVERDUE_S:
         text = f"checkpoints are overdue: none has been completed for {lasted(waited_s)}"
-        remedy = f"check whether their store hangs or is slow: orch stacks --threads {history.job_option}"
+        remedy = (
+            "nothing if this script can be saved only between epochs; otherwise check whether the store hangs: "
+            f"orch stacks --threads {history.job_option}"
+        )
         yield Problem("checkpoint-overdue", text, remedy)
 
 
