@@ -42,9 +42,12 @@ def untruths(history: Status, injected: Sequence[Injected], steps: Sequence[Step
 
 
 def false_progress(statuses: Sequence[tuple[float, str]], steps: Sequence[Step]) -> Iterator[str]:
-    """Yield the times at which `orch status` claimed progress, although the last step was more than STILL_S ago."""
+    """Yield the times at which `orch status` claimed progress, although the last step was more than STILL_S ago.
+
+    A step counts once its gradients are agreed on. The script notes it a little later, after its optimizer's step.
+    """
     for at, state in statuses:
-        still_s = at - max((step.at for step in steps if step.at <= at), default=0.0)
+        still_s = at - max((step.at for step in steps if step.at <= at + REPORT_S), default=0.0)
         if state == "advancing" and still_s > STILL_S:
             yield f"orch status said that training advances, {still_s:.1f} s after the last step"
 
@@ -76,8 +79,10 @@ def _explains(one: Injected, incident: Incident, outages: Sequence[tuple[float, 
         subjects = incident["workers"] + incident["coordinators"]
         is_victim = one.victim in (*subjects, *(name.partition(".")[0] for name in subjects))
         return KILLS.get(fault) == kind and is_victim and _hosts(incident) == {one.fault.host}
-    if kind in ("disk-full", "checkpoint-failed"):
+    if kind in ("disk-full", "checkpoint-failed") or (kind, incident["cause"]) == ("coordinator-lost", "exit"):
         return fault is Kind.FULL_DISK and not _hosts(incident).isdisjoint(one.hosts)
+    if (kind, incident["cause"]) == ("no-leader", "paused"):
+        return fault in (Kind.FREEZE, Kind.SUSPEND) and _hosts(incident) == {one.fault.host}
     if kind == "no-leader":
         return fault in (*SILENCING, *CUTS, Kind.KILL_COORDINATOR)
     is_silence = kind in (*OF_HOSTS, "partition") or (kind, incident["cause"]) == ("coordinator-lost", "silence")
@@ -95,9 +100,8 @@ def _check(
     kind, others = one.fault.kind, [other for other in injected if other is not one]
     if kind not in (*KILLS, *SILENCING, *CUTS):
         return
-    found = [
-        incident for incident in incidents if incident["kind"] != "no-leader" and _explains(one, incident, outages)
-    ]
+    with_subject = (incident for incident in incidents if incident["kind"] != "no-leader" or incident["coordinators"])
+    found = [incident for incident in with_subject if _explains(one, incident, outages)]
     own = [incident for incident in found if not any(_explains(other, incident, outages) for other in others)]
     subjects = Counter(host for incident in own for host in _hosts(incident) & {*one.hosts})
     if any(count > 1 for count in subjects.values()):
