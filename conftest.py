@@ -22,9 +22,11 @@ NONE_IS_QUICK = re.compile(r"^pytestmark = \[?pytest\.mark\.(live|clock|slow)\b"
 
 
 def pytest_configure() -> None:
-    """Set up Hypothesis and warm starts, and re-enable SIGINT, which children of a background job would ignore."""
+    """Set up Hypothesis and warm starts, and keep children from inheriting signals that a background job ignores."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)
     hypothesis.settings.register_profile("orch", deadline=None)  # a busy machine is no failure
     hypothesis.settings.load_profile("orch")
     warm.install()
