@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import CoordinatorId, Term
-from orch_runtime.coordinator.election_monitor import PATIENCE_S, Obstacles, obstacle
+from orch_runtime.coordinator.election_monitor import PATIENCE_S, ElectionMonitor, Obstacles, obstacle
 
 C0, C1, C2 = (CoordinatorId(f"c{number}") for number in range(3))
 VOTES = ConsensusStatus(C1, "follower", Term(3), C0, quorum=True)
@@ -41,3 +41,11 @@ def test_what_lasts_is_said_once_and_its_end_too(capsys: pytest.CaptureFixture[s
     obstacles.look(VOTES, 14.0)
     said = capsys.readouterr().err.splitlines()
     assert [line.split(" for ")[0] for line in said] == ["orch: c1 waits", "orch: c1 has a vote now"]
+
+
+@pytest.mark.parametrize(("seen_at", "led_at"), [([101], 101), ([120, 120.3], 100), ([120, 121, 122], 122)])
+def test_a_leader_that_reappears_only_briefly_does_not_end_an_outage(seen_at, led_at):
+    monitor = ElectionMonitor(None)
+    for wall in (100, *seen_at):
+        monitor.note_leader(ConsensusStatus("c2", "follower", 2, "c1", quorum=True), wall)
+    assert monitor.led_at == led_at

@@ -15,6 +15,7 @@ from orch_core.contracts.consensus import Consensus, ConsensusStatus
 from orch_runtime.rpc.leader_outage import Absence, Back, Missed
 
 LOOK_S = 0.1  # this also limits the precision of an election's span
+STEADY_S = 1.5  # a leader that has lost its majority steps down sooner
 PATIENCE_S = 1.0  # replicas that start together need less than this to connect
 
 logger = logging.getLogger(__name__)
@@ -30,6 +31,7 @@ class ElectionMonitor:
         self._absence = Absence()  # tracks the loss of a quorum
         self.began_ns = time.time_ns()  # Unix time at which the current election began
         self.led_at: float | None = None  # Unix time at which this process last knew of a leader with a quorum
+        self._seen_since = self._seen_at = 0.0  # the newest period in which it has seen one without a long gap
 
     async def watch(self) -> None:
         """Poll the consensus status until cancelled, updating the Raft metrics and logging changes."""
@@ -38,8 +40,7 @@ class ElectionMonitor:
             status = self._consensus.status()
             if status.leader not in (None, status.id):
                 self.began_ns = time.time_ns()
-            if status.quorum and status.leader is not None and (status.leader != status.id or self.has_taken_over):
-                self.led_at = time.time()
+            self.note_leader(status, time.time())
             telemetry.RAFT_TERM.set(status.term)
             telemetry.RAFT_QUORUM.set(int(status.quorum))
             telemetry.RAFT_COMMIT_INDEX.set(status.commit_index)
@@ -58,6 +59,16 @@ class ElectionMonitor:
                 )
             last = present
             await asyncio.sleep(LOOK_S)
+
+    def note_leader(self, status: ConsensusStatus, wall: float) -> None:
+        """Advance `led_at`. A leader that reappears only briefly, as a thawed one may, does not count."""
+        if not status.quorum or status.leader is None or (status.leader == status.id and not self.has_taken_over):
+            return
+        if self.led_at is not None and wall - self._seen_at > STEADY_S:
+            self._seen_since = wall
+        self._seen_at = wall
+        if wall - self._seen_since >= STEADY_S:
+            self.led_at = wall
 
     def _log_outage(self, news: Missed | Back | None) -> None:
         match news:
