@@ -1,4 +1,4 @@
-"""Tests of the messages of a replica that cannot vote."""
+"""Tests of the messages of a replica that cannot vote, and of its knowledge of the last leader."""
 
 from dataclasses import replace
 from pathlib import Path

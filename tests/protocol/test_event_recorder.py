@@ -7,7 +7,16 @@ import pytest
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.host_messages import SilentHost
 from orch_core.contracts.job import JobSpec
-from orch_core.contracts.status import AgentStatus, Offer, ProcessReport, ProcessState, Progress, WorkerProgress
+from orch_core.contracts.status import (
+    AgentStatus,
+    Offer,
+    Phase,
+    ProcessReport,
+    ProcessState,
+    Progress,
+    WorkerProgress,
+    WorkerStatus,
+)
 from orch_runtime.coordinator.publisher import for_workers
 from orch_runtime.history.grouping import group
 from orch_runtime.protocol.leader import log_recovery, views
@@ -57,6 +66,16 @@ def test_no_event_is_lost_with_hundreds_of_hosts_and_all_of_them_can_return():
     for now in range(10, 16):
         job.hears(range(300), now).records(now)
     assert sum(event.kind == "host-back" for event in job.events) == 299
+
+
+def test_a_host_does_not_fall_silent_again_when_the_status_that_proved_its_return_is_dropped():
+    job = Job(2)
+    job.hears([0], 3.0).records(3.0)
+    job.observed.workers["w1.1"] = hear(None, WorkerStatus("w1.1", 1, 1, "", "", Phase.TRAINING), 10.0)
+    job.hears([0], 10.0).records(10.0)
+    del job.observed.workers["w1.1"]
+    job.hears([0], 10.1).records(10.1)
+    assert [event.kind for event in job.events] == ["host-silent", "host-back"]
 
 
 def test_hosts_that_report_late_cost_a_large_job_one_commit_a_second():
