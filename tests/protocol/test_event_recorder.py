@@ -78,6 +78,15 @@ def test_a_host_does_not_fall_silent_again_when_the_status_that_proved_its_retur
     assert [event.kind for event in job.events] == ["host-silent", "host-back"]
 
 
+def test_the_silence_of_a_host_with_a_frozen_agent_begins_with_its_workers_last_status():
+    job = Job(2)
+    job.observed.workers["w1.1"] = hear(None, WorkerStatus("w1.1", 1, 1, "", "", Phase.TRAINING), 60.0)
+    job.hears([0], 60.0).records(60.0)
+    del job.observed.workers["w1.1"]
+    job.hears([0], 63.0).records(63.0)
+    assert [(event.kind, event.took_s) for event in job.events] == [("host-silent", 3.0)]
+
+
 def test_hosts_that_report_late_cost_a_large_job_one_commit_a_second():
     job = Job(300)
     for tick in range(100):  # each host is heard every 2.5 s

@@ -22,7 +22,7 @@ class SilentHosts:
     def __init__(self, cluster_state: ClusterState) -> None:
         self._expected = _hosts_in_use(cluster_state)  # those that have not reported to this leader
         self._silent = {one.agent: one for one in cluster_state.silent_hosts}
-        self._returned_at: dict[AgentId, float] = {}  # the proof may be a removed worker's status, which is dropped
+        self._heard_at: dict[AgentId, float] = {}  # of hosts with a late agent: removed workers' statuses are dropped
         self._due_at = 0.0
         election = next((event for event in cluster_state.events[-1:] if event.kind == "leader"), None)
         self._leaderless_s = (election.took_s or 0.0) if election and election.cause != "restarted" else 0.0
@@ -39,7 +39,7 @@ class SilentHosts:
             return state
         self._due_at = now + LARGE_JOB_REST_S * state.is_large
         self._silent = dict([*self._silent.items()][-REMEMBERED_KEPT:])
-        self._returned_at = {agent: at for agent, at in self._returned_at.items() if agent in observed.agents}
+        self._heard_at = {agent: at for agent, at in self._heard_at.items() if agent in observed.agents}
         return replace(state.with_events(events), silent_hosts=(*self._silent.values(),)[-SILENT_KEPT:])
 
     def _changes(
@@ -48,7 +48,6 @@ class SilentHosts:
         """Yield an event for each change. A change counts as recorded only once it is yielded."""
         for agent in [*self._silent]:
             if (heard := observed.agents.get(agent)) and now - observed.host_heard_at(heard) < STALE_S:
-                self._returned_at[agent] = now
                 yield _return_event(self._silent.pop(agent), heard.status.started_at, wall)
         for agent, event in self._silences(state, observed, now):
             since = wall - (event.took_s or 0.0)
@@ -62,8 +61,8 @@ class SilentHosts:
             is_late = now - max(heard.at, observed.leading_since) >= SILENCE_S  # a new leader may be overloaded
             if not is_late or heard.status.offer is None or agent in self._silent:
                 continue
-            status = heard.status
-            silent_s = now - max(observed.host_heard_at(heard), self._returned_at.get(agent, heard.at))
+            self._heard_at[agent] = max(observed.host_heard_at(heard), self._heard_at.get(agent, heard.at))
+            status, silent_s = heard.status, now - self._heard_at[agent]
             running = (one.worker for one in status.processes if one.state is not ProcessState.EXITED)
             workers = tuple(one for one in running if not (status.leaving and _has_left(one, state)))
             if silent_s >= SILENCE_S and (workers or not status.leaving):
