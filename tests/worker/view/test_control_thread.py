@@ -17,7 +17,7 @@ from orch_runtime.protocol.worker.member import EVICTED
 from orch_runtime.protocol.worker.stepper import EnterView, Give, Open, Take
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
-from orch_runtime.worker.view.control_thread import ControlThread, steps_per_s
+from orch_runtime.worker.view.control_thread import ControlThread, fail_on_callback_errors, steps_per_s
 from orch_runtime.worker.view.recovery_clock import RecoveryClock
 from tests.support.control import ControlPlane, until
 
@@ -73,10 +73,10 @@ class Member:
         self.keeper.close()
         self.bridge.end()
         self.bridge.close()
+        self._script.join(HANG_S)
         for offer in self.offers:
             if offer.links is not None:
                 offer.links.close()
-        self._script.join(HANG_S)
 
 
 @contextlib.asynccontextmanager
@@ -245,6 +245,21 @@ def test_a_worker_that_comes_after_the_end_makes_room_as_one_that_was_left_out()
                 late.bridge.end()
 
     asyncio.run(scenario())
+
+
+def test_only_an_error_in_a_callback_of_orch_ends_the_worker():
+    def poller_of_grpc():
+        raise RuntimeError("Event loop is closed")
+
+    async def scenario():
+        failures, loop = [], asyncio.get_running_loop()
+        fail_on_callback_errors(failures.append)
+        loop.call_soon(poller_of_grpc)
+        loop.call_soon(steps_per_s, None)
+        await asyncio.sleep(0)
+        return failures
+
+    assert [type(error) for error in asyncio.run(scenario())] == [TypeError]
 
 
 class TestRecoveryClock:

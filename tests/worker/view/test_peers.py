@@ -86,6 +86,19 @@ def probing(scenario, *, token="token"):
     asyncio.run(run())
 
 
+def test_closing_ends_the_connection_of_a_joiner_that_still_waits():
+    async def scenario():
+        feeds, (ours, theirs) = StateSender(), socket.socketpair()
+        member = Peers("127.0.0.1", "token", Listener(ignore, ignore, ignore, ignore), feeds)
+        member.start()
+        feeds.accept(B, ours, None)
+        await member.close()
+        with theirs:
+            assert theirs.recv(1, socket.MSG_DONTWAIT) == b""
+
+    asyncio.run(scenario())
+
+
 def test_who_answers_is_reached_until_it_does_not():
     async def scenario(one, other, news):
         leaves = peers("token")

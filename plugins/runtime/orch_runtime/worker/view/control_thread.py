@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
+from traceback import walk_tb
 from typing import Any, assert_never
 
 from orch_core import telemetry_sampling
@@ -30,6 +31,7 @@ from orch_runtime import recovery_spans
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.local import local_ranks
 from orch_runtime.local.crash_note import write_view
+from orch_runtime.local.own_code import is_orch_file
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.sharding.shard_assignment import Position
@@ -696,13 +698,15 @@ class ControlThread:
 
 
 def fail_on_callback_errors(failed: Callable[[BaseException], None]) -> None:
-    """Make the running event loop call `failed` with an exception from a callback, and only log any other.
+    """Make the running event loop call `failed` with an exception from a callback of orch, and only log any other.
 
-    Callbacks are orch's own, whereas tasks may belong to libraries.
+    All loops of a process share gRPC's poller. If the script uses ``grpc.aio`` and closes its own loop, the poller's
+    callback can raise in this one.
     """
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-        if "handle" in context and (error := context.get("exception")) is not None:
+        error = context.get("exception") if "handle" in context else None
+        if error and any(is_orch_file(frame.f_code.co_filename) for frame, _ in walk_tb(error.__traceback__)):
             failed(error)
         else:
             loop.default_exception_handler(context)

@@ -136,6 +136,7 @@ class Peers:
 
     async def close(self) -> None:
         await self._server.close()
+        self._feeds.close()
         self.drop(ViewNumber(max(self._views, default=0) + 1))
         self._watch.close()
         for task in self._tasks:
