@@ -244,3 +244,19 @@ def test_checkpoints_that_stop_without_an_error_are_a_problem(every_steps, step,
     job = History([Run(spec, 0.0, until, [event(10, "first-step"), event(70, "checkpoint", checkpoint="x")])])
     status = {"status": "running", "step": step, "stale": False, "quorum": True, "progress": {"state": "advancing"}}
     assert [one.kind for one in job_health.problems(status, job)] == ["checkpoint-overdue"] * is_overdue
+
+
+def test_steps_that_are_lost_with_the_last_worker_are_stated_once_with_the_reason():
+    begun, formed = view(25, 2, "w0.2", lost_steps=11)
+    job = history(event(20, "died", "w0.1", cause="SIGKILL"), begun, event(25, "lost", cause="last-replica"), formed)
+    assert [one.text for one in story.entries(job)][1:] == [
+        "any words (on a); 11 steps had to be repeated, as no worker with the newest state was left; replaced by w0.2"
+    ]
+
+
+def test_a_missing_quorum_names_the_coordinators_that_answer_but_cannot_vote():
+    roles = {"c0": "candidate", "c1": "unreachable", "c3": "learner"}
+    status = {"status": "running", "step": 30, "stale": True, "quorum": False, "progress": {"state": "stalled"}}
+    status["coordinators"] = [{"id": name, "role": role} for name, role in roles.items()]
+    (problem,) = job_health.problems(status, history())
+    assert problem.text.endswith("no answer from 1 of 3 coordinators (c1); c3 cannot vote yet")

@@ -74,7 +74,8 @@ def test_the_event_waits_for_the_stacks_and_carries_them():
     job.reports(B, ProcessState.RUNNING, stacks=FRAME).decides()
     (event,) = told(job)
     assert (
-        event.text == "w1.1 is slow in shard 1 of step 4 (10 s so far), at train.py:33 in loss: the others wait for it"
+        event.text
+        == "w1.1 is slow in shard 1 of step 4 (at least 10 s), at train.py:33 in loss: the others wait for it"
     )
     assert (event.worker, event.step, event.stacks) == (B, 4, FRAME.text)
     assert (event.kind, event.cause, event.host) == ("slow", "script", job.statuses[B].status.host)
@@ -99,7 +100,7 @@ def test_the_event_comes_without_stacks_if_nobody_has_any():
     assert not told(job)
     assert job.again <= job.now + STACKS_S / 2
     (event,) = told(job.decides(after=STACKS_S / 2))
-    assert event.text == "w1.1 is slow in shard 1 of step 4 (10 s so far): the others wait for it"
+    assert event.text == "w1.1 is slow in shard 1 of step 4 (at least 10 s): the others wait for it"
 
 
 def test_people_hear_of_the_scripts_own_steps():
@@ -163,7 +164,7 @@ def test_between_steps_one_may_be_stuck_too():
     at(job, B, 3)
     beats(job.decides(), A, B, seconds=PATIENCE_S)
     assert (job.cluster_state.stuck[0].worker, job.cluster_state.stuck[0].shard) == (B, None)
-    assert "w1.1 is slow before step 4 (10 s so far)" in told(job.decides(after=STACKS_S))[0].text
+    assert "w1.1 is slow before step 4 (at least 10 s)" in told(job.decides(after=STACKS_S))[0].text
 
 
 def test_where_all_are_in_code_of_the_user_nobody_is_stuck():

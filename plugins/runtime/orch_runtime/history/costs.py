@@ -17,10 +17,14 @@ class Costs:
         self.unrecovered: dict[Incident, float] = {}  # each with the time at which it has last lost a member
         self._estimated_s: dict[Incident, float] = {}  # pauses that no worker has measured
 
+    @property
+    def unrepaired(self) -> Incident | None:
+        """The newest incident that has not been repaired, to which a loss of state is charged."""
+        return next(reversed(self._ledger.awaiting.get(("state",)) or [*self.unrecovered]), None)
+
     def lost_steps(self, event: Event) -> None:
-        """Charge repeated steps to the newest incident that has not been repaired."""
-        candidates = self._ledger.awaiting.get(("state",)) or [*self.unrecovered]
-        for incident in candidates[-1:]:
+        """Charge repeated steps to their incident."""
+        if (incident := self.unrepaired) is not None:
             incident.lost_steps = (incident.lost_steps or 0) + (event.lost_steps or 0)
         if not self._restarts_all:
             self.unrecovered.clear()  # no worker has survived to measure their recovery

@@ -108,6 +108,8 @@ class _Grouping:
                 self._replaced(event)
             case "recovered":
                 self._costs.recovered(event)
+            case "lost" if event.cause == "last-replica" and (incident := self._costs.unrepaired):
+                incident.events.append(event)
             case "resumed":
                 self._costs.resumed(event)
             case "first-step" | "finished":

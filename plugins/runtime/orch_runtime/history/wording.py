@@ -163,7 +163,8 @@ def _costs(incidents: Sequence[Incident]) -> Iterator[str]:
         length = f"{1000 * pause_s:.0f} ms" if pause_s < 1 else f"{pause_s:.1f} s" if pause_s < 60 else lasted(pause_s)
         yield f"training paused for {'up to ' * (len(incidents) > 1)}{length}"
     if lost := sum(one.lost_steps or 0 for one in incidents):
-        yield f"{counted(lost, 'step')} had to be repeated"
+        why = ", as no worker with the newest state was left" * any(one.event("lost") for one in incidents)
+        yield f"{counted(lost, 'step')} had to be repeated{why}"
     elif all(one.lost_steps == 0 for one in incidents):
         yield "no step was lost"
 

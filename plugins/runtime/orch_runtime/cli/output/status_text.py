@@ -286,7 +286,9 @@ def _headlines(status: StatusJson) -> list[str]:
     if (processes := status.get("procs_per_worker", 1)) > 1:
         lines.append(f"each worker has {processes} processes")
     if view and not end:
-        lines.append(f"view {view.get('number')}: {counted(len(view.get('members') or ()), 'member')}")
+        members, wanted = len(view.get("members") or ()), status.get("wanted") or 0
+        lack = f", but the job wants {wanted}" if members < wanted else ""
+        lines.append(f"view {view.get('number')}: {counted(members, 'member')}{lack}")
     if newest := status.get("checkpoint"):
         age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
         lines.append(f"newest checkpoint: step {newest['step']}{age}")

@@ -287,5 +287,5 @@ def _text(entry: Stuck, outcome: Outcome, step: int, shard: Shard | None) -> str
     )
     end = f"{f', at {entry.frame}' if entry.frame else ''}: {CONSEQUENCES[outcome]}"
     if outcome is Outcome.WAITED_FOR:
-        return f"{subject} is slow {location} ({entry.for_s:.0f} s so far){end}"
+        return f"{subject} is slow {location} (at least {int(entry.for_s)} s){end}"
     return f"{subject} has hung {location} for {entry.for_s:.0f} s{end}"
