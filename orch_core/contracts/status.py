@@ -98,6 +98,7 @@ class WorkerStatus:
     slow_exchange: str = ""  # the advice for a gradient exchange that takes longer than the passes
     hardware: str = ""  # its CPU's instruction set and the model of its accelerators
     in_trial: bool = False  # it works for a framework adapter's trial, which the other members wait for
+    opened_evaluations: int = 0  # how many of the steps before `opened_step` had no gradients
 
     @property
     def global_step(self) -> GlobalStep:

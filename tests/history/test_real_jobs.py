@@ -48,6 +48,16 @@ def test_deaths_have_their_own_causes_and_steps_in_every_report(tmp_path):
     assert (listed["failures"], history["checkpoints"][-1]["step"]) == (2, 50)
 
 
+@pytest.mark.thorough
+def test_lost_steps_are_counted_without_the_exchanges_between_them(tmp_path):
+    (script := tmp_path / "dies.py").write_text(DIES.replace('("w1.1", 30)', '("w0.1", 37)'))
+    with LiveJob(tmp_path, script, workers=1, options=["--sync", "paramserver", "--checkpoint-every", "10"]) as job:
+        ended = job.finish()
+        (incident,) = json.loads(job.orch("history", "--json"))["incidents"]
+    assert incident["lost_steps"] == ended.summary["lost_steps"]
+    assert incident["lost_steps"] in (7, 17, 27, 37), "depending on the newest checkpoint that was complete"
+
+
 def test_without_a_quorum_the_status_follows_the_workers_and_orch_stop_is_named(tmp_path):
     def status_if(state):
         status = job_status.read(job.home / job.name)

@@ -799,14 +799,23 @@ def test_who_waits_for_ever_for_state_from_one_that_has_left_its_loop_ends_the_j
     assert job.cluster_state.failure.message.startswith("w0.1 left its loops after step 4, but w1.1 continued")
 
 
-def test_evaluations_that_are_made_again_are_no_lost_steps():
+@pytest.mark.parametrize(("applied", "evaluations"), [(3, 1), (5, 2)], ids=["at once", "after more steps"])
+def test_evaluations_that_are_made_again_are_no_lost_steps(applied, evaluations):
     job = running(A).says(A, applied=Step(5), view=1, opened=1, cursor=Cursor(2, evaluations=2)).decides()
     job.dies(A).decides().says(A2, Phase.READY, applied=Step(3), cursor=Cursor(2, evaluations=1)).runs(A2)
     job.decides(after=START_PATIENCE_S)
     assert (job.view.fresh, job.view.at_step) == (True, 4)
-    job.says(A2, applied=Step(3), view=2, opened=2, opened_step=Step(4), cursor=Cursor(2, evaluations=1)).decides()
+    opened = {"view": 2, "opened": 2, "opened_step": Step(4), "opened_evaluations": 1}
+    job.says(A2, applied=Step(applied), cursor=Cursor(2, evaluations=evaluations), **opened).decides()
     assert job.cluster_state.formed == 2
     assert job.cluster_state.lost_steps == 1, "one of the two that are made again is an evaluation"
+
+
+def test_a_late_status_does_not_take_back_the_step_in_which_a_worker_has_died():
+    job = running(A).says(A, applied=Step(99), view=1, opened=1, cursor=Cursor(2, evaluations=50)).decides()
+    job.dies(A, step=60).decides().says(A, applied=Step(111), view=1, opened=1, cursor=Cursor(2, evaluations=56))
+    job.says(A2, Phase.READY).runs(A2).decides(after=START_PATIENCE_S)
+    assert job.view.at_step == 60
 
 
 @pytest.mark.parametrize(("drained", "patience_s"), [(False, 3.0), (True, HAND_OVER_S)])

@@ -70,7 +70,7 @@ class Member:
         return () if self.offer is None else self.offer.plan.view.workers
 
     def stop(self):
-        self.keeper.close()
+        self.keeper.close(HANG_S)
         self.bridge.end()
         self.bridge.close()
         self._script.join(HANG_S)
@@ -241,7 +241,7 @@ def test_a_worker_that_comes_after_the_end_makes_room_as_one_that_was_left_out()
                 assert late.left[0] == (EVICTED, "the job has ended without this worker")
                 assert member.left == []
             finally:
-                late.keeper.close()
+                late.keeper.close(HANG_S)
                 late.bridge.end()
 
     asyncio.run(scenario())

@@ -353,4 +353,5 @@ def reached(cluster_state: ClusterState, observed: Observed) -> TrainingPoint:
     members = {*cluster_state.formed_members, *(cluster_state.view.workers if cluster_state.view else ())}
     holders = [s for w in members if (s := observed.status(w)) and s.applied is not None]
     furthest = max((s.applied for s in holders if s.applied is not None), default=None)
-    return max([known, *(training_point_of(s) for s in holders if s.applied == furthest)])
+    points = [known, *(training_point_of(s) for s in holders if s.applied == furthest)]
+    return max(points, key=lambda one: (one.global_step, one.step))  # a dead worker's note has only the global step

@@ -524,8 +524,6 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     lost, stands = 0, TrainingPoint(cluster_state.reached, cluster_state.reached_evaluations)
     if cluster_state.loses_steps:
         begins = min(_begins(s) for s in statuses.values() if s is not None and s.opened == view.number)
-        if begins.step <= stands.step:  # there cannot have been more evaluations before an earlier step
-            begins = TrainingPoint(begins.step, min(begins.evaluations, stands.evaluations))
         lost, stands = max(0, stands.global_step - begins.global_step), begins
     is_rollback = cluster_state.is_rolling_back  # which has its own event
     cluster_state = replace(
@@ -538,19 +536,13 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     )
     if lost and not is_rollback:
         text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
-        cluster_state = cluster_state.told(wall, "lost", text, view=view.number)
+        cluster_state = cluster_state.told(wall, "lost", text, view=view.number, cause="last-replica")
     text, cause = f"view {view.number} is formed", "complete" if view.slots >= cluster_state.wanted_slot_set else None
     return cluster_state.told(wall, "formed", text, view=view.number, cause=cause, lost_steps=lost)
 
 
 def _begins(status: WorkerStatus) -> TrainingPoint:
-    """Return the point in training at which a member began its view.
-
-    The member may have advanced since, so the number of evaluations is an upper bound.
-    """
-    now = training_point_of(status)
-    return (
-        now
-        if status.opened_step is None
-        else TrainingPoint(status.opened_step, min(status.opened_step, now.evaluations))
-    )
+    """Return the point in training at which a member began its view, from which it may have advanced since."""
+    if status.opened_step is None:
+        return training_point_of(status)
+    return TrainingPoint(status.opened_step, status.opened_evaluations)

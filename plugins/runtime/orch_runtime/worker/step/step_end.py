@@ -235,31 +235,36 @@ class StepEnd:
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
         if ruling.drops_staged_state and not reducer.has_shard_state:
             shards = reducer.state_shards
-        costs, stop = results.costs, results.stop
+        costs, stop, kind = results.costs, results.stop, state.cursor.kind
+        is_step, aligns = kind is ExchangeKind.STEP, kind is ExchangeKind.ALIGNMENT
+
+        def advance(stepper: Stepper) -> bool:
+            if beside:
+                stepper.apply_beside(step, costs, stop=stop, now=time.monotonic(), cut=cut, ended_in=ended_in)
+            elif not stepper.apply(step, shards, costs, stop=stop, cut=cut, ended_in=ended_in, keeps=keep):
+                return False
+            if not is_step:  # under the same lock, or a status could count this exchange as a training step
+                self._bridge.tell(cursor=self._cursor_after_exchange(work))
+            return True
+
         if beside:
             with self._bridge as stepper:
-                stepper.apply_beside(step, costs, stop=stop, now=time.monotonic(), cut=cut, ended_in=ended_in)
-        elif not self._bridge.agreed(
-            "applying a step",
-            lambda stepper: stepper.apply(step, shards, costs, stop=stop, cut=cut, ended_in=ended_in, keeps=keep),
-        ):
+                advance(stepper)
+        elif not self._bridge.agreed("applying a step", advance):
             return
         self._links.agree()
-        is_step, aligns = state.cursor.kind is ExchangeKind.STEP, state.cursor.kind is ExchangeKind.ALIGNMENT
         state.lineage.apply(results.stamps, step, aligns=aligns)
         evaluated, work.gathered = None, [part.payload for part in results.parts]
-        if state.cursor.kind is ExchangeKind.EVALUATION:
-            evaluated = work.evaluated = LoggedMeans(results.totals).means
-            self._end_exchange(work)
-            state.remember(evaluated)
-        elif state.cursor.kind in (ExchangeKind.GATHERING, ExchangeKind.SURVEY, ExchangeKind.ALIGNMENT):
-            self._end_exchange(work)
-        elif state.cursor.kind is ExchangeKind.UPDATE:
-            if isinstance(results, Results) and isinstance(values := results.rounds.get(VALUES), tuple):
-                state.owners.take(values)
-            self._end_exchange(work)
-        else:
+        values = results.rounds.get(VALUES) if kind is ExchangeKind.UPDATE and isinstance(results, Results) else None
+        if isinstance(values, tuple):
+            state.owners.take(values)
+        if is_step:
             self._write_results(results, ruling, keep=keep)
+        else:
+            state.history.cursor = self._cursor_after_exchange(work)
+        if kind is ExchangeKind.EVALUATION:
+            evaluated = work.evaluated = LoggedMeans(results.totals).means
+            state.remember(evaluated)
         state.report_restarted(reducer.apply(results, keep=keep, drops_staged=ruling.drops_staged_state))
         saves = self._checkpoints.followed if self._guard.holds_checkpoints else results.saves
         self._checkpoints.decide(saves, ended_in, state.global_step, evaluated)
@@ -287,12 +292,10 @@ class StepEnd:
         if any(part.leftovers and part.inexact != MISSED for part in results.parts):
             self._bridge.give_way("it lacks the gradients of the previous step")
 
-    def _end_exchange(self, work: StepWork) -> None:
-        """Count a protocol step without gradients, and move the cursor back to where the script was before it."""
+    def _cursor_after_exchange(self, work: StepWork) -> Cursor:
+        """Return the script's cursor from before a protocol step without gradients, with that step counted."""
         assert work.before is not None
-        shards, evaluations = self._state.cursor.shards, work.before.evaluations + 1
-        self._state.history.cursor = replace(work.before, shards=shards, evaluations=evaluations)
-        self._bridge.tell(cursor=self._state.cursor)
+        return replace(work.before, shards=self._state.cursor.shards, evaluations=work.before.evaluations + 1)
 
     def _write_results(self, results: Decision, ruling: Ruling, *, keep: bool) -> None:
         """Advance the cursor, and write the mean gradients, buffers and logged means for the post-backward code.

@@ -432,8 +432,9 @@ class TrainingState:
         """
         receive = partial(state_transfers.take, links.to_others, task.step, task.donor, self._bridge.own_tensors)
         new = links.agreement.together("receiving a state", receive)
-        taken = self._bridge.agreed(
+        taken = self._bridge.adopt(
             "adopting a state",
+            new.history.cursor,
             lambda stepper: stepper.take(
                 new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in
             ),
@@ -446,6 +447,7 @@ class TrainingState:
         """Adopt the state that a member has sent to this joiner outside the view."""
         with self._bridge as stepper:
             stepper.go_on_from(new.step, stateful=new.stateful, over=new.over, cut=new.cut, ended_in=new.ended_in)
+            self._bridge.tell(cursor=new.history.cursor)
         self._read(new)
 
     def restore(self, names: Sequence[str]) -> None:
@@ -474,11 +476,12 @@ class TrainingState:
             snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins)
         expected = names[-1] not in (NEWEST, UNHEARD)
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
-        self._bridge.tell(read_older=read_older, cursor=snapshot.history.cursor)
+        self._bridge.tell(read_older=read_older)
         step, stateful, shards = snapshot.step, snapshot.stateful, tuple(sorted(stored.shards))
         owned, cut = self.owners.all, snapshot.cut
-        if not self._bridge.agreed(
+        if not self._bridge.adopt(
             "adopting a checkpoint",
+            snapshot.history.cursor,
             lambda stepper: stepper.restored(step, stateful=stateful, cut=cut, shard_state=shards, owned=owned),
         ):
             return

@@ -9,6 +9,7 @@
 The control thread is woken as soon as the stepper has news for the leader.
 """
 
+import dataclasses
 import queue
 import threading
 import time
@@ -113,6 +114,7 @@ class Reading:
     position: Position
     told: Told
     holds: ViewNumber | None  # the newest view whose state it holds
+    held_evaluations: int  # `Cursor.evaluations` when that view began
     begun: Step | None  # the step that it is in, or before which it already exchanges state
     exchanges: bool  # it exchanges state for `begun`, but its script has not reached that step
     shards: tuple[Shard, ...]  # assigned to it in the open step
@@ -153,6 +155,8 @@ class ControlBridge:
         self._waiting = 0  # threads
         self._group: PeerGroup | None = None  # offered and not yet taken
         self._told = Told()
+        self._received_cursor: Cursor | None = None  # after all that a joiner has received, which its position includes
+        self._held_evaluations = 0
         self._lost: Lost | None = None
         self._job_runs: bool | None = None  # the job has a view or a checkpoint; None: no cluster state yet
         self.news = News()  # for the checkpoint writer; replaced, never changed
@@ -187,6 +191,8 @@ class ControlBridge:
     def _wake_if_there_is_news(self) -> None:
         news = (self._stepper.holds, self._stepper.level, self._stepper.settled)
         if news != self._news:
+            if news[0] != self._news[0] and self._told.cursor is not None:
+                self._held_evaluations = self._told.cursor.evaluations
             self._news = news
             self.wake()
 
@@ -223,6 +229,16 @@ class ControlBridge:
         """
         with self as stepper:
             return change(stepper)
+
+    def adopt(self, place: str, cursor: Cursor, change: Callable[[Stepper], bool]) -> bool:
+        """Adopt a state through :meth:`agreed`, with its cursor, without which a status has a wrong global step."""
+
+        def with_cursor(stepper: Stepper) -> bool:
+            if is_accepted := change(stepper):
+                self.tell(cursor=cursor)
+            return is_accepted
+
+        return self.agreed(place, with_cursor)
 
     def _report_paused(self) -> None:
         plan = self._stepper.plan
@@ -323,7 +339,9 @@ class ControlBridge:
     def arrive_state(self, state: Snapshot) -> bool:
         """Hand a completely received state to the stepper. Return False if it came too late to be used."""
         with self as stepper:
-            return stepper.arrive_state(state.step, state, state.ended_in, state.cut)
+            if is_accepted := stepper.arrive_state(state.step, state, state.ended_in, state.cut):
+                self._received_cursor = state.history.cursor
+            return is_accepted
 
     def arrive_results(self, results: Results, size: int) -> bool:
         """Hand the next step's results, of `size` bytes, to the stepper.
@@ -336,7 +354,13 @@ class ControlBridge:
             self._sizes[step] = size
             if cursor is not None:
                 cut = planned_resharding(self._cuts, cursor, step, stepper.received_cut.number) or cut
-            return stepper.arrive_results(step, results, ViewNumber(results.ended_in), cut, learns=learns)
+            if not stepper.arrive_results(step, results, ViewNumber(results.ended_in), cut, learns=learns):
+                return False
+            if cursor is not None and learns:
+                self._received_cursor = cursor.after_iteration()
+            elif (before := self._received_cursor) is not None and not learns:
+                self._received_cursor = dataclasses.replace(before, evaluations=before.evaluations + 1)
+            return True
 
     # ---------------------------------------------------------------- the control thread
 
@@ -386,11 +410,13 @@ class ControlBridge:
 
     def read(self) -> Reading:
         with self._changed:
-            stepper = self._stepper
+            stepper, position = self._stepper, self._stepper.position
+            is_behind = position.applied != stepper.applied
             return Reading(
-                stepper.position,
-                self._told,
+                position,
+                replace(self._told, cursor=self._received_cursor) if is_behind else self._told,
                 stepper.holds,
+                self._held_evaluations,
                 stepper.begun,
                 stepper.exchanges,
                 stepper.dealt(stepper.next_step),

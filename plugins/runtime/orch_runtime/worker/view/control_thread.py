@@ -146,6 +146,7 @@ class ControlThread:
         self._lost_at: float | None = None
         self._noted = ViewNumber(0)  # the newest view that is recorded on disk
         self._level = False
+        self._opened_evaluations = 0  # see `WorkerStatus`
         self._clock = RecoveryClock()
         self._recovery: Recovery | None = None
         self._device_watch: DeviceWatch | None = None
@@ -241,6 +242,8 @@ class ControlThread:
             finally:
                 if self._device_watch is not None:
                     self._device_watch.close()
+                if self._receiver is not None:
+                    self._receiver.stop()
                 reader.cancel()
                 await asyncio.wait([reader])
                 await peers.close()
@@ -278,6 +281,8 @@ class ControlThread:
         if reading.holds is not None and (self._member.opened is None or reading.holds > self._member.opened):
             self._clock.formed(reading.holds, now)
             self._handle(StateHeld(reading.holds))
+            if self._member.opened == reading.holds:
+                self._opened_evaluations = reading.held_evaluations
         if self._member.deadline is not None and now >= self._member.deadline:
             self._handle(Tick())
         if self._leave_due is not None and now >= self._leave_due:
@@ -663,6 +668,7 @@ class ControlThread:
             shards=reading.shards,
             epoch=told.epoch,
             cursor=told.cursor,
+            opened_evaluations=self._opened_evaluations,
             left=told.left,
             stops=told.stops,
             newcomer=told.newcomer,
