@@ -171,7 +171,9 @@ async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.soc
     ConfigurationError if the token can be guessed.
     """
     try:
-        sealed = _context(token, accepted).wrap_socket(sock, server_side=accepted, do_handshake_on_connect=False)
+        context = _context(token, accepted)
+        sock.getpeername()  # `wrap_socket` leaks a socket that has been reset
+        sealed = context.wrap_socket(sock, server_side=accepted, do_handshake_on_connect=False)
     except BaseException:
         sock.close()
         raise

@@ -306,3 +306,12 @@ def test_a_client_that_checks_strictly_accepts_the_certificates():
         await asyncio.to_thread(greet)
 
     assert serving(scenario, spares_host=False) == [b"hello"]
+
+
+def test_a_connection_that_is_reset_before_the_handshake_is_closed():
+    with links.listen("127.0.0.1") as listener:
+        sock = socket.create_connection(listener.getsockname())
+    assert select.select([sock], [], [], HANG_S)[0]
+    with pytest.raises(OSError, match="not connected"):
+        asyncio.run(tls.seal(sock, TOKEN, accepted=False))
+    assert sock.fileno() == -1

@@ -62,7 +62,8 @@ class Relay:
 
     async def _relay(self, client: socket.socket) -> None:
         with client, suppress(TimeoutError):
-            target, server = await asyncio.wait_for(self._dial(), HOLD_S)
+            async with asyncio.timeout(HOLD_S):
+                target, server = await self._dial()
             with server:
                 copies = [asyncio.create_task(_copy(*ends)) for ends in ((client, server), (server, client))]
                 try:
