@@ -224,12 +224,16 @@ def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str
     return (*(["--"] if script.startswith("-") else []), script, *args)
 
 
-def earlier_submission(job: str | None, script: str) -> JobSpec | None:
-    """Return the spec of the job that `--on` resumes: `job`, or else the newest such job of `script`."""
+def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, is_auto: bool) -> JobSpec | None:
+    """Return the spec of the job that `--on` resumes: `job`, or else the newest such job of `script`.
+
+    With `--auto-resume` (`is_auto`), other arguments mean another job.
+    """
     for path in newest_first(home()):
         if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
             described = read_description(path)
-            if job is not None or (described.on and described.spec.script == script):
+            is_same = described.spec.script == script and (described.spec.args == args or not is_auto)
+            if job is not None or (described.on and is_same):
                 return described.spec
     return None
 
@@ -247,9 +251,9 @@ def _kept_options(
         processes = resumed.procs_per_worker if is_default(ctx, "procs_per_worker") else params["procs_per_worker"]
         recorded = recorded_options.of_checkpoint(resumed, is_named=bool(params["resume_from"]))
         kept.take_over(recorded, resumed.job, program, processes)
-    elif (earlier := earlier_submission(params["job"], script)) is None:
+    elif (earlier := earlier_submission(params["job"], script, split.args, is_auto=params["auto_resume"])) is None:
         kept.messages += [UNKNOWN] * params["resume"]
-    elif params["resume"] or params["job"] or earlier.args == split.args:  # otherwise --auto-resume means another job
+    else:
         path = home() / earlier.name
         recorded = recorded_options.of_folder(path, read_description(path))
         kept.take_over(recorded, earlier.name, program, earlier.procs_per_worker)
@@ -273,8 +277,9 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
     installed = plugins.installed()
     location = _location(given.get("checkpoint"))
     on = read_on(given, lambda name: is_default(ctx, name))
-    resumes_there = on is not None and (given["resume"] or given["auto_resume"])  # each host searches its checkpoints
-    earlier = earlier_submission(given["job"], script) if resumes_there else resumed
+    is_auto = given["auto_resume"]
+    resumes_there = on is not None and (given["resume"] or is_auto)  # each host searches its checkpoints
+    earlier = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_there else resumed
     if earlier is not None and is_default(ctx, "procs_per_worker"):
         given = {**given, "procs_per_worker": earlier.procs_per_worker}
     values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)

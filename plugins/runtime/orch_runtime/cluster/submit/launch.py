@@ -69,12 +69,13 @@ def execute(options: RunOptions, on: On) -> int:
 def _name(options: RunOptions) -> JobName:
     if options.job is not None:
         return JobName(options.job)
-    if options.asked.resume:
-        if earlier := earlier_submission(None, options.asked.script):
+    asked = options.asked
+    if asked.resume:
+        if earlier := earlier_submission(None, asked.script, asked.args, is_auto=asked.auto_resume):
             return earlier.name
-        if not options.asked.auto_resume:
-            raise ConfigurationError(f"no job of {options.asked.script} was started with --on here: name it with --job")
-    return folder.made_up_name(options.asked.script)
+        if not asked.auto_resume:
+            raise ConfigurationError(f"no job of {asked.script} was started with --on here: name it with --job")
+    return folder.made_up_name(asked.script)
 
 
 def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequence[str]]:
