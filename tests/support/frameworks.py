@@ -30,7 +30,7 @@ def die_at(step: int) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def check_curves(folder: Path, script: Path, *args: str, deaths: str, names: set[str]) -> None:
+def check_curves(folder: Path, script: Path, *args: str, deaths: str, names: set[str]) -> Ended:
     """Assert that the curves of a job with `deaths` have exactly the points that the script logs under plain Python.
 
     The script writes ``{column: {step: value}}``, which has to include the columns `names`.
@@ -40,12 +40,13 @@ def check_curves(folder: Path, script: Path, *args: str, deaths: str, names: set
     reference(folder / "plain", script, *args)
     expected = json.loads((folder / "plain" / "result.json").read_text())
     assert names <= expected.keys()
-    on_orch(folder / "orch", script, *args, deaths=deaths, options=["--min-workers", "2"])
+    _, ended = on_orch(folder / "orch", script, *args, deaths=deaths, options=["--min-workers", "2"])
     frame = orch_jobs.curves("live", folder / "orch" / "home")
     found = {f"{name} at {step}": one for name in {*frame} & {*expected} for step, one in frame[name].dropna().items()}
     points = {f"{name} at {step}": one for name, curve in expected.items() for step, one in curve.items()}
     assert found == pytest.approx(points, abs=1e-4)
     assert not [name for name in frame if "#" in name], "nothing is recorded twice"
+    return ended
 
 
 def reference(

@@ -28,16 +28,22 @@ def record_logged(run: Run, values: Mapping[Any, Any]) -> None:
         run._session.steps.curves.add_to_step(dict(_numbers(values)))
 
 
-def record_evaluation(run: Run, values: Mapping[Any, Any], logged: Collection[str] = ()) -> None:
+def record_evaluation(
+    run: Run, values: Mapping[Any, Any], logged: Collection[str] = (), *, shown: bool = False
+) -> None:
     """Record `values` as a result of the steps so far.
 
-    `logged` names those that were also given to ``run.log``, which records an evaluation only between steps.
+    `logged` names those that were also given to ``run.log``, which records an evaluation only between steps. With
+    `shown`, the status, the summary and telemetry have the values, too.
     """
     steps = run._session.steps
     skipped = (*COUNTERS, *logged) if run._session.loops.batch_loop.batch is None else COUNTERS
     if not steps.repeats:
         numbers = {name: float(value) for name, value in _numbers(values) if name not in skipped}
-        steps.curves.evaluation(steps.global_step, numbers)
+        if shown and numbers:
+            steps.display_values(numbers)
+        else:
+            steps.curves.evaluation(steps.global_step, numbers)
 
 
 def _numbers(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, float | Tensor]]:

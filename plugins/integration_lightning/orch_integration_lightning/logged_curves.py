@@ -33,7 +33,7 @@ class LoggedCurves:
     def log_to_all(self, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **options: Any) -> None:
         """Record the results of an epoch or an evaluation, which the Trainer is about to send to its loggers."""
         if not self._is_in_batches:
-            record_evaluation(self._run, metrics)
+            record_evaluation(self._run, metrics, shown=True)
         with self.paused():
             log(metrics, *args, **options)
 
