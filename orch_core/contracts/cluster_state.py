@@ -196,6 +196,8 @@ class Failure:
     at: float = 0.0  # time.time() when it was raised
     local_rank: int | None = None  # the process that has failed, in a worker that has several
     remedy: tuple[str, ...] = ()  # options of `orch run` with which a resumed job gets past it
+    exception: str = ""  # the name of its type, if the script has raised one
+    script_exit_code: int | None = None  # the number that the script has given to `sys.exit`
 
 
 @dataclass(frozen=True, slots=True)

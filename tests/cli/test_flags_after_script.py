@@ -35,7 +35,7 @@ def test_a_flag_of_the_scripts_own_is_not_talked_about(typed, text):
 
 def test_a_script_whose_parser_has_refused_its_arguments_gets_the_hint_whatever_its_text_says(typed):
     options = typed("# workers", "train.py", "--workers", "2")
-    ended = Failure("w0.1", "exit", "the script ended itself: sys.exit(2)")
+    ended = Failure("w0.1", "exit", "the script ended itself: sys.exit(2)", script_exit_code=2)
     assert "type: orch run --workers 2 train.py" in flags_after_script.refused(options, ended)[0]
     assert flags_after_script.refused(options, Failure("w0.1", "script", "ValueError: 2")) == []
     assert flags_after_script.refused(options, None) == []

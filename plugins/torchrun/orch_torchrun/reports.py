@@ -42,6 +42,7 @@ class Stack:
     frame: str  # the innermost frame of user code: "train.py:33 in main"
     in_collective: bool  # the innermost frame is one in which a process waits for other ranks
     text: str
+    line: int = 0  # of `frame`
 
 
 @dataclass(frozen=True, slots=True)

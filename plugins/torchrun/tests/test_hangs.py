@@ -11,8 +11,8 @@ from orch_torchrun.agent.stall_probe import is_dying
 from orch_torchrun.reports import Stack
 from simulated_job import started
 
-BARRIER, BACKWARD = Stack("train.py:50 in main", True, "a"), Stack("train.py:30 in main", True, "b")
-SLEEP = Stack("train.py:9 in save", False, "c")
+BARRIER, BACKWARD = Stack("train.py:50 in main", True, "a", 50), Stack("train.py:30 in main", True, "b", 30)
+SLEEP = Stack("train.py:9 in save", False, "c", 9)
 
 
 def quiet(stack, for_s):

@@ -36,12 +36,14 @@ def frames(text: str) -> tuple[Frame, ...]:
     )
 
 
-def location(stack: Sequence[Frame]) -> str:
-    """Describe the innermost frame of the user's code, as in "train.py:33 in loss".
+def script_frame(stack: Sequence[Frame]) -> Frame | None:
+    """Return the innermost frame of the user's code, or else of a library, as a script may be an installed package."""
+    return next((one for owner in ("user", "library") for one in stack if one.owner == owner), None)
 
-    A script may be an installed package, so a library's frame is the second choice. Without either, the result is "".
-    """
-    frame = next((one for owner in ("user", "library") for one in stack if one.owner == owner), None)
+
+def location(stack: Sequence[Frame]) -> str:
+    """Describe the script's frame, as in "train.py:33 in loss", or return "" if there is none."""
+    frame = script_frame(stack)
     return "" if frame is None else f"{os.path.basename(frame.file)}:{frame.line or '?'} in {frame.function}"
 
 

@@ -96,7 +96,8 @@ def _script_stack(text: str) -> Stack | None:
     # A new group may wait for DNS, and a large message on a slow link needs little CPU time.
     is_other_wait = file.endswith("subprocess.py") or "process_group" in function or function in ("send", "recv")
     frame = stack_frames.location(frames) or "a line outside the script"
-    return Stack(frame, in_collective and not is_other_wait, main[:STACK_LIMIT])
+    own = stack_frames.script_frame(frames)
+    return Stack(frame, in_collective and not is_other_wait, main[:STACK_LIMIT], own.line or 0 if own else 0)
 
 
 def _is_idle(before: tuple[float, int], after: tuple[float, int], passed_s: float) -> bool:

@@ -17,7 +17,7 @@ A stall that is not a hang by these rules is reported as *slow*, and later ones 
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 
 from orch_core.contracts.cluster_state import Failure
 from orch_runtime.api.rules import next_report_s
@@ -98,16 +98,21 @@ def _by_place(ranks: Sequence[RankReport]) -> list[list[RankReport]]:
     That is a group which does not wait for the others, or else the smallest one. Of two equal groups, the one that is
     further in the script has skipped something.
     """
-    groups: dict[str, list[RankReport]] = defaultdict(list)
+    groups: dict[Hashable, list[RankReport]] = defaultdict(list)
     for rank in ranks:
-        groups[_doing([rank])].append(rank)
+        groups[_place(rank)].append(rank)
 
     def order(group: Sequence[RankReport]) -> tuple[bool, bool, int, int, int]:
         rank = group[0]
-        line = "" if rank.stack is None else rank.stack.frame.partition(" in ")[0].rpartition(":")[2]
-        return not rank.stopped_s, _waits(rank), len(group), -rank.steps, -int(line) if line.isdigit() else 0
+        return not rank.stopped_s, _waits(rank), len(group), -rank.steps, -rank.stack.line if rank.stack else 0
 
     return sorted(groups.values(), key=order)
+
+
+def _place(rank: RankReport) -> Hashable:
+    if rank.exit is not None:
+        return "exited"
+    return "stopped" if rank.stopped_s else rank.stack and (rank.stack.frame, rank.stack.in_collective, rank.steps)
 
 
 def _doing(group: Sequence[RankReport]) -> str:

@@ -14,7 +14,7 @@ import click
 from orch_core.contracts.cluster_state import Failure
 from orch_runtime.cli.options.run_options import RunCommand, RunOptions, script_words
 
-REFUSED = "sys.exit(2)"  # how argparse and click exit on an unknown option
+REFUSED = 2  # how argparse and click exit on an unknown option
 
 
 def unknown(options: RunOptions) -> list[str]:
@@ -33,7 +33,7 @@ def unknown(options: RunOptions) -> list[str]:
 
 def refused(options: RunOptions, failure: Failure | None) -> list[str]:
     """Return a hint if the script exited with a usage error and its arguments include orch options."""
-    is_parsers = failure is not None and failure.step is None and REFUSED in failure.message
+    is_parsers = failure is not None and failure.step is None and failure.script_exit_code == REFUSED
     return _hint(options, lambda _: True) if is_parsers else []
 
 

@@ -454,7 +454,7 @@ def failure_text(failure: Failure, log: Path) -> str:
     elif failure.kind == "exit" and (tail := _last_lines(log)):
         lines += ["", *tail, ""]
     facts = [str(failure.worker)]
-    if failure.local_rank is not None and failure.worker not in failure.message:
+    if failure.local_rank is not None and failure.exception:  # the message for a death names the rank
         facts.append(f"local rank {failure.local_rank}")
     if failure.step is not None:
         facts.append(f"step {failure.step}")

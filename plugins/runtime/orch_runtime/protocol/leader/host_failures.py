@@ -68,8 +68,8 @@ def _excuse(
     is_member = worker in cluster_state.living_members
     if is_member and not _is_repeated_elsewhere(cluster_state, failure, machine, observed):
         return None
-    text, kind = f"{worker} raised {failure.message}", failure.message.partition(":")[0]
-    evidence = HostFailure(machine, worker, EXCEPTION, text, wall, kind, failure.step if is_member else None)
+    text, step = f"{worker} raised {failure.message}", failure.step if is_member else None
+    evidence = HostFailure(machine, worker, EXCEPTION, text, wall, failure.exception, step)
     judgement = bad_hosts.judge(cluster_state, evidence, room, is_last=_is_last(cluster_state, evidence))
     if judgement.verdict is Verdict.COUNTS:
         return replace(judgement.cluster_state, failure=failure)
