@@ -17,7 +17,8 @@ from orch_runtime.agent import scaled_workers
 from orch_runtime.cli.options import option_words, recorded_options, run_checks
 from orch_runtime.cli.options.kept_options import UNKNOWN
 from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.output import resume_command
+from orch_runtime.cli.output import job_history, resume_command
+from orch_runtime.cluster.submit import launch
 from orch_testing.checkpoint import write_empty
 from tests.support.run_options import parse_run
 
@@ -221,3 +222,22 @@ def test_the_folders_of_earlier_releases_supply_their_options(commit, kept):
     (path / "dashboard.log").touch()
     write_empty(LocalStore(Path("bucket/old").absolute()), folders.read_description(path).started_at, 10)
     assert shlex.join(resume("--job old --checkpoint bucket").implied) == kept
+
+
+@pytest.mark.parametrize(
+    ("flag", "rate", "continues"),
+    [("--auto-resume", "1", True), ("--auto-resume", "2", False), ("--resume", "2", True)],
+)
+def test_a_launched_job_is_resumed_automatically_only_with_the_same_arguments(flag, rate, continues):
+    run(ON, "--lr", "1")
+    options = parse_run([flag, "--on", "ssh:h1", "--workers", "4", "train.py", "--lr", rate])
+    assert (launch._name(options) == "mine", options.on.per_host == 2) == (continues, continues)
+
+
+def test_the_history_has_the_resumed_run_and_failed_attempts_but_not_another_experiment():
+    run("--workers 3")
+    run("--sync topk --seed 4", saves=0)
+    assert job_history.continued(FOLDER) == []
+    run("--resume", saves=0, status="failed")
+    run("--resume", saves=20)
+    assert [one.name for one in job_history.continued(FOLDER)] == ["previous", "previous-1"]

@@ -195,6 +195,22 @@ def test_the_time_is_divided_without_gaps_or_overlaps():
     assert incidents(job, "lost_steps") == [(None,), (25,)]
 
 
+@pytest.mark.parametrize(("assigned_at", "cause", "waiting_s"), [(21, None, 0), (70, None, 50), (21, "slow", 61)])
+def test_a_pause_counts_as_waiting_while_a_host_or_a_slow_worker_is_missed(assigned_at, cause, waiting_s):
+    death, end = event(20, "died", "w1.1", cause="SIGKILL"), event(80, "resumed", took_s=61.0, cause=cause)
+    spent = history(death, event(assigned_at, "assigned", "w1.2"), end).json()["time"]
+    assert (spent["waiting_s"], spent["recovery_s"]) == (waiting_s, 61 - waiting_s)
+
+
+@pytest.mark.parametrize(("step", "lost", "text"), [(40, 10, "resumed from step 40"), (0, 0, "was started again")])
+def test_a_script_that_resumes_by_itself_has_lost_steps_only_if_its_first_step_is_known(step, lost, text):
+    spec = JobSpec("job", mode="torchrun")
+    stopped = Run(spec, 0.0, 10.0, [event(1, "first-step", step=0)], how="stopped", last_step=50)
+    job = History([stopped, Run(spec, 20.0, 30.0, [event(21, "first-step", step=step)])])
+    assert job.counts().lost_steps == lost
+    assert text in [*story.entries(job)][-1].text
+
+
 def test_the_copies_of_several_hosts_fill_each_others_gaps_whatever_the_leaders_clocks_say():
     events = [event(at, "checkpoint", checkpoint=f"n{at}", number=n) for n, at in enumerate([5, 6, 3, 4])]
     merged = MergedEvents()

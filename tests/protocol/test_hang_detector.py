@@ -10,7 +10,9 @@ from orch_core.contracts.ids import Shard, Step, ViewNumber
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.status import Note, Phase, ProcessState, Stacks
 from orch_runtime.protocol.leader import hang_detector
+from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.hang_detector import PATIENCE_S, PATIENCE_STEPS, STACKS_S
+from orch_runtime.protocol.leader.next_cluster_state import progress
 from tests.protocol.test_next_cluster_state import A, B, C, running
 
 FRAME = Stacks(Step(4), Shard(1), Note(Step(4), Shard(1)), "train.py:33 in loss", "Thread 1 ...")
@@ -92,6 +94,21 @@ def test_a_worker_that_is_always_slow_is_reported_again_only_for_a_much_longer_w
     assert [event.step for event in told(job)] == [4]
     beats(job, A, B, seconds=7 * PATIENCE_S + STACKS_S)
     assert [(event.kind, event.step) for event in told(job)] == [("slow", 4), ("slow", 8)]
+
+
+@pytest.mark.parametrize(("shard", "pauses"), [(None, 3), (Shard(0), 1)], ids=["one is slow", "then both are"])
+def test_every_wait_for_a_slow_worker_is_recorded_although_only_the_first_is_reported(shard, pauses):
+    job = running(A, B)
+    recorder = EventRecorder(job.cluster_state)
+    for step, seconds in enumerate([1, 1, 1, 1, 1, 30, 1, 1, 30, 1, 1, 30, 1], 4):
+        at(job, A, step - 1, Step(step), shard if told(job) else None)
+        at(job, B, step - 1, Step(step), Shard(1))
+        for _ in range(seconds):
+            state, wall = beats(job, A, B, seconds=1).cluster_state, 1000.0 + job.now
+            recorder.timed(progress(state, job.observed, job.now), state, wall)
+            job.cluster_state = recorder.record(state, state, job.observed, job.now, wall)
+    resumed = [(event.cause, event.took_s) for event in job.cluster_state.events if event.kind == "resumed"]
+    assert (len(told(job)), resumed) == (1, [("slow", 29.0)] * pauses)
 
 
 def test_the_event_comes_without_stacks_if_nobody_has_any():

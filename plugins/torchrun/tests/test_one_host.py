@@ -9,7 +9,7 @@ import sys
 import pytest
 
 from orch_testing.otlp import Receiver
-from torchrun_jobs import DDP, OURS, PATIENCE_S, THEIRS, Command, Here, events, run, summary, unkillable
+from torchrun_jobs import DDP, JOB, OURS, PATIENCE_S, THEIRS, Command, Here, events, run, summary, unkillable
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
 
@@ -121,3 +121,18 @@ def test_a_signal_reaches_a_program_behind_a_shell_script_and_the_master_port_is
         assert job.signal(signal.SIGTERM) == 130
     assert job.output().count(f"| port {port}\n") == 2
     assert (tmp_path / "terminated-0").exists()
+
+
+@pytest.mark.thorough
+def test_a_repeated_command_continues_the_history_until_the_job_has_finished(tmp_path):
+    words, found = ["--max-restarts", "0", DDP, "--adam", "--until", "end"], []
+    with Command(Here, tmp_path) as job:
+        job.begin(*words)
+        os.kill(job.wait_for_steps(1)["workers"][0]["pid"], signal.SIGKILL)
+        assert job.end() == 1, job.output()
+    (tmp_path / "end").touch()
+    for _ in range(2):
+        code, output = run(OURS, tmp_path, "--job", JOB, *words)
+        assert code == 0, output
+        found.append([summary(tmp_path)["history"][name] for name in ("runs", "lost_workers")])
+    assert found == [[2, 1], [1, 0]]

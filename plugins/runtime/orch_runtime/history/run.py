@@ -35,9 +35,10 @@ class Run:
     @property
     def first_step(self) -> int | None:
         """The step with which the run began, or None. Only the workers know which checkpoint they could read."""
-        event = self.first("first-step" if self.spec.mode else "view")
-        if event is not None and event.step is not None:
-            return event.step
+        if self.spec.mode:  # it also counts from 0 if it cannot tell whether the script has read a checkpoint
+            return next((event.step or None for event in self.events if event.kind == "first-step"), None)
+        if (view := self.first("view")) is not None and view.step is not None:
+            return view.step
         return manifests.step_of(self.spec.resume[-1]) if self.spec.resume else 0
 
     @property

@@ -1,11 +1,12 @@
 """The division of a job's time into training and what has kept it from training."""
 
-from bisect import bisect
+from bisect import bisect, bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from orch_runtime.history.incident import Kind
+from orch_runtime.history.ledger import LAG_S
 from orch_runtime.history.run import Run
 from orch_runtime.protocol.step_clock import PATIENCE_S
 
@@ -89,11 +90,18 @@ def _waits(run: Run, pauses: Sequence[Span]) -> Iterable[Span]:
     yield from _last_pause(run)
     yield from ((one.at, one.ended_at or run.until) for one in run.incidents if one.kind is Kind.NO_LEADER)
     starts = [begin for begin, _ in pauses]
+    losses = sorted(event.at for event in run.events if event.kind in ("died", "removed"))
     for event in run.events:
-        if event.kind in ("slow", "stuck", "waiting", "revived") and (index := bisect(starts, event.at)):
-            begin, end = pauses[index - 1]
-            if event.at <= end:
-                yield begin, event.at if event.kind in ("stuck", "revived") else end
+        if not (index := bisect(starts, event.at)) or event.at > pauses[index - 1][1]:
+            continue
+        begin, end = pauses[index - 1]
+        if event.kind in ("slow", "waiting") or (event.kind, event.cause) == ("resumed", "slow"):
+            yield begin, end
+        elif event.kind in ("stuck", "revived"):
+            yield begin, event.at
+        elif event.kind == "assigned":  # until now, there was no host for a replacement
+            first = bisect_left(losses, begin)
+            yield from ((lost_at, event.at) for lost_at in losses[first : first + 1] if event.at - lost_at > LAG_S)
 
 
 def _united(spans: Iterable[Span], first: float, last: float) -> list[Span]:

@@ -4,16 +4,17 @@ import glob
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.job import JobFile
+from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import DESCRIPTION, EVENTS, PREVIOUS, REMOTE_EVENTS
@@ -50,7 +51,7 @@ class HistoryReader:
 
     def _after_earlier(self, run: Run) -> History:
         if run.started_at not in self._earlier:
-            self._earlier = {run.started_at: [self._ended_run(one) for one in reversed([*continued(self._path)])]}
+            self._earlier = {run.started_at: [self._ended_run(one) for one in reversed(continued(self._path))]}
         return History([*self._earlier[run.started_at], run])
 
     def _ended_run(self, path: Path, summary: Mapping[str, Any] | None = None) -> Run:
@@ -85,16 +86,38 @@ def with_counts(summary: Summary, path: Path) -> Summary:
         return summary
 
 
-def continued(path: Path) -> Iterator[Path]:
-    """Yield the folders of the earlier runs that the run in `path` resumed, newest first. Raises ConfigurationError."""
-    numbers = sorted((int(one.name.partition("-")[2]) for one in path.glob(f"{PREVIOUS}-*")), reverse=True)
-    job = folder.read_description(path)
-    for earlier in (path / PREVIOUS, *(path / f"{PREVIOUS}-{number}" for number in numbers)):
-        if not (job.spec.resume or job.spec.auto_resume) or not (earlier / DESCRIPTION).exists():
-            return
-        later, job = job, folder.read_description(earlier)
-        if job.started_at != later.started_at:  # otherwise this host has joined the same run again
-            yield earlier
+def continued(path: Path) -> list[Path]:
+    """Return the folders of the earlier runs that the one in `path` continues, newest first. Raises ConfigurationError.
+
+    A run continues the one that wrote its checkpoint, or the preceding one if that is not known.
+    """
+    spec = folder.read_description(path).spec
+    if not (spec.resume or spec.auto_resume or spec.mode):
+        return []
+    numbers = sorted(int(one.name.partition("-")[2]) for one in path.glob(f"{PREVIOUS}-*"))
+    paths = (*(path / f"{PREVIOUS}-{number}" for number in numbers), path / PREVIOUS, path)
+    jobs = [(one, folder.read_description(one)) for one in paths if (one / DESCRIPTION).exists()]
+    runs = {_run_id(job): (one, job.spec) for one, job in jobs}  # a host may have joined the same run several times
+    first_of = {run: run for run in runs}
+    for earlier, run in pairwise(runs):
+        spec = runs[run][1]
+        if spec.resume and (writer := manifests.run_of(spec.resume[-1])) in runs:
+            first_of[run] = first_of[writer]
+        elif spec.resume or spec.auto_resume or _is_restart(spec, *runs[earlier]):
+            first_of[run] = first_of[earlier]
+    own = _run_id(jobs[-1][1])
+    return [runs[run][0] for run in reversed(runs) if run != own and first_of[run] == first_of[own]]
+
+
+def _is_restart(spec: JobSpec, path: Path, earlier: JobSpec) -> bool:
+    """Return whether `spec` repeats the unfinished run in `path`, in a mode whose scripts resume by themselves."""
+    if not spec.mode or (spec.mode, spec.script, spec.args) != (earlier.mode, earlier.script, earlier.args):
+        return False
+    return (job_outcome.read_summary(path) or {}).get("status") != JobStatus.FINISHED
+
+
+def _run_id(job: JobFile) -> str:
+    return manifests.run_of(manifests.name_of(job.started_at, 0, 0))
 
 
 def other_folders(path: Path, job: JobFile) -> list[Path]:
@@ -114,7 +137,7 @@ def other_folders(path: Path, job: JobFile) -> list[Path]:
 
 def _unreported_checkpoints(path: Path, job: JobFile, events: Iterable[Event], until: float) -> list[Event]:
     """Return events for the checkpoints in the job's folder that a run's workers wrote when no leader was listening."""
-    run, known = manifests.run_of(manifests.name_of(job.started_at, 0, 0)), {event.checkpoint for event in events}
+    run, known = _run_id(job), {event.checkpoint for event in events}
     names = {file.parent.name for file in path.glob(f"{folder.CHECKPOINTS}/{run}*/{manifests.MANIFEST}")}
     return [
         Event(until, "checkpoint", f"checkpoint {name} is complete", checkpoint=name) for name in sorted(names - known)

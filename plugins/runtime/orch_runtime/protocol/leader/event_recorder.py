@@ -13,6 +13,7 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recove
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.status import ProcessReport, ProcessState, Progress
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
+from orch_runtime.protocol.leader.hang_detector import has_slow_member
 from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
 from orch_runtime.protocol.leader.worker_lifecycle import exit_event
 from orch_runtime.protocol.step_clock import StepClock
@@ -43,6 +44,7 @@ class EventRecorder:
         self._watched_since: float | None = None
         self._awake_at: float | None = None
         self._outdated_until = 0.0  # the first statuses after a pause may be as old as its beginning
+        self._has_waited = False  # for a slow member, since the last step
         self._pending: list[Event] = []
         self._unexplained: deque[WorkerId] = deque(maxlen=UNEXPLAINED_KEPT)  # dead, without a report of their exit
 
@@ -67,9 +69,10 @@ class EventRecorder:
             expected_s = max(1, progress.step - step) * (usual_s or 0.0)
             pause_s, least_s = wall - since - expected_s, max(PAUSE_S, VARIATION * expected_s)
             events = (event for event in cluster_state.events if event.at > since - PAUSE_S)
-            if since and pause_s > least_s and any(event.kind in DISTURBANCES for event in events):
+            cause, self._has_waited = "slow" if self._has_waited else None, False
+            if since and pause_s > least_s and (cause or any(event.kind in DISTURBANCES for event in events)):
                 text = f"training advances again after a pause of {pause_s:.1f} s"
-                self._pending.append(Event(wall, "resumed", text, took_s=round(pause_s, 3)))
+                self._pending.append(Event(wall, "resumed", text, took_s=round(pause_s, 3), cause=cause))
         return replace(progress, stepped_at=clock.stepped_at, usual_step_s=usual_s, watched_since=self._watched_since)
 
     def record(
@@ -86,6 +89,8 @@ class EventRecorder:
             if after.recoveries is not before.recoveries:
                 known = {one.view for one in before.recoveries}
                 events += [recovery_event(one, wall) for one in after.recoveries if one.view not in known]
+            if after.slow_reports and not self._has_waited and wall - self._last_step[0] > PAUSE_S:
+                self._has_waited = has_slow_member(after, observed, now)
         after = self._hosts.review(after.with_events(events), observed, now, wall, self._clock.step_at)
         if (new := after.events_total - before.events_total) <= 0:
             return after

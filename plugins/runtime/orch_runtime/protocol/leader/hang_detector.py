@@ -103,6 +103,14 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
     return amended(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
 
 
+def has_slow_member(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether the others have long waited for a member, even if that is too familiar to be reported again."""
+    view = cluster_state.view
+    if view is None or cluster_state.formed != view.number:
+        return False
+    return any(now >= overdue_at for _, overdue_at, _ in _waited_for(cluster_state, view, observed, now))
+
+
 def next_report_s(reported_s: float) -> float:
     """Return how long a wait must last to be reported, if one of `reported_s` seconds has been reported before."""
     return min(SLOWER_FACTOR * reported_s, reported_s + SLOWER_S)
