@@ -30,7 +30,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos campaign soak daemons engines judge bench gpu protos wheels format clean
+.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos campaign soak daemons programs bytecode engines judge bench gpu protos wheels format clean
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -46,14 +46,12 @@ run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloc
 test: $(STAMP) ## Run the quick tests, among them real jobs with kills (ARGS="-k name" for some)
 	OMP_NUM_THREADS=1 $(PY) -m pytest -m "not live and not clock and not slow or smoke" -n 3 --dist worksteal $(ARGS)
 
-test-system: $(STAMP) daemons ## Run the other tests: long jobs, a browser, sshd and Slurm, which root gets from apt
-	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
+test-system: $(STAMP) programs ## Run the other tests: long jobs, a browser, sshd and Slurm, which root gets from apt
 	$(PY) -m pytest -m "slow and not live and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m "live and not clock and not smoke" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
 	$(PY) -m pytest -m clock --durations 5 $(ARGS) || [ $$? = 5 ]
 
-test-thorough: $(STAMP) daemons ## Run the tests for which CI has no time
-	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
+test-thorough: $(STAMP) programs ## Run the tests for which CI has no time
 	ORCH_CHAOS=full $(PY) -m pytest -m "thorough and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
 	ORCH_CHAOS=full $(PY) -m pytest -m "thorough and clock" $(ARGS) || [ $$? = 5 ]
 
@@ -138,9 +136,18 @@ campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of ran
 soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that no process or folder has grown
 	$(PY) benchmarks/soak.py --kills $(or $(KILLS),500) $(ARGS)
 
-daemons:
+# After $(MADE), which may use apt too.
+daemons: | $(MADE)
 	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }
 	@$(STARTS_SERVICES) || { $(call debian,slurmctld,slurm-wlm munge,jobs on a cluster are tested with it); }
+
+programs: daemons
+	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
+
+# Compiles the tests and what they import, which each process of pytest would otherwise do at the same time.
+bytecode: $(STAMP)
+	@$(PY) -m pytest --collect-only >/dev/null || true
+	@$(PY) -c 'import datasets, lightning, transformers.trainer' >/dev/null 2>&1 || true
 
 engines: $(STAMP) daemons ## Train on fake hosts with a real sshd, a real Slurm, a real Kubernetes and a real Ray
 	@$(call conda,$(K8S),kubernetes-server=1.34 kubernetes-client=1.34 etcd,jobs on Kubernetes are tested with it)
