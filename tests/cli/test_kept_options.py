@@ -12,6 +12,7 @@ import pytest
 from orch_checkpoint_local.store import LocalStore
 from orch_core import cgroups
 from orch_core.contracts import codec
+from orch_core.contracts.job import CodeVersion
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import scaled_workers
 from orch_runtime.cli.options import option_words, recorded_options, run_checks
@@ -19,6 +20,7 @@ from orch_runtime.cli.options.kept_options import UNKNOWN
 from orch_runtime.cli.options.run_options import RunOptions
 from orch_runtime.cli.output import job_history, resume_command
 from orch_runtime.cluster.submit import launch
+from orch_runtime.local import code_versions
 from orch_testing.checkpoint import write_empty
 from tests.support.run_options import parse_run
 
@@ -226,10 +228,19 @@ def test_the_folders_of_earlier_releases_supply_their_options(commit, kept):
 
 @pytest.mark.parametrize(
     ("flag", "rate", "continues"),
-    [("--auto-resume", "1", True), ("--auto-resume", "2", False), ("--resume", "2", True)],
+    [
+        ("--auto-resume", "1", True),
+        ("--auto-resume", "2", False),
+        ("--auto-resume", "3", True),
+        ("--resume", "2", True),
+    ],
 )
 def test_a_launched_job_is_resumed_automatically_only_with_the_same_arguments(flag, rate, continues):
     run(ON, "--lr", "1")
+    job = folders.read_description(FOLDER)
+    (FOLDER / code_versions.FOLDER).mkdir(exist_ok=True)
+    updated = replace(job.spec, args=("--lr", "3"))
+    code_versions.record(FOLDER, code_versions.Program(job.started_at, CodeVersion("a", since=5), updated, ""))
     options = parse_run([flag, "--on", "ssh:h1", "--workers", "4", "train.py", "--lr", rate])
     assert (launch._name(options) == "mine", options.on.per_host == 2) == (continues, continues)
 
@@ -240,4 +251,6 @@ def test_the_history_has_the_resumed_run_and_failed_attempts_but_not_another_exp
     assert job_history.continued(FOLDER) == []
     run("--resume", saves=0, status="failed")
     run("--resume", saves=20)
+    assert [one.name for one in job_history.continued(FOLDER)] == ["previous", "previous-1"]
+    (FOLDER / "previous-2/job.json").write_text("damaged")
     assert [one.name for one in job_history.continued(FOLDER)] == ["previous", "previous-1"]

@@ -195,10 +195,23 @@ def test_the_time_is_divided_without_gaps_or_overlaps():
     assert incidents(job, "lost_steps") == [(None,), (25,)]
 
 
-@pytest.mark.parametrize(("assigned_at", "cause", "waiting_s"), [(21, None, 0), (70, None, 50), (21, "slow", 61)])
-def test_a_pause_counts_as_waiting_while_a_host_or_a_slow_worker_is_missed(assigned_at, cause, waiting_s):
-    death, end = event(20, "died", "w1.1", cause="SIGKILL"), event(80, "resumed", took_s=61.0, cause=cause)
-    spent = history(death, event(assigned_at, "assigned", "w1.2"), end).json()["time"]
+def replaced(slot, died_at, assigned_at):
+    return event(died_at, "died", f"{slot}.1", cause="SIGKILL"), event(assigned_at, "assigned", f"{slot}.2")
+
+
+@pytest.mark.parametrize(
+    ("events", "cause", "waiting_s"),
+    [
+        (replaced("w1", 20, 21), None, 0),
+        (replaced("w1", 20, 70), None, 50),
+        ([*replaced("w1", 20, 21), *replaced("w2", 69, 70)], None, 0),
+        ([], "slow", 61),
+        ([event(30, "slow", "w1.1"), *replaced("w1", 49, 50)], None, 30),
+        ([event(30, "slow", "w1.1"), *replaced("w2", 49, 50)], None, 61),
+    ],
+)
+def test_a_pause_counts_as_waiting_while_a_host_or_a_slow_worker_is_missed(events, cause, waiting_s):
+    spent = history(*events, event(80, "resumed", took_s=61.0, cause=cause)).json()["time"]
     assert (spent["waiting_s"], spent["recovery_s"]) == (waiting_s, 61 - waiting_s)
 
 

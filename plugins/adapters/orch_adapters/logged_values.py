@@ -29,21 +29,20 @@ def record_logged(run: Run, values: Mapping[Any, Any]) -> None:
 
 
 def record_evaluation(
-    run: Run, values: Mapping[Any, Any], logged: Collection[str] = (), *, shown: bool = False
+    run: Run, values: Mapping[Any, Any], logged: Collection[str] = (), shown: Collection[str] = ()
 ) -> None:
     """Record `values` as a result of the steps so far.
 
-    `logged` names those that were also given to ``run.log``, which records an evaluation only between steps. With
-    `shown`, the status, the summary and telemetry have the values, too.
+    `logged` names those that were also given to ``run.log``, which records an evaluation only between steps. `shown`
+    names those that the status, the summary and telemetry get, too.
     """
     steps = run._session.steps
     skipped = (*COUNTERS, *logged) if run._session.loops.batch_loop.batch is None else COUNTERS
     if not steps.repeats:
         numbers = {name: float(value) for name, value in _numbers(values) if name not in skipped}
-        if shown and numbers:
-            steps.display_values(numbers)
-        else:
-            steps.curves.evaluation(steps.global_step, numbers)
+        if displayed := {name: numbers.pop(name) for name in map(curve_name, shown) if name in numbers}:
+            steps.display_values(displayed)
+        steps.curves.evaluation(steps.global_step, numbers)
 
 
 def _numbers(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, float | Tensor]]:

@@ -7,6 +7,8 @@ from typing import Any
 from orch_adapters import record_evaluation, record_logged
 from orch_core import Run
 
+SHOWN = 16  # names of results, which every status of every worker carries
+
 
 class LoggedCurves:
     """Wrappers around the logging methods of a Trainer. Each gets the original method as its first argument."""
@@ -14,6 +16,7 @@ class LoggedCurves:
     def __init__(self, run: Run, trainer: Any) -> None:
         self._run, self._trainer = run, trainer
         self._is_paused = False
+        self._shown: list[str] = []
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
@@ -33,7 +36,9 @@ class LoggedCurves:
     def log_to_all(self, log: Callable[..., None], metrics: Mapping[str, Any], *args: Any, **options: Any) -> None:
         """Record the results of an epoch or an evaluation, which the Trainer is about to send to its loggers."""
         if not self._is_in_batches:
-            record_evaluation(self._run, metrics, shown=True)
+            if self._trainer.validating:  # the status has one step for all values, so others would make these look new
+                self._shown = [*dict.fromkeys([*self._shown, *metrics])][:SHOWN]
+            record_evaluation(self._run, metrics, shown=self._shown if self._trainer.validating else ())
         with self.paused():
             log(metrics, *args, **options)
 

@@ -14,7 +14,7 @@ NAMES = {"train_loss", "norm", "sometimes", "eval/train_loss_epoch", "eval/weigh
 
 def test_the_values_of_steps_epochs_and_evaluations_survive_a_death(tmp_path):
     ended = check_curves(tmp_path, SCRIPT, "logger", deaths="0@7", names={*NAMES, "lr-SGD"})
-    assert "val_acc" in ended.summary["evaluated"]
+    assert [*ended.summary["evaluated"]] == ["val_loss", "val_acc"]
 
 
 @pytest.mark.thorough

@@ -36,7 +36,7 @@ class History:
     @property
     def unsaved_steps(self) -> list[int]:
         """For each run, the number of its steps that the next run had to repeat."""
-        ends = ((earlier.last_step, later.first_step) for earlier, later in pairwise(self.runs))
+        ends = ((earlier.last_step, later.resumed_step) for earlier, later in pairwise(self.runs))
         return [*(0 if last is None or first is None else max(0, last - first) for last, first in ends), 0]
 
     @property

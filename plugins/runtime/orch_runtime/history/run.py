@@ -35,11 +35,15 @@ class Run:
     @property
     def first_step(self) -> int | None:
         """The step with which the run began, or None. Only the workers know which checkpoint they could read."""
-        if self.spec.mode:  # it also counts from 0 if it cannot tell whether the script has read a checkpoint
-            return next((event.step or None for event in self.events if event.kind == "first-step"), None)
-        if (view := self.first("view")) is not None and view.step is not None:
-            return view.step
+        event = self.first("first-step" if self.spec.mode else "view")
+        if event is not None and event.step is not None:
+            return event.step
         return manifests.step_of(self.spec.resume[-1]) if self.spec.resume else 0
+
+    @property
+    def resumed_step(self) -> int | None:
+        """The first step, if it is certain. A mode also counts from 0 if it cannot see what the script has loaded."""
+        return self.first_step or None if self.spec.mode else self.first_step
 
     @property
     def lost_steps(self) -> int:

@@ -44,7 +44,7 @@ def entries(history: History, *, summarizes: bool = True) -> Iterator[Entry]:
     """Yield the story of all runs, without the end of the last one."""
     names_hosts = history.names_hosts
     for index, (run, repeated) in enumerate(zip(history.runs, [0, *history.unsaved_steps], strict=False)):
-        yield Entry(run.started_at, BEGAN, _beginning(run.first_step, repeated, is_first=not index))
+        yield Entry(run.started_at, BEGAN, _beginning(run.resumed_step, repeated, is_first=not index))
         for _, group in groupby(_items(run), lambda one: id(one) if isinstance(one, Event) else (one.kind, one.cause)):
             items = [*group]
             yield from (Entry(e.at, e.kind, _short(e.text), step=e.step) for e in items if isinstance(e, Event))

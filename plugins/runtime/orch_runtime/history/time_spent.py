@@ -1,10 +1,12 @@
 """The division of a job's time into training and what has kept it from training."""
 
-from bisect import bisect, bisect_left
+from bisect import bisect
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
+from orch_core.contracts.cluster_state import Event
 from orch_runtime.history.incident import Kind
 from orch_runtime.history.ledger import LAG_S
 from orch_runtime.history.run import Run
@@ -89,19 +91,32 @@ def _waits(run: Run, pauses: Sequence[Span]) -> Iterable[Span]:
     """Yield the times in which orch could do nothing but wait, whether or not training stood still."""
     yield from _last_pause(run)
     yield from ((one.at, one.ended_at or run.until) for one in run.incidents if one.kind is Kind.NO_LEADER)
-    starts = [begin for begin, _ in pauses]
-    losses = sorted(event.at for event in run.events if event.kind in ("died", "removed"))
+    starts, within = [begin for begin, _ in pauses], defaultdict[Span, list[Event]](list)
     for event in run.events:
-        if not (index := bisect(starts, event.at)) or event.at > pauses[index - 1][1]:
-            continue
-        begin, end = pauses[index - 1]
-        if event.kind in ("slow", "waiting") or (event.kind, event.cause) == ("resumed", "slow"):
-            yield begin, end
-        elif event.kind in ("stuck", "revived"):
-            yield begin, event.at
-        elif event.kind == "assigned":  # until now, there was no host for a replacement
-            first = bisect_left(losses, begin)
-            yield from ((lost_at, event.at) for lost_at in losses[first : first + 1] if event.at - lost_at > LAG_S)
+        if (index := bisect(starts, event.at)) and event.at <= pauses[index - 1][1]:
+            within[pauses[index - 1]].append(event)
+    for pause, events in within.items():
+        yield from _waits_in(*pause, events)
+
+
+def _waits_in(begin: float, end: float, events: Sequence[Event]) -> Iterable[Span]:
+    """Yield the parts of one pause in which a slow worker or a host was waited for."""
+    losses = (event for event in reversed(events) if event.kind in ("died", "removed"))
+    lost_at = {worker: event.at for event in losses for worker in (event.worker, *event.workers) if worker}
+    vacant_since: dict[str, float] = {}
+    for event in events:
+        slots = [worker.partition(".")[0] for worker in (event.worker, *event.workers) if worker]
+        match event.kind, event.cause:
+            case "died" | "removed", _:
+                vacant_since = dict.fromkeys(slots, event.at) | vacant_since
+            case "assigned", _ if slots and event.at - (since := vacant_since.pop(slots[0], event.at)) > LAG_S:
+                yield since, event.at
+            case "slow", _:
+                yield begin, lost_at.get(event.worker, end) if event.worker else end
+            case "stuck" | "revived", _:
+                yield begin, event.at
+            case ("waiting", _) | ("resumed", "slow"):
+                yield begin, end
 
 
 def _united(spans: Iterable[Span], first: float, last: float) -> list[Span]:

@@ -6,6 +6,7 @@ the chosen plugins validate their options. Each error is one sentence that quote
 """
 
 import os
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -17,7 +18,7 @@ from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import NEWEST, JobSpec
+from orch_core.contracts.job import NEWEST, JobFile, JobSpec
 from orch_core.extras import install_command
 from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
@@ -33,6 +34,7 @@ from orch_runtime.cli.options.shared import (
     DashboardOptions,
     location_of,
 )
+from orch_runtime.local import code_versions
 
 if TYPE_CHECKING:
     from orch_runtime.cli.options.kept_options import KeptOptions
@@ -232,10 +234,16 @@ def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, i
     for path in newest_first(home()):
         if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
             described = read_description(path)
-            is_same = described.spec.script == script and (described.spec.args == args or not is_auto)
-            if job is not None or (described.on and is_same):
+            is_of_script = described.on and described.spec.script == script
+            if job is not None or (is_of_script and (not is_auto or args in _arguments(described, path))):
                 return described.spec
     return None
+
+
+def _arguments(job: JobFile, path: Path) -> set[tuple[str, ...]]:
+    """Return the script's arguments at the start of the run in `path`, and after its last `orch update`."""
+    updated = code_versions.trained(path, job.started_at, sys.maxsize)
+    return {job.spec.args, (updated or job).spec.args}
 
 
 def _kept_options(

@@ -13,7 +13,7 @@ from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Event
-from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
@@ -89,15 +89,19 @@ def with_counts(summary: Summary, path: Path) -> Summary:
 def continued(path: Path) -> list[Path]:
     """Return the folders of the earlier runs that the one in `path` continues, newest first. Raises ConfigurationError.
 
-    A run continues the one that wrote its checkpoint, or the preceding one if that is not known.
+    A run continues the one that wrote its checkpoint, or the preceding one if that is not known. Runs that descend
+    from the same first run belong together, even if a later one has gone back to an older checkpoint.
     """
-    spec = folder.read_description(path).spec
-    if not (spec.resume or spec.auto_resume or spec.mode):
+    own = folder.read_description(path)
+    if not (own.spec.resume or own.spec.auto_resume or own.spec.mode):
         return []
     numbers = sorted(int(one.name.partition("-")[2]) for one in path.glob(f"{PREVIOUS}-*"))
-    paths = (*(path / f"{PREVIOUS}-{number}" for number in numbers), path / PREVIOUS, path)
-    jobs = [(one, folder.read_description(one)) for one in paths if (one / DESCRIPTION).exists()]
-    runs = {_run_id(job): (one, job.spec) for one, job in jobs}  # a host may have joined the same run several times
+    runs: dict[str, tuple[Path, JobSpec]] = {}  # by id, as a host may have joined the same run several times
+    for one in (*(path / f"{PREVIOUS}-{number}" for number in numbers), path / PREVIOUS):
+        with suppress(ConfigurationError):  # it is damaged or deleted
+            job = folder.read_description(one)
+            runs[_run_id(job)] = one, job.spec
+    runs[last := _run_id(own)] = path, own.spec
     first_of = {run: run for run in runs}
     for earlier, run in pairwise(runs):
         spec = runs[run][1]
@@ -105,15 +109,17 @@ def continued(path: Path) -> list[Path]:
             first_of[run] = first_of[writer]
         elif spec.resume or spec.auto_resume or _is_restart(spec, *runs[earlier]):
             first_of[run] = first_of[earlier]
-    own = _run_id(jobs[-1][1])
-    return [runs[run][0] for run in reversed(runs) if run != own and first_of[run] == first_of[own]]
+    return [runs[run][0] for run in reversed(runs) if run != last and first_of[run] == first_of[last]]
 
 
 def _is_restart(spec: JobSpec, path: Path, earlier: JobSpec) -> bool:
     """Return whether `spec` repeats the unfinished run in `path`, in a mode whose scripts resume by themselves."""
     if not spec.mode or (spec.mode, spec.script, spec.args) != (earlier.mode, earlier.script, earlier.args):
         return False
-    return (job_outcome.read_summary(path) or {}).get("status") != JobStatus.FINISHED
+    try:
+        return (job_outcome.read_summary(path) or {}).get("status") != JobStatus.FINISHED
+    except ConfigurationError:
+        return False  # it is damaged
 
 
 def _run_id(job: JobFile) -> str:

@@ -13,7 +13,7 @@ from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recove
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.status import ProcessReport, ProcessState, Progress
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
-from orch_runtime.protocol.leader.hang_detector import has_slow_member
+from orch_runtime.protocol.leader.hang_detector import slow_for_s
 from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
 from orch_runtime.protocol.leader.worker_lifecycle import exit_event
 from orch_runtime.protocol.step_clock import StepClock
@@ -44,7 +44,7 @@ class EventRecorder:
         self._watched_since: float | None = None
         self._awake_at: float | None = None
         self._outdated_until = 0.0  # the first statuses after a pause may be as old as its beginning
-        self._has_waited = False  # for a slow member, since the last step
+        self._slow_since: float | None = None  # when a member began to hold up the open step
         self._pending: list[Event] = []
         self._unexplained: deque[WorkerId] = deque(maxlen=UNEXPLAINED_KEPT)  # dead, without a report of their exit
 
@@ -68,12 +68,19 @@ class EventRecorder:
             (since, step), self._last_step = self._last_step, (wall, progress.step)
             expected_s = max(1, progress.step - step) * (usual_s or 0.0)
             pause_s, least_s = wall - since - expected_s, max(PAUSE_S, VARIATION * expected_s)
-            events = (event for event in cluster_state.events if event.at > since - PAUSE_S)
-            cause, self._has_waited = "slow" if self._has_waited else None, False
-            if since and pause_s > least_s and (cause or any(event.kind in DISTURBANCES for event in events)):
-                text = f"training advances again after a pause of {pause_s:.1f} s"
-                self._pending.append(Event(wall, "resumed", text, took_s=round(pause_s, 3), cause=cause))
+            if since and pause_s > least_s:
+                self._note_pause(pause_s, {one.kind for one in cluster_state.events if one.at > since - PAUSE_S}, wall)
+            self._slow_since = None
         return replace(progress, stepped_at=clock.stepped_at, usual_step_s=usual_s, watched_since=self._watched_since)
+
+    def _note_pause(self, pause_s: float, kinds: set[str], wall: float) -> None:
+        """Queue the event for a pause that has just ended, unless it was the script's own. `kinds` are its events'."""
+        disturbances, cause = kinds & DISTURBANCES, None
+        if self._slow_since is not None and disturbances <= {"slow"}:  # a shared evaluation may have come first
+            pause_s, cause = min(pause_s, wall - self._slow_since), "slow"
+        if disturbances or cause:
+            text = f"training advances again after a pause of {pause_s:.1f} s"
+            self._pending.append(Event(wall, "resumed", text, took_s=round(pause_s, 3), cause=cause))
 
     def record(
         self, before: ClusterState, after: ClusterState, observed: Observed, now: float, wall: float
@@ -89,8 +96,9 @@ class EventRecorder:
             if after.recoveries is not before.recoveries:
                 known = {one.view for one in before.recoveries}
                 events += [recovery_event(one, wall) for one in after.recoveries if one.view not in known]
-            if after.slow_reports and not self._has_waited and wall - self._last_step[0] > PAUSE_S:
-                self._has_waited = has_slow_member(after, observed, now)
+            may_wait = after.slow_reports and self._slow_since is None and wall - self._last_step[0] > PAUSE_S
+            if may_wait and (slow_s := slow_for_s(after, observed, now)):
+                self._slow_since = wall - slow_s
         after = self._hosts.review(after.with_events(events), observed, now, wall, self._clock.step_at)
         if (new := after.events_total - before.events_total) <= 0:
             return after

@@ -103,12 +103,13 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
     return amended(cluster_state, stuck=tuple(entries.values())), min(check_times, default=None)
 
 
-def has_slow_member(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
-    """Return whether the others have long waited for a member, even if that is too familiar to be reported again."""
+def slow_for_s(cluster_state: ClusterState, observed: Observed, now: float) -> float:
+    """Return for how long a member has held up the others, even if that is not reported again, or 0 if none is slow."""
     view = cluster_state.view
     if view is None or cluster_state.formed != view.number:
-        return False
-    return any(now >= overdue_at for _, overdue_at, _ in _waited_for(cluster_state, view, observed, now))
+        return 0.0
+    slow = (worker for worker, overdue_at, _ in _waited_for(cluster_state, view, observed, now) if now >= overdue_at)
+    return max((now - observed.workers[worker].moved_at for worker in slow), default=0.0)
 
 
 def next_report_s(reported_s: float) -> float:
