@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from orch_core.contracts.cluster_state import Event
-from orch_core.contracts.job import JobSpec
+from orch_core.contracts.job import ClusterSpec, JobSpec
 from orch_runtime.cli.output import job_health
 from orch_runtime.history import story
 from orch_runtime.history.event_files import MergedEvents
@@ -289,3 +289,11 @@ def test_a_missing_quorum_names_the_coordinators_that_answer_but_cannot_vote():
     status["coordinators"] = [{"id": name, "role": role} for name, role in roles.items()]
     (problem,) = job_health.problems(status, history())
     assert problem.text.endswith("no answer from 1 of 3 coordinators (c1); c3 cannot vote yet")
+
+
+@pytest.mark.parametrize(("manager", "advice"), [("a", "wait for ssh:a,b"), (None, "orch attach --job job")])
+def test_waiting_for_a_host_is_advised_only_while_some_host_can_request_one(manager, advice):
+    job = History([Run(JobSpec("job", cluster=ClusterSpec("ssh", "a,b", coordinators=3)), 0.0, 1.0, [])])
+    status = {"status": "running", "stale": False, "quorum": True, "progress": {"state": "advancing"}}
+    (problem,) = job_health.problems(status | {"unhosted": 1, "manager": manager}, job)
+    assert advice in problem.remedy

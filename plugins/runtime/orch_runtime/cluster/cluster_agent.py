@@ -202,6 +202,6 @@ class ClusterAgent(Agent):
                 self._fleet.trouble = ""
                 self._decline_fleet(trouble, now)
 
-    def _decline_fleet(self, why: str, now: float) -> None:
-        """Report to the leader for `RETRY_S` that this host cannot use the launcher backend."""
-        self._reporter.cannot_launch, self._retry_at = f"{self._part.host}: {why}", now + RETRY_S
+    def _decline_fleet(self, why: str, now: float, for_s: float = RETRY_S) -> None:
+        """Report to the leader for `for_s` seconds that this host cannot use the launcher backend."""
+        self._reporter.cannot_launch, self._retry_at = f"{self._part.host}: {why}", now + for_s

@@ -187,6 +187,8 @@ def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
     if many := status.get("unhosted"):
         is_launched = cluster is not None and cluster.backend
         remedy = f"wait for {cluster} to provide one" if is_launched else "start orch on another host"
+        if is_launched and history.runs[-1].spec.coordinators_move and not status.get("manager"):
+            remedy = f"no host can use {cluster} at present; on one that can, type: orch attach {job}"
         if (left := (status.get("wanted") or 0) - many) >= status.get("min_workers", 1) and not status.get("mode"):
             remedy += f", or do without: orch scale {left} {job}"
         yield Problem("no-host", f"{many} worker{' waits' if many == 1 else 's wait'} for a host{paused}", remedy)

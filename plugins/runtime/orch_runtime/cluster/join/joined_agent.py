@@ -21,7 +21,7 @@ from orch_runtime.agent.agent import Part
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.report.display_interface import JobDisplay
 from orch_runtime.agent.report.leaderless_report import LeaderlessReport
-from orch_runtime.cluster.cluster_agent import ClusterAgent, Duties
+from orch_runtime.cluster.cluster_agent import RETRY_S, ClusterAgent, Duties
 from orch_runtime.cluster.fleet import Fleet
 from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.output import report_lines, status_lines
@@ -32,6 +32,7 @@ from orch_runtime.protocol.agent.coordinator_restarts import REVISIONS
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 
 FIT_S = 5.0  # while there is no leader, how often to check for a configuration mismatch
+FIRST_RETRY_S = 15.0  # a take-over follows a fault, which may also be why it fails; doubles up to RETRY_S
 LINGER_S = 0.5  # a coordinator on a worker's host outlives the job by this long, so that all agents learn of the end
 
 logger = logging.getLogger(__name__)
@@ -54,6 +55,7 @@ class JoinedAgent(ClusterAgent):
         self._printed_events = 0
         self._met: set[str] = set()  # the agents that the leader has listed so far
         self._switching: asyncio.Task[None] | None = None  # creates or releases the fleet
+        self._retry_s = FIRST_RETRY_S
         self._was_led = False  # when the loop ended
 
     def close(self, summary: Summary) -> None:
@@ -175,9 +177,10 @@ class JoinedAgent(ClusterAgent):
             fleet = await asyncio.to_thread(connect)
         except Exception as error:  # plugin code
             logger.warning("event=cannot-launch why=%r", str(error), exc_info=not isinstance(error, OrchError))
-            self._decline_fleet(str(error), time.monotonic())
+            self._decline_fleet(str(error), time.monotonic(), self._retry_s)
+            self._retry_s = min(2 * self._retry_s, RETRY_S)
         else:
-            self._fleet = fleet
+            self._fleet, self._retry_s = fleet, FIRST_RETRY_S
             fleet.manages = False  # until the next look, because the leader may have changed its mind
             fleet.met = frozenset(self._met)
             fleet.on_update(self._cluster_state, self._leader_connection.progress)
