@@ -91,11 +91,12 @@ class Machine:
         """Send a signal to all of the host's processes, including those that are being forked.
 
         `nsenter` stops itself when it finds its command stopped. So it gets only SIGCONT, and gets that last.
+        Children are stopped after their parents and continued before them, so that no agent sees a stopped worker.
         """
         reached: set[int] = set()
         while pids := {*self._host.pids()} - reached:
-            inside = {process.pid for process in self.processes()}
-            for pid in (*(pids & inside), *(pids - inside if number is signal.SIGCONT else ())):
+            inside = [one.pid for one in sorted(self.processes(), key=lambda one: one.local_pid) if one.pid in pids]
+            for pid in (*reversed(inside), *(pids - {*inside})) if number is signal.SIGCONT else inside:
                 with suppress(ProcessLookupError):
                     os.kill(pid, number)
             reached |= pids
