@@ -150,6 +150,20 @@ def test_an_old_status_after_the_leaders_pause_proves_no_pause_of_training(last_
     assert [event.took_s for event in state.events if event.kind == "resumed"] == pauses
 
 
+@pytest.mark.parametrize(("step", "pause_s"), [(12, 57.0), (50, 19.0)], ids=["it stood still", "it continued"])
+def test_a_pause_that_outlasts_two_leaders_is_measured_from_the_last_step(step, pause_s):
+    state = ClusterState(JobSpec("job"), 0.0, reached=10, reached_at=10.0)
+    status = WorkerStatus("w0.1", 1, 1, "", "", Phase.TRAINING, steps_per_s=1.0)
+    heard = replace(state, reached=step, reached_at=50.0)
+    state = EventRecorder(state).record(state, heard, Observed({"w0.1": hear(None, status, 50.0)}), 50.0, 50.0)
+    state = state.told(55.0, "leader", "")
+    recorder = EventRecorder(state)
+    for wall, count in ((56.0, step), (70.0, step + 1)):
+        row = WorkerProgress("w0.1", 1, "", "member", (), count)
+        recorder.timed(Progress(count, steps_per_s=1.0, workers=(row,)), state, wall)
+    assert recorder.record(state, state, Observed(), 70.0, 70.0).events[-1].took_s == pause_s
+
+
 def test_silent_hosts_survive_the_loss_of_the_log():
     known = replace(Job(1).state.told(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1)
     copies = [known, for_workers(replace(known, revision=2))]

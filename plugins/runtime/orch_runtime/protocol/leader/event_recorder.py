@@ -1,8 +1,8 @@
 """The leader's record of what its decisions mean for the job's history, in every mode.
 
 A rule adds the event for its own decision. The recorder gives each of those its step and host, and adds what no rule
-decides: the first step, members that were removed, recoveries, pauses and silent hosts. It changes nothing else, so it
-cannot affect training.
+decides: the first step, members that were removed, recoveries, pauses and silent hosts. Otherwise it changes only the
+time of the last step, so it cannot affect training.
 """
 
 from collections import deque
@@ -96,6 +96,8 @@ class EventRecorder:
             if after.recoveries is not before.recoveries:
                 known = {one.view for one in before.recoveries}
                 events += [recovery_event(one, wall) for one in after.recoveries if one.view not in known]
+            if self._clock.stepped_at is None and after.reached_at != before.reached_at:
+                after = self._backdated(after, observed)
             may_wait = after.slow_reports and self._slow_since is None and wall - self._last_step[0] > PAUSE_S
             if may_wait and (slow_s := slow_for_s(after, observed, now)):
                 self._slow_since = wall - slow_s
@@ -107,6 +109,18 @@ class EventRecorder:
         step = step if after.finished is None else after.finished.steps
         located = (_located(event, step, before, after) for event in after.events[-new:])
         return replace(after, events=(*after.events[:-new], *located), revision=before.revision + 1)
+
+    def _backdated(self, after: ClusterState, observed: Observed) -> ClusterState:
+        """Date steps that a new leader has only heard of by the workers' speed, as training may have stood still since.
+
+        The next leader measures a pause from that time.
+        """
+        (since, step), speeds = self._last_step, (heard.status.steps_per_s for heard in observed.workers.values())
+        if not since or not (speed := min(filter(None, speeds), default=0.0)):
+            return after
+        expected_s = max(0, after.reached_step - step) / speed
+        has_paused = after.reached_at - since - expected_s > max(PAUSE_S, VARIATION * expected_s)
+        return replace(after, reached_at=since + expected_s) if has_paused else after
 
     def _late_exits(
         self, before: ClusterState, after: ClusterState, observed: Observed, wall: float
