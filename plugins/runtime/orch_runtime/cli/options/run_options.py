@@ -285,7 +285,7 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
     installed = plugins.installed()
     location = _location(given.get("checkpoint"))
     on = read_on(given, lambda name: is_default(ctx, name))
-    is_auto = given["auto_resume"]
+    is_auto = given.get("auto_resume", False)
     resumes_there = on is not None and (given["resume"] or is_auto)  # each host searches its checkpoints
     earlier = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_there else resumed
     if earlier is not None and is_default(ctx, "procs_per_worker"):
