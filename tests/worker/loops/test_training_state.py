@@ -30,6 +30,7 @@ from tests.worker.loops.threaded_job import (
     data,
     door,
     initial,
+    is_asked,
     reference,
     same,
     script,
@@ -91,6 +92,8 @@ class TestResuming:
         def happened(job, where, run):
             if (where, run.step) == ("pass", self.LEFT) and name not in job.workers:
                 job.follow(name) if late == "follows" else job.add(name, late=True)
+            if (where, run.step, late) == ("outer", self.LEFT, "follows"):  # the state is sent when a step begins
+                wait_until(lambda: job.workers[name].bridge.read().follows or any(map(is_asked, job.alive())))
             if (where, run.step) == ("outer", self.LEFT + 1) and run._session.setting.worker != name:
                 wait_until(lambda: name in job.view)
             if (where, run.step) == ("pass", self.LEFT + 2) and not job.workers[WorkerId("w1.1")].dead:

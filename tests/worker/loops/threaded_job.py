@@ -189,7 +189,7 @@ class Job:
 
     def add(self, name, **options):
         with self._lock:
-            if self._is_over:  # a late worker may still run a test's callback
+            if self._is_over or name in self.workers:  # several workers run a test's callback, some of them late
                 return
             self.workers[WorkerId(name)] = worker = Worker(name, self, **options)
             worker.start()
