@@ -164,6 +164,14 @@ def test_a_pause_that_outlasts_two_leaders_is_measured_from_the_last_step(step, 
     assert recorder.record(state, state, Observed(), 70.0, 70.0).events[-1].took_s == pause_s
 
 
+def test_the_step_that_ends_a_pause_keeps_its_time():
+    state = ClusterState(JobSpec("job"), 0.0, reached=10, reached_at=10.0)
+    recorder, status = EventRecorder(state), WorkerStatus("w0.1", 1, 1, "", "", Phase.TRAINING, steps_per_s=1.0)
+    recorder.timed(Progress(10, workers=(WorkerProgress("w0.1", 1, "", "member", (), 10),)), state, 40.0)
+    stepped, observed = replace(state, reached=11, reached_at=50.0), Observed({"w0.1": hear(None, status, 50.0)})
+    assert recorder.record(state, stepped, observed, 50.0, 50.0).reached_at == 50.0
+
+
 def test_silent_hosts_survive_the_loss_of_the_log():
     known = replace(Job(1).state.told(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1)
     copies = [known, for_workers(replace(known, revision=2))]

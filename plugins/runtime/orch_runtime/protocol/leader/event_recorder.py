@@ -116,7 +116,8 @@ class EventRecorder:
         The next leader measures a pause from that time.
         """
         (since, step), speeds = self._last_step, (heard.status.steps_per_s for heard in observed.workers.values())
-        if not since or not (speed := min(filter(None, speeds), default=0.0)):
+        has_just_stepped = self._clock.step is not None and after.reached_step > self._clock.step
+        if not since or has_just_stepped or not (speed := min(filter(None, speeds), default=0.0)):
             return after
         expected_s = max(0, after.reached_step - step) / speed
         has_paused = after.reached_at - since - expected_s > max(PAUSE_S, VARIATION * expected_s)

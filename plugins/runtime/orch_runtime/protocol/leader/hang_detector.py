@@ -108,8 +108,9 @@ def slow_for_s(cluster_state: ClusterState, observed: Observed, now: float) -> f
     view = cluster_state.view
     if view is None or cluster_state.formed != view.number:
         return 0.0
-    slow = (worker for worker, overdue_at, _ in _waited_for(cluster_state, view, observed, now) if now >= overdue_at)
-    return max((now - observed.workers[worker].moved_at for worker in slow), default=0.0)
+    if all(now < overdue_at for _, overdue_at, _ in _waited_for(cluster_state, view, observed, now)):
+        return 0.0
+    return now - max(heard.moved_at for worker in view.workers if (heard := observed.workers.get(worker)))
 
 
 def next_report_s(reported_s: float) -> float:
