@@ -63,7 +63,7 @@ def test_batches_are_cut_anew_until_the_worker_is_back(tmp_path):
 @pytest.mark.parametrize(
     ("loop", "env", "cuts"),
     [
-        ("loader", {"LARGER_STEPS": "3"}, "4,3,4"),
+        pytest.param("loader", {"LARGER_STEPS": "3"}, "4,3,4", marks=thorough),
         pytest.param("explicit", {}, "4", marks=thorough),
         pytest.param("explicit", {"LARGER_STEPS": "3", "TIGHT_SLOT": "w1"}, "4,3,4", marks=thorough),
         pytest.param("stream", {"LARGER_STEPS": "3"}, "4,3,4", marks=thorough),

@@ -26,7 +26,7 @@ thorough = pytest.mark.thorough
         pytest.param(LOOP, ["while"], "0@23", [], ENVIRONMENT, id="while-at-the-end", marks=thorough),
         pytest.param(LOOP, ["next"], "1@5,0@13", WAITS, ENVIRONMENT, id="next", marks=thorough),
         pytest.param(TRAINER, [], "1@5,0@10", WAITS, COLD, id="trainer-cold", marks=thorough),
-        pytest.param(TRAINER, [], "0@15", [], ENVIRONMENT, id="trainer-at-the-end"),
+        pytest.param(TRAINER, [], "0@15", [], ENVIRONMENT, id="trainer-at-the-end", marks=thorough),
     ],
 )
 def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, script, args, deaths, options, env):

@@ -28,7 +28,8 @@ def addresses(status):
     return [member["address"].rpartition(":")[0] for member in status["view"]["members"]]
 
 
-@pytest.mark.parametrize("lost", ["a", pytest.param("b", marks=THOROUGH), pytest.param("c", marks=THOROUGH)])
+@THOROUGH
+@pytest.mark.parametrize("lost", ["a", "b", "c"])
 def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_and_can_be_scaled(tmp_path, lost):
     with Hosts("abc") as hosts, contextlib.ExitStack() as stack:
         flags = ["--nnodes", "2:3", "--rdzv-backend", "c10d", "--rdzv-endpoint", hosts["a"].address]
