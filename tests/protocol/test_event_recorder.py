@@ -172,6 +172,15 @@ def test_the_step_that_ends_a_pause_keeps_its_time():
     assert recorder.record(state, stepped, observed, 50.0, 50.0).reached_at == 50.0
 
 
+def test_an_early_pause_does_not_count_into_the_usual_step_that_is_subtracted_from_it():
+    state = ClusterState(JobSpec("job"), 0.0, reached=3, reached_at=10.0).told(20.0, "slow", "")
+    recorder = EventRecorder(state)
+    for wall, step, speed in ((10.0, 3, 10.0), (25.0, 4, 0.2)):
+        row = WorkerProgress("w0.1", 1, "", "member", (), step)
+        recorder.timed(Progress(step, steps_per_s=speed, workers=(row,)), state, wall)
+    assert recorder.record(state, state, Observed(), 25.0, 25.0).events[-1].took_s == 14.9
+
+
 def test_silent_hosts_survive_the_loss_of_the_log():
     known = replace(Job(1).state.told(1.0, "host-silent", ""), silent_hosts=(SilentHost("a", "h", 1.0),), revision=1)
     copies = [known, for_workers(replace(known, revision=2))]

@@ -45,6 +45,7 @@ class EventRecorder:
         self._awake_at: float | None = None
         self._outdated_until = 0.0  # the first statuses after a pause may be as old as its beginning
         self._slow_since: float | None = None  # when a member began to hold up the open step
+        self._speed = 0.0  # steps per second in the last sample; that of the next one may include a pause
         self._pending: list[Event] = []
         self._unexplained: deque[WorkerId] = deque(maxlen=UNEXPLAINED_KEPT)  # dead, without a report of their exit
 
@@ -61,7 +62,8 @@ class EventRecorder:
     def timed(self, progress: Progress, cluster_state: ClusterState, wall: float) -> Progress:
         """Sample the members' steps, and return `progress` with the time of the last one."""
         clock, self._watched_since = self._clock, self._watched_since or wall
-        usual_s = clock.usual_s or (1 / progress.steps_per_s if progress.steps_per_s else None)
+        speed, self._speed = self._speed or progress.steps_per_s, progress.steps_per_s
+        usual_s = clock.usual_s or (1 / speed if speed else None)
         members = (row for row in progress.workers if row.state in ("member", "leaving"))
         has_advanced = clock.sample({row.id: row.step for row in members if row.step is not None}, wall)
         if has_advanced and wall >= self._outdated_until:
