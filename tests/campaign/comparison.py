@@ -42,11 +42,13 @@ def untruths(history: Status, injected: Sequence[Injected], steps: Sequence[Step
 
 
 def false_progress(statuses: Sequence[tuple[float, str]], steps: Sequence[Step]) -> Iterator[str]:
-    """Yield the times at which `orch status` claimed progress, although the last step was more than STILL_S ago.
+    """Yield the false claims of `orch status`: an early end, or progress more than STILL_S after the last step.
 
     A step counts once its gradients are agreed on. The script notes it a little later, after its optimizer's step.
     """
     for at, state in statuses:
+        if state == "ended" and any(step.at > at for step in steps):
+            yield "orch status said that the job had ended, before its last step"
         still_s = at - max((step.at for step in steps if step.at <= at + REPORT_S), default=0.0)
         if state == "advancing" and still_s > STILL_S:
             yield f"orch status said that training advances, {still_s:.1f} s after the last step"

@@ -3,13 +3,16 @@
 import json
 from contextlib import closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Slot
 from orch_core.contracts.errors import Unreachable
-from orch_core.contracts.job import JobFile, JobSpec
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
+from orch_runtime.agent import saved_states
 from orch_runtime.cli.output import resume_command
 from orch_runtime.local.crash_note import NoteWriter
 from tests.support.run_options import parse_run
@@ -175,3 +178,19 @@ def test_an_agent_in_a_shared_folder_does_not_hide_that_its_launcher_has_ended(t
         assert orch("status", *named)[1].startswith("job mine: stopped, step 12")
     finally:
         agent.close()
+
+
+@pytest.mark.parametrize(("confirms", "how"), [(True, "killed"), (False, "state unknown")])
+def test_a_launched_job_has_ended_only_if_its_hosts_confirm_that(tmp_path, monkeypatch, orch, confirms, how):
+    launcher = Mock(agents=dict, is_dead=lambda _: confirms)
+    monkeypatch.setenv("ORCH_HOME", str(tmp_path))
+    monkeypatch.setattr("orch_runtime.rpc.client.inspect", Mock(side_effect=Unreachable("no leader")))
+    monkeypatch.setattr("orch_runtime.cluster.launcher_factory.of_job", lambda *_: launcher)
+    folder, spec = folders.claim(tmp_path, "mine"), JobSpec("mine", cluster=ClusterSpec("ssh", "h1", coordinators=3))
+    job = folder.describe(spec, 1, TYPED, on="ssh:h1")
+    folder.close()
+    slot = Slot("w0", "w0.1", IncarnationState.MEMBER, "h1")
+    saved_states.save(folder.path, ClusterState(spec, job.started_at, places=(slot,)))
+    out = orch("status")[1]
+    assert out.startswith(f"job mine: {how}")
+    assert ("it ended" in out) == confirms

@@ -101,6 +101,15 @@ def collect(path: Path) -> Mapping[str, AgentState]:
     return submit_host_state.collect(path)
 
 
+def may_run_unseen(path: Path) -> bool:
+    """Return whether a job of `orch run --on` that does not answer may be running on hosts that cannot be asked."""
+    if not folder.is_unattended(path):
+        return False
+    from orch_runtime.cluster import submit_host_state
+
+    return submit_host_state.may_run_unseen(path)
+
+
 def current_incarnation(path: Path, worker: str) -> str:
     """Resolve a slot such as `w2` to its current incarnation, such as `w2.3`. Other names are returned unchanged.
 

@@ -98,6 +98,9 @@ def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
     summary = job_outcome.read_summary(path)
     if summary is None and folder.is_living(path):
         return _offline_status(path, described, "running" if (path / EVENTS).exists() else "starting")
+    if summary is None and job_client.may_run_unseen(path):
+        message = "neither the job's coordinators nor all of its hosts answer: check this host's network"
+        return {**_offline_status(path, described, "running"), "message": message}
     ended = job_outcome.read(path)
     known = {"checkpoint": _checkpoint(path), "end": ended.json(), "step": ended.step or 0}
     if summary is None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from orch_core.contracts import codec
-from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError, Unreachable
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_core.contracts.launch import AgentState, Launcher
 from orch_core.contracts.summary import Summary
@@ -61,6 +61,20 @@ def collect(path: Path) -> Mapping[str, AgentState]:
     """
     with _backend(path) as found:
         return {} if found is None else found[1].agents()
+
+
+def may_run_unseen(path: Path) -> bool:
+    """Return whether an unattended job may be running although its backend lists no agent.
+
+    A backend without a scheduler, such as ssh, lists only the hosts that answer.
+    """
+    try:
+        with _backend(path) as found:
+            if found is None or not found[1].keeps_hosts() or (state := saved_states.newest(path, found[0])) is None:
+                return False
+            return not all(map(launcher_factory.dead_agents(found[1]), state.hosts_in_use))
+    except OrchError:
+        return True
 
 
 def abandon(path: Path, *, answers: bool) -> None:
