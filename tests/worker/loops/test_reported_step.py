@@ -10,7 +10,7 @@ __all__ = ["door", "strategy"]  # fixtures
 
 @pytest.fixture
 def readings(monkeypatch):
-    """What the control thread could see after each change of any worker's stepper."""
+    """Return a growing list with a bridge reading after each change of any worker's stepper."""
     seen, unlock = [], ControlBridge.__exit__
 
     def unlock_and_read(bridge, *error):
