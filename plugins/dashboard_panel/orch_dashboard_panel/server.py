@@ -32,7 +32,7 @@ from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
-from orch_dashboard_panel.pages import Site
+from orch_dashboard_panel.pages.static_routes import Site
 from orch_dashboard_panel.process import PORT
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
 from orch_dashboard_panel.runs_process import RunsProcess

@@ -8,12 +8,13 @@ import sys
 
 gc.disable()
 
-from orch_dashboard_panel.pages import page_cache  # noqa: E402
 from orch_dashboard_panel.pages.render import render  # noqa: E402
 
-page, cache = render(), page_cache.cache_folder()
-if "--keep" not in sys.argv:
-    sys.stdout.write(page)
-elif cache is not None:
-    page_cache.write(page_cache.path_in(cache), page)
+if "--keep" in sys.argv:
+    from orch_dashboard_panel.pages import page_cache  # needs orch_core, which a wheel's build environment lacks
+
+    if (cache := page_cache.cache_folder()) is not None:
+        page_cache.write(page_cache.path_in(cache), render())
+else:
+    sys.stdout.write(render())
 gc.freeze()  # skips the final collection at exit
