@@ -25,6 +25,16 @@ WORKERS ?= 3
 SEEDS   ?= 10000
 ARGS    ?=
 
+PYTEST   := OMP_NUM_THREADS=1 PATH="$(CURDIR)/$(K8S)/bin:$$PATH" $(PY) -m pytest
+# More processes than cores, because many tests wait.
+PARALLEL := -n 3 --dist worksteal
+RESULTS  := build/test-all$(if $(PART),-$(subst /,-of-,$(PART))).jsonl
+
+# Runs the tests that OPTIONS select, and those with time limits alone. Exit code 5 means that a run has no test.
+parallel_then_alone = \
+	$(PYTEST) $(1) -m "not clock" $(PARALLEL) --durations 25 $(ARGS); parallel=$$?; [ $$parallel != 2 ] || exit 2; \
+	$(PYTEST) $(1) -m clock --durations 5 $(ARGS); case $$parallel,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
+
 # Where the environment forbids Python to keep what it has compiled, every process compiles torch again: 2 s each time.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -42,18 +52,15 @@ run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloc
 	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json $(if $(DASHBOARD),--dashboard) \
 		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 30) $(ARGS)
 
-# More processes than cores, because many tests wait. Exit code 5 means that ARGS has selected no test.
 test: $(STAMP) ## Run the quick tests, among them real jobs with kills (ARGS="-k name" for some)
-	OMP_NUM_THREADS=1 $(PY) -m pytest -m "not live and not clock and not slow or smoke" -n 3 --dist worksteal $(ARGS)
+	$(PYTEST) --tier quick $(PARALLEL) $(ARGS)
 
-test-system: $(STAMP) programs ## Run the other tests: long jobs, a browser, sshd and Slurm, which root gets from apt
-	$(PY) -m pytest -m "slow and not live and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
-	$(PY) -m pytest -m "live and not clock and not smoke" -n 3 --dist worksteal --durations 25 $(ARGS) || [ $$? = 5 ]
-	$(PY) -m pytest -m clock --durations 5 $(ARGS) || [ $$? = 5 ]
+test-system: $(STAMP) programs ## Run the other tests of CI: mutants, long jobs, a browser, sshd and Slurm
+	$(call parallel_then_alone,--tier system)
 
-test-thorough: $(STAMP) programs ## Run the tests for which CI has no time
-	ORCH_CHAOS=full $(PY) -m pytest -m "thorough and not clock" -n 3 --dist worksteal $(ARGS) || [ $$? = 5 ]
-	ORCH_CHAOS=full $(PY) -m pytest -m "thorough and clock" $(ARGS) || [ $$? = 5 ]
+test-all: $(STAMP) programs ## Run every test, continuing an unfinished run (PART=2/4 for a part)
+	$(call parallel_then_alone,--results $(RESULTS) $(if $(PART),--part $(PART)))
+	@$(if $(ARGS),,mv $(RESULTS) $(basename $(RESULTS))-passed.jsonl)
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.

@@ -1,12 +1,10 @@
-"""Pytest setup for the core and the plugins: warm process starts, test selection, and leak checks."""
+"""Pytest setup for the core and the plugins: warm process starts, seeds, and leak checks."""
 
 import gc
 import os
-import re
 import signal
 import threading
 from collections.abc import Generator, Iterator
-from pathlib import Path
 
 import hypothesis
 import psutil
@@ -16,9 +14,12 @@ from tests.support import open_sockets, warm
 
 GRACE_S = 5.0  # to finish what is already ending
 HELPERS = ("resource_tracker", "forkserver", warm.NAME)  # there is one of each for the whole session
-FULL = os.environ.get("ORCH_CHAOS") == "full"
-QUICK = "not live and not clock and not slow or smoke"  # the selection of `make test`
-NONE_IS_QUICK = re.compile(r"^pytestmark = \[?pytest\.mark\.(live|clock|slow)\b", re.MULTILINE)
+
+pytest_plugins = ["tests.support.tiers", "tests.support.results"]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.getgroup("orch").addoption("--cold", action="store_true", help="start every process as it starts for users")
 
 
 def pytest_configure() -> None:
@@ -27,7 +28,9 @@ def pytest_configure() -> None:
         signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda *_: None)
-    hypothesis.settings.register_profile("orch", deadline=None)  # a busy machine is no failure
+    hypothesis.settings.register_profile(  # the same examples in every run, and a busy machine is no failure
+        "orch", derandomize=True, database=None, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    )
     hypothesis.settings.load_profile("orch")
     warm.install()
     open_sockets.install()
@@ -40,7 +43,7 @@ def pytest_unconfigure() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Choose between warm and cold starts before the test's fixtures run, because they may start processes."""
-    warm.cold = FULL or item.get_closest_marker("cold") is not None
+    warm.cold = item.config.getoption("cold") or item.get_closest_marker("cold") is not None
 
 
 @pytest.hookimpl(wrapper=True)
@@ -53,26 +56,6 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect `thorough` tests unless ORCH_CHAOS=full, to keep CI within its time on two cores."""
-    if not FULL and (left_out := [item for item in items if item.get_closest_marker("thorough")]):
-        config.hook.pytest_deselected(items=left_out)
-        items[:] = [item for item in items if item not in left_out]
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Skip the test files in which the marks given by `make` select nothing: importing all takes ten seconds."""
-    if not collection_path.match("test_*.py"):
-        return None
-    marks = str(config.getoption("markexpr"))
-    if marks == QUICK:
-        source = collection_path.read_text()
-        return True if NONE_IS_QUICK.search(source) and "pytest.mark.smoke" not in source else None
-    if (mark := marks.partition(" ")[0]) in ("live", "clock", "slow"):
-        return True if f"pytest.mark.{mark}" not in collection_path.read_text() else None
-    return None
 
 
 @pytest.fixture(autouse=True)

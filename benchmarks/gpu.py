@@ -64,7 +64,7 @@ def main() -> int:
 
 def test(*, kills: bool) -> tuple[bool, str]:
     """Run the accelerator tests, and return whether they pass and the end of pytest's output."""
-    code, output = run([sys.executable, "-m", "pytest", "-q", "tests/accelerator", *[KILLS] * kills], ORCH_CHAOS="full")
+    code, output = run([sys.executable, "-m", "pytest", "-q", "--cold", "tests/accelerator", *[KILLS] * kills])
     lines = output.strip().splitlines()
     shown = lines[-1:] if code == 0 else lines[-40:]
     return code == 0, "```\n" + "\n".join(shown) + "\n```"

@@ -1,6 +1,5 @@
 """Workers are killed at random points of rounds that go by a collective, and begin inside the backward pass."""
 
-import os
 import random
 import re
 from pathlib import Path
@@ -9,17 +8,16 @@ import pytest
 
 from orch_core.filesystem import write_atomically
 from orch_testing.live import LiveJob, run_plain
+from tests.support.tiers import thorough_except
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos, pytest.mark.timeout(600)]
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "buckets.py"
 OPTIONS = ["--coordinators", "1", "--transport", "collective", "--overlap", "on", "--max-restarts", "99"]
-FULL = [(2, "cpu", 16), (3, "cpu", 17), (4, "cpu", 17), (3, "accelerator", 4)]
+JOBS = [(3, "cpu", 4), (2, "cpu", 16), (3, "cpu", 17), (4, "cpu", 17), (3, "accelerator", 4)]
 
 
-@pytest.mark.parametrize(
-    ("workers", "device", "kills"), FULL if os.environ.get("ORCH_CHAOS") == "full" else [(3, "cpu", 4)]
-)
+@pytest.mark.parametrize(("workers", "device", "kills"), thorough_except(JOBS, JOBS[:1]))
 def test_nobody_hangs_and_no_bit_changes(tmp_path, workers, device, kills):
     chance = random.Random(workers)
     with LiveJob(tmp_path, SCRIPT, str(10**9), device, workers=workers, shards=5, options=OPTIONS) as job:

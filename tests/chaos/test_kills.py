@@ -1,16 +1,17 @@
 """SIGKILL, SIGSTOP and failpoints against real jobs: the step is kept, the bits are the same, nothing is left."""
 
-import os
 import random
 import signal
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from orch_testing.live import Ended, LiveJob, leader, members, plain_weights
+from tests.support.intensity import by_intensity
+from tests.support.tiers import thorough_except
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 CALM = {"EPOCHS": "3", "PAUSE": "0.02"}
@@ -19,12 +20,10 @@ LONGER = {**LONG, "EPOCHS": "40", "CRAWL_AT": "180"}
 SHARDS = 6  # two for each of three workers, three for each of two
 GATE = "gate"  # in the job's folder; see `hurry`
 
-FULL = os.environ.get("ORCH_CHAOS") == "full"
 
-
-def some(cases: Iterable[str]) -> Sequence[str]:
-    """`make test` takes every other one: the simulator goes through all of them, and many more."""
-    return [*cases] if FULL else [*cases][::2]
+def some(cases: Collection[str]) -> list[object]:
+    """Return the cases, of which CI runs every other one. The simulator goes through all of them, and many more."""
+    return thorough_except(cases, [*cases][::2])
 
 
 pytestmark = pytest.mark.live
@@ -69,7 +68,7 @@ def test_what_the_main_worker_does_after_the_loops_is_done_although_it_dies_in_t
 @pytest.mark.smoke
 def test_killed_workers_cost_no_step_and_no_bit(tmp_path: Path) -> None:
     rng = random.Random(1)
-    kills = 5 if FULL else 3
+    kills = by_intensity(3, high=5)
     with disturbed(tmp_path, LONGER, workers=3, options=["--max-restarts", "99"]) as job:
         for _ in range(kills):
             status = job.wait_members(3)
@@ -141,10 +140,10 @@ POINTS = (*ONE_WORKER, "hello-sent", "state-half-sent", "state-half-received", "
 PAIRS = [(point, partner) for point in POINTS for partner in PARTNERS]
 
 
-@pytest.mark.parametrize(("point", "partner"), PAIRS if FULL else PAIRS[::5])
+@pytest.mark.parametrize(("point", "partner"), thorough_except(PAIRS, PAIRS[::5]))
 def test_a_failpoint_with_a_second_death(point: str, partner: str, tmp_path: Path) -> None:
     """Points of joins and view changes need a first death that brings them about: then there are three. The simulator
-    searches through such pairs; a fifth of them is enough here, with both partners and both kinds of points."""
+    searches through such pairs; a fifth of them is enough for CI, with both partners and both kinds of points."""
     needs_first = point not in ONE_WORKER
     step = ONE_WORKER.get(point, "2" if point == "hello-sent" else "*")  # a hello's step is its view
     victim = {"state-half-sent": "w0.1", "state-half-received": "w2.2", "followed": "w2.2"}.get(point, "w1.1")

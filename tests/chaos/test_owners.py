@@ -1,6 +1,5 @@
 """Parameters with owners in real jobs: workers die, join and leave, and the weights are those of all-reduce."""
 
-import os
 import random
 import time
 from pathlib import Path
@@ -9,13 +8,13 @@ from typing import Any
 import pytest
 
 from orch_testing.live import Ended, LiveJob, members, plain_weights
+from tests.support.intensity import by_intensity
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 GATE = "gate"
 SHARDS = 6
-FULL = os.environ.get("ORCH_CHAOS") == "full"
-KILLS = 30 if FULL else 4
-CRAWL_AT = 60 if FULL else 180  # of 200 steps: the rest waits for the gate
+KILLS = by_intensity(4, high=30)
+CRAWL_AT = by_intensity(180, high=60)  # of 200 steps: the rest waits for the gate
 ENV = {"EPOCHS": "40", "PAUSE": "0.03", "CRAWL_AT": str(CRAWL_AT)}
 
 pytestmark = pytest.mark.live
@@ -52,7 +51,7 @@ def check(ended: Ended) -> dict[str, object]:
     return ended.summary
 
 
-@pytest.mark.timeout(400 if FULL else 120)
+@pytest.mark.timeout(by_intensity(120, high=400))
 @pytest.mark.parametrize("servers", [0, *(pytest.param(count, marks=pytest.mark.thorough) for count in (1, 2))])
 def test_a_dead_owner_costs_no_step_and_no_bit(tmp_path: Path, servers: int) -> None:
     rng = random.Random(servers)

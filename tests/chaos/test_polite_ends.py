@@ -1,25 +1,24 @@
 """Jobs that are told to end at random moments, and are resumed."""
 
-import os
 from pathlib import Path
 
 import pytest
 
 from tests.support.drained_hosts import survive_drained_hosts
+from tests.support.intensity import by_intensity
 from tests.support.polite_ends import survive_polite_ends
 
-FULL = os.environ.get("ORCH_CHAOS") == "full"
 EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(40 if FULL else 2))
+@pytest.mark.parametrize("seed", range(by_intensity(2, high=40)))
 def test_a_job_that_is_ended_and_resumed_again_and_again_trains_what_an_undisturbed_one_does(seed, tmp_path):
-    survive_polite_ends(tmp_path, EPOCHS, seed=seed, rounds=5 if FULL else 6)
+    survive_polite_ends(tmp_path, EPOCHS, seed=seed, rounds=by_intensity(6, high=5))
 
 
-@pytest.mark.parametrize("seed", range(12 if FULL else 1))
+@pytest.mark.parametrize("seed", range(by_intensity(1, high=12)))
 def test_a_job_whose_hosts_are_drained_again_and_again_trains_what_an_undisturbed_one_does(seed, tmp_path):
-    survive_drained_hosts(tmp_path, EPOCHS, seed=seed, rounds=5 if FULL else 2)
+    survive_drained_hosts(tmp_path, EPOCHS, seed=seed, rounds=by_intensity(2, high=5))

@@ -6,7 +6,6 @@ schedules, one after the other, go into one job, and each ends with a number of 
 """
 
 import itertools
-import os
 import random
 import re
 import signal
@@ -20,6 +19,7 @@ import pytest
 
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_testing.live import Ended, LiveJob, Refused, members, plain_weights
+from tests.support.intensity import by_intensity
 
 Row = dict[str, Any]  # of `orch status`
 Status = dict[str, Any]
@@ -30,7 +30,7 @@ EPOCHS, CRAWL_AT = 60, 250  # 300 steps; the last ones wait for the schedules' e
 ENV = {"EPOCHS": str(EPOCHS), "CRAWL_AT": str(CRAWL_AT), "PAUSE": "0.08"}
 SHARDS = 6
 
-SCHEDULES = 40 if os.environ.get("ORCH_CHAOS") == "full" else 5
+SCHEDULES = by_intensity(5, high=40)
 PER_JOB = 5
 MOST_WORKERS = 6
 LONG_FREEZE_S = 3.0  # longer than silence is tolerated

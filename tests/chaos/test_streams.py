@@ -1,18 +1,18 @@
 """Real jobs read a stream while workers are killed and replaced, and the job is scaled, stopped and resumed."""
 
 import json
-import os
 import random
 from pathlib import Path
 
 import pytest
 
 from orch_testing.live import LiveJob, run_plain
+from tests.support.intensity import by_intensity
 
 pytestmark = [pytest.mark.live, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "streamed.py"
-SEEDS = range(3 if os.environ.get("ORCH_CHAOS") == "full" else 1)
+SEEDS = range(by_intensity(1, high=3))
 SIZES = (1, 2, 3, 5)
 EPOCH = 45  # steps, at most
 

@@ -6,7 +6,6 @@ worker dies, so that one is also started while the others train.
 
 import functools
 import json
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -33,7 +32,6 @@ NOBODY = "env --unset=HOME unshare --user --map-user=12345 --map-group=12345"
 NEW_CALLS = "pidfd_open,pidfd_send_signal,memfd_create,process_vm_readv"
 
 pytestmark = pytest.mark.live
-FULL = pytest.mark.skipif(os.environ.get("ORCH_PLATFORMS") != "full", reason="make platforms")
 
 
 def refusing(error: str, calls: str) -> list[str]:
@@ -86,24 +84,24 @@ def test_the_first_process_of_a_container_without_privileges_and_with_a_read_onl
     train(tmp_path, container(tmp_path, READ_ONLY, NOBODY))
 
 
-@FULL
+@pytest.mark.thorough
 @pytest.mark.parametrize("call", NEW_CALLS.split(","))
 def test_a_container_that_forbids_one_call(tmp_path: Path, call: str) -> None:
     train(tmp_path, refusing("EPERM", call))
 
 
-@FULL
+@pytest.mark.thorough
 def test_neither_files_in_memory_nor_room_in_shared_memory(tmp_path: Path) -> None:
     small = "mount -t tmpfs -o size=64k shm /dev/shm; "
     train(tmp_path, [*container(tmp_path, small), *refusing("EPERM", "memfd_create")])
 
 
-@FULL
+@pytest.mark.thorough
 def test_a_job_that_was_started_as_an_idle_one(tmp_path: Path) -> None:
     train(tmp_path, [*container(tmp_path), "chrt", "--idle", "0"])
 
 
-@FULL
+@pytest.mark.thorough
 def test_containers_with_one_hostname_and_one_folder_work_on_one_job(tmp_path: Path) -> None:
     """Both `orch worker` have the same process id, too, which is a part of their default name."""
     with SeveralHosts(tmp_path, SMALL, {"EPOCHS": ENV["EPOCHS"]}) as job:
@@ -114,7 +112,7 @@ def test_containers_with_one_hostname_and_one_folder_work_on_one_job(tmp_path: P
     assert_same_weights_twice(tmp_path)
 
 
-@FULL
+@pytest.mark.thorough
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 def test_hosts_whose_own_names_lead_to_loopback_find_each_other(tmp_path: Path) -> None:
     """As Debian's installer sets them up."""

@@ -1,12 +1,12 @@
 """Scripts that call run.stop() and are resumed. Plain Python has the same loops as a worker, and starts faster."""
 
 import itertools
-import os
 import textwrap
 
 import pytest
 
 from orch_testing.live import run_plain
+from tests.support.tiers import thorough_except
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(120)]
 
@@ -43,10 +43,8 @@ EPOCHS = 4
 
 
 def some(one, other):
-    """All pairs; in `make test` each of the one with one of the other, in turn."""
-    if os.environ.get("ORCH_CHAOS") == "full":
-        return [*itertools.product(one, other)]
-    return [*zip(one, itertools.cycle(other))]
+    """Return all pairs. CI runs each of `one` with one of `other`, in turn."""
+    return thorough_except(itertools.product(one, other), [*zip(one, itertools.cycle(other))])
 
 
 def train(folder, loops, *, epochs=EPOCHS, **env):

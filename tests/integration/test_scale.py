@@ -1,6 +1,5 @@
 """Real jobs whose number of workers changes while they train: leaving and joining are no failures."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +8,7 @@ from typing import Any
 import pytest
 
 from orch_testing.live import Ended, LiveJob, plain_weights
+from tests.support.intensity import by_intensity
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 SHORT = {"EPOCHS": "20", "PAUSE": "0.06", "CRAWL_AT": "80"}  # of 100 steps: the last ones wait for the gate
@@ -90,7 +90,7 @@ def test_orders_and_deaths_cost_no_bit_of_a_run_with_the_cuts_that_the_summary_p
 def test_scaled_again_and_again_it_has_the_wanted_number_each_time(tmp_path: Path) -> None:
     with slow_job(tmp_path, workers=1, env=LONG) as job:
         job.wait_step(2)
-        for count in (1, 4, 2, 3) * (5 if os.environ.get("ORCH_CHAOS") == "full" else 1):
+        for count in (1, 4, 2, 3) * (by_intensity(1, high=5)):
             order(job, "scale", str(count))
             assert len(job.wait_settled(count)) == count
         hurry(job)

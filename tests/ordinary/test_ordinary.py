@@ -5,13 +5,13 @@ Each script here is one file with two forms. A comment at the end of a line says
 """
 
 import ast
-import os
 import re
 from pathlib import Path
 
 import pytest
 
 from orch_testing.live import Ended, LiveJob, members, run_plain
+from tests.support.tiers import thorough_except
 
 HERE = Path(__file__).parent
 CHANGED = re.compile(r"( *)\S.*  # (?:new|was: (.+))")
@@ -24,7 +24,6 @@ COMPARABLE = {  # without what is drawn at random: orch has seeds of its own for
     "unet": ["--no-shuffle"],
 }
 FIRST = 30  # the step in which the first worker is killed
-FULL = os.environ.get("ORCH_CHAOS") == "full"
 ONE = ["--coordinators", "1"]
 
 
@@ -74,7 +73,7 @@ def test_few_lines_change_and_none_in_the_training_loop(name):
 
 
 @pytest.mark.live
-@pytest.mark.parametrize("name", COMPARABLE if FULL else ["gpt", "unet"])
+@pytest.mark.parametrize("name", thorough_except(COMPARABLE, ["gpt", "unet"]))
 def test_with_one_shard_the_numbers_are_those_of_plain_pytorch(name, tmp_path):
     script = tmp_path / f"{name}.py"
     script.write_text(plain(name))
@@ -85,13 +84,12 @@ def test_with_one_shard_the_numbers_are_those_of_plain_pytorch(name, tmp_path):
 
 
 @pytest.mark.live
-@pytest.mark.parametrize("name", COMPARABLE if FULL else ["mnist"])
+@pytest.mark.parametrize("name", thorough_except(COMPARABLE, ["mnist"]))
 def test_two_workers_train_what_one_process_does_also_when_each_of_them_is_killed(name, tmp_path):
     script, jobs = HERE / f"{name}.py", {"workers": 2, "shards": 2, "options": ONE}
     alone = run_plain(tmp_path / "alone", script, shards=2)
-    if FULL or name == "mnist":  # the other run shows as much
-        with LiveJob(tmp_path / "undisturbed", script, **jobs) as job:
-            check(job.finish(), alone, recoveries=0)
+    with LiveJob(tmp_path / "undisturbed", script, **jobs) as job:
+        check(job.finish(), alone, recoveries=0)
     pauses_ms = enumerate([50] * 40 + [1000] * 20, FIRST)  # until w0.2 is there
     slowly = ",".join(f"applied:{step}:sleep:{pause}@w1.1" for step, pause in pauses_ms)
     env = {"ORCH_FAILPOINTS": f"applied:{FIRST}:kill@w0.1,{slowly}"}

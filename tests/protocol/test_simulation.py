@@ -13,11 +13,11 @@ from tests.simulator import Simulation
 from tests.simulator.__main__ import main
 from tests.simulator.mutants import MUTANTS, Edit, Mutant
 from tests.simulator.scenarios import SCENARIOS
+from tests.support.intensity import by_intensity
 
-FULL = os.environ.get("ORCH_CHAOS") == "full"
 SEEDS = 200
 PARTS = 5
-SCENARIO_SEEDS, ENOUGH = 10, 4 if FULL else 2  # a scenario comes about with chance on its side
+SCENARIO_SEEDS, ENOUGH = 10, by_intensity(2, high=4)  # a scenario comes about with chance on its side
 MUTANT_SCENARIO_SEEDS = 3
 MUTANT_RANDOM_SEEDS = 400
 NOTICED = Path(__file__).with_name("noticed.json")  # saves time, and decides nothing; this file as a program writes it
@@ -43,7 +43,7 @@ def test_a_schedule_that_broke_a_draft_does_no_harm(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", MUTANTS if FULL else [*MUTANTS][::2])
+@pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name):
     assert noticed_by(name) is not None
 

@@ -7,7 +7,6 @@ checkpoint::
         survive_power_cuts(tmp_path, SCRIPT, place="s3://bucket/folder", rounds=20)
 """
 
-import os
 import random
 import time
 from pathlib import Path
@@ -18,7 +17,6 @@ from orch_runtime.checkpoints import manifests
 from orch_runtime.worker.checkpoint.storage_format import load
 from orch_testing.live import LiveJob, plain_weights
 
-FULL = os.environ.get("ORCH_CHAOS") == "full"
 SHARDS, EPOCHS, PAUSE_S = 2, 20, 0.01  # of `tests/scripts/small.py`; an epoch has five steps
 NEAR_THE_END = 80  # a job that reaches this step is abandoned, and a new one begins
 EVERY = 5  # steps

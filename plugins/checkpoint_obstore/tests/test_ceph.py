@@ -20,7 +20,8 @@ from orch_checkpoint_obstore import clouds
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
 from orch_testing.die_with_parent import end_with_parent
-from tests.support.power_cuts import FULL, survive_power_cuts
+from tests.support.intensity import by_intensity
+from tests.support.power_cuts import survive_power_cuts
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 PROGRAMS = ("radosgw", "radosgw-admin", "ceph", "ceph-mon", "ceph-osd")
@@ -53,7 +54,7 @@ mon allow pool size one = true
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(900 if FULL else 180),  # the cluster needs 15 s, and more beside other tests
+    pytest.mark.timeout(by_intensity(180, high=900)),  # the cluster needs 15 s, and more beside other tests
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason="radosgw, ceph-mon and ceph-osd are not installed"),
 ]
 
@@ -134,7 +135,7 @@ def test_a_job_goes_on_from_the_bucket_whenever_all_its_processes_die(
     tmp_path: Path, ceph: str, use: Callable[[str], None]
 ) -> None:
     use(ceph)
-    survive_power_cuts(tmp_path, SMALL, place=f"{_new_bucket()}/orch", rounds=50 if FULL else 3)
+    survive_power_cuts(tmp_path, SMALL, place=f"{_new_bucket()}/orch", rounds=by_intensity(3, high=50))
 
 
 def _new_bucket() -> str:

@@ -4,14 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.power_cuts import FULL, survive_power_cuts
+from tests.support.intensity import by_intensity
+from tests.support.power_cuts import survive_power_cuts
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(1800 if FULL else 180)]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(by_intensity(180, high=1800))]
 
 
 @pytest.mark.thorough
 def test_a_job_goes_on_from_the_bucket_whenever_all_its_processes_die(tmp_path, serve, bucket, use):
     use(serve(bucket))
-    survive_power_cuts(tmp_path, SMALL, place="s3://bucket/orch", rounds=50 if FULL else 5)
+    survive_power_cuts(tmp_path, SMALL, place="s3://bucket/orch", rounds=by_intensity(5, high=50))

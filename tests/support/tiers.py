@@ -1,0 +1,73 @@
+"""A pytest plugin that selects tests by tier (``--tier``) and divides them into parts (``--part``).
+
+Every test is in exactly one tier, which follows from its marks. Without these options nothing is deselected, so any
+test runs by its name.
+"""
+
+import argparse
+import re
+import zlib
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
+
+import pytest
+
+QUICK, SYSTEM, THOROUGH = TIERS = ("quick", "system", "thorough")
+SYSTEM_MARKS = frozenset({"live", "clock", "slow"})
+
+_MARK = re.compile(r"pytest\.mark\.(\w+)")
+_MODULE_MARK = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", re.MULTILINE)
+
+
+def tier_of(marks: Collection[str]) -> str:
+    """Return the tier of a test that has the marks with these names."""
+    if "thorough" in marks:
+        return THOROUGH
+    return QUICK if "smoke" in marks or SYSTEM_MARKS.isdisjoint(marks) else SYSTEM
+
+
+def may_have_quick_tests(source: str) -> bool:
+    """Return False if a test file's text shows that none of its tests is quick, so that it need not be imported."""
+    return "smoke" in _MARK.findall(source) or tier_of(_MODULE_MARK.findall(source)) == QUICK
+
+
+def thorough_except(cases: Iterable[object], in_ci: Collection[object]) -> list[object]:
+    """Return `cases` for `parametrize`, with the mark `thorough` on those that are not `in_ci`."""
+    return [
+        pytest.param(
+            *(case if isinstance(case, tuple) else [case]), marks=() if case in in_ci else pytest.mark.thorough
+        )
+        for case in cases
+    ]
+
+
+def keep_only(config: pytest.Config, items: list[pytest.Item], is_wanted: Callable[[pytest.Item], bool]) -> None:
+    """Remove the unwanted tests from `items`, and report them as deselected."""
+    config.hook.pytest_deselected(items=[item for item in items if not is_wanted(item)])
+    items[:] = filter(is_wanted, items)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    group = parser.getgroup("orch")
+    group.addoption("--tier", action="append", choices=TIERS, help="run only this tier; may be repeated")
+    group.addoption("--part", type=_part, metavar="K/N", help="run only the K-th of N parts of the test files")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    is_candidate = config.getoption("tier") == [QUICK] and collection_path.match("test_*.py")
+    return True if is_candidate and not may_have_quick_tests(collection_path.read_text()) else None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if tiers := config.getoption("tier"):
+        keep_only(config, items, lambda item: tier_of({mark.name for mark in item.iter_markers()}) in tiers)
+    if part := config.getoption("part"):
+        number, count = part
+        keep_only(config, items, lambda item: zlib.crc32(item.nodeid.partition("::")[0].encode()) % count == number - 1)
+
+
+def _part(text: str) -> tuple[int, int]:
+    found = re.fullmatch(r"(\d+)/(\d+)", text)
+    if found is None or not 1 <= int(found[1]) <= int(found[2]):
+        raise argparse.ArgumentTypeError(f"{text!r} is no part: write 2/4 for the second of four")
+    return int(found[1]), int(found[2])
