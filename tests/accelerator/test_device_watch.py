@@ -12,13 +12,7 @@ from orch_runtime.dataplane.device import wait_thread
 from orch_runtime.dataplane.device.wait_thread import Job, WaitThread
 from orch_runtime.worker.view import device_watch
 from orch_runtime.worker.view.device_watch import CudaMarkers, DeviceWatch
-
-
-def until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
+from orch_testing.polling import wait_until
 
 
 @pytest.fixture
@@ -28,12 +22,12 @@ def watch(device, monkeypatch):
     watch.start()
     yield watch
     watch.close()
-    until(lambda: "orch-device-watch" not in [thread.name for thread in threading.enumerate()])
+    wait_until(lambda: "orch-device-watch" not in [thread.name for thread in threading.enumerate()])
 
 
 def markers_complete(watch):
     first = watch.sample(0).marker or 0
-    until(lambda: (watch.sample(0).marker or 0) > first + 2)
+    wait_until(lambda: (watch.sample(0).marker or 0) > first + 2)
 
 
 def test_the_markers_of_an_idle_device_complete(watch):
@@ -61,12 +55,12 @@ def test_a_job_is_in_a_collective_only_after_its_own_work_and_until_its_view_end
     thread.start()
     try:
         thread.give(Job(released.wait, lambda: None, after, collective=True))
-        until(wait_thread.running)
+        wait_until(wait_thread.running)
         markers_complete(watch)
         assert not watch.sample(time.monotonic()).in_collective
         assert watch.sample(time.monotonic() + device_watch.TRUSTED_S).in_collective  # an old answer blames nobody
         own_work_done.set()
-        until(lambda: watch.sample(time.monotonic()).in_collective)
+        wait_until(lambda: watch.sample(time.monotonic()).in_collective)
         thread.close()
         assert watch.sample(time.monotonic()).job is None
     finally:

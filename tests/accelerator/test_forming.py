@@ -23,17 +23,11 @@ from orch_runtime.dataplane.tensors.side_stream import SideStream
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.worker.sharded.local_mesh import LocalMesh
 from orch_testing import fake_device
+from orch_testing.polling import wait_until
 from tests.accelerator.fake_nccl import FakeNccl
 from tests.dataplane.hosted import Hosted
 
 CPU = torch.device("cpu")
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.002)
 
 
 def threads():

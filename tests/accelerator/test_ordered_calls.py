@@ -12,8 +12,8 @@ from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
 from orch_runtime.dataplane.device.wait_thread import Job, WaitThread, nothing
 from orch_runtime.dataplane.wire.callback_queue import CallbackQueue
 from orch_testing import fake_device
+from orch_testing.polling import wait_until
 from orch_testing.sync import side_by_side
-from tests.accelerator.test_forming import no_thread_is_left, wait_until  # noqa: F401
 from tests.dataplane.hosted import BUCKETS, Hosted
 
 CPU = torch.device("cpu")

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from orch_runtime.local import proc
+from orch_testing.polling import wait_until
 
 PROGRAM = Path(__file__).with_name("host_program.py")
 HANG_S = 60.0
@@ -58,14 +59,8 @@ class Run:
                 continue
         return found
 
-    def wait_until(self, condition, what):
-        until = time.monotonic() + HANG_S
-        while not condition():
-            assert time.monotonic() < until, what
-            time.sleep(0.01)
-
     def wait_for_files(self, *names):
-        self.wait_until(lambda: all((self.folder / n).exists() for n in names), f"{names} never came")
+        wait_until(lambda: all((self.folder / n).exists() for n in names), f"{names} never came")
 
     def nothing_left(self, within_s):
         until = time.monotonic() + within_s
@@ -179,7 +174,7 @@ def test_a_second_ctrl_c_kills_at_once(run):
     job = run(worker="signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + WAITS)
     job.wait_for_files("up-w0.1", "up-w1.1")
     job.process.send_signal(signal.SIGINT)
-    job.wait_until(lambda: "press Ctrl-C again" in job.output.read_text(), "the first one was not noticed")
+    wait_until(lambda: "press Ctrl-C again" in job.output.read_text(), "the first one was not noticed")
     time.sleep(0.7)  # one Ctrl-C may arrive twice within half a second
     job.process.send_signal(signal.SIGINT)
     began = time.monotonic()
@@ -207,10 +202,10 @@ subprocess.Popen([sys.executable, "-I", "-S", "-c", "import time; time.sleep(600
 @pytest.mark.parametrize("delay_s", [0.0, 0.02, 0.05, 0.1, 0.3, None])
 def test_kill_9_of_the_agent_leaves_nothing_at_any_moment(run, delay_s):
     job = run(worker=HELPERS + WAITS, coordinator=HELPERS + "time.sleep(600)")
-    job.wait_until(lambda: "STARTED" in job.output.read_text(), "it never started")
+    wait_until(lambda: "STARTED" in job.output.read_text(), "it never started")
     if delay_s is None:
         job.wait_for_files("up-w0.1", "up-w1.1")
-        job.wait_until(lambda: len(job.living()) >= 10, "some never came")
+        wait_until(lambda: len(job.living()) >= 10, "some never came")
     else:
         time.sleep(delay_s)
     job.process.kill()
@@ -221,11 +216,11 @@ def test_kill_9_of_the_agent_leaves_nothing_at_any_moment(run, delay_s):
 def test_helpers_of_a_killed_worker_go_with_it(run):
     job = run(worker=HELPERS + WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")
-    job.wait_until(lambda: sum(worker_of(pid) == "w0.1" for pid in job.living()) >= 3, "some never came")
+    wait_until(lambda: sum(worker_of(pid) == "w0.1" for pid in job.living()) >= 3, "some never came")
     mine = {pid for pid in job.living() if worker_of(pid) == "w0.1"}
     assert len(mine) == 3
     os.kill(min(mine), signal.SIGKILL)
-    job.wait_until(lambda: not mine & set(job.living()), "helpers stayed")
+    wait_until(lambda: not mine & set(job.living()), "helpers stayed")
     job.process.send_signal(signal.SIGINT)
     assert job.end()[0]["exit_code"] == 130
     assert not job.living()
@@ -236,7 +231,7 @@ def test_a_killed_guardian_is_no_harm(run):
     job.wait_for_files("up-w0.1", "up-w1.1")
     guardian = next(pid for pid, command in job.living().items() if "orphan_guardian.py" in command)
     os.kill(guardian, signal.SIGKILL)
-    job.wait_until(lambda: proc.state(guardian) in ("Z", "X", ""), "the guardian stayed")
+    wait_until(lambda: proc.state(guardian) in ("Z", "X", ""), "the guardian stayed")
     os.kill(next(pid for pid in job.living() if worker_of(pid) == "w0.1"), signal.SIGKILL)
     job.wait_for_files("up-w0.2")
     job.process.kill()
@@ -247,9 +242,9 @@ def test_a_coordinator_that_dies_is_started_again(run):
     job = run(
         worker=WAITS, coordinator='open(f"{folder}/born-{os.getpid()}", "w").close()\ntime.sleep(600)', leader="starts"
     )
-    job.wait_until(lambda: len(list(job.folder.glob("born-*"))) == 1, "no coordinator")
+    wait_until(lambda: len(list(job.folder.glob("born-*"))) == 1, "no coordinator")
     os.kill(int(next(job.folder.glob("born-*")).name[5:]), signal.SIGKILL)
-    job.wait_until(lambda: len(list(job.folder.glob("born-*"))) == 2, "it was not started again")
+    wait_until(lambda: len(list(job.folder.glob("born-*"))) == 2, "it was not started again")
     job.process.send_signal(signal.SIGTERM)
     assert job.end()[0]["exit_code"] == 130
 
@@ -328,7 +323,7 @@ sys.exit("no space for a vote")
     )
     job.wait_for_files("up-w0", "up-w1")
     (job.folder / "full").touch()
-    job.wait_until(lambda: "without a leader" in job.output.read_text(), "nobody was told")
+    wait_until(lambda: "without a leader" in job.output.read_text(), "nobody was told")
     (job.folder / "finish").touch()
     outcome, text = job.end()
     assert outcome == {"exit_code": 0, "status": "finished", "failure": None}, text
@@ -348,7 +343,7 @@ def test_workers_that_were_forked_outlive_the_fork_server_and_are_replaced_like_
     os.kill(first, signal.SIGKILL)
     os.kill(forked["w0.1"], signal.SIGKILL)
     job.wait_for_files("up-w0.2")
-    job.wait_until(lambda: fork_server_of(job) not in (None, first), "no other fork server came")
+    wait_until(lambda: fork_server_of(job) not in (None, first), "no other fork server came")
     assert forked["w1.1"] in job.living()
     assert not (job.folder / "up-w1.2").exists()
     job.process.send_signal(signal.SIGINT)
@@ -364,7 +359,7 @@ def test_kill_9_of_the_agent_leaves_no_fork_server_and_no_forked_worker(run, del
     job = run(script=HELPERS + WAITS, leader="starts", workers=3)
     if delay_s is None:
         job.wait_for_files("up-w0.1", "up-w1.1", "up-w2.1")
-        job.wait_until(lambda: len(job.living()) >= 12, "some never came")
+        wait_until(lambda: len(job.living()) >= 12, "some never came")
     else:
         time.sleep(delay_s)
     job.process.kill()
@@ -375,7 +370,7 @@ def test_kill_9_of_the_agent_leaves_no_fork_server_and_no_forked_worker(run, del
 @pytest.mark.cold
 def test_ctrl_c_while_the_fork_server_imports_ends_at_once(run):
     job = run(script=WAITS, leader="starts")
-    job.wait_until(lambda: fork_server_of(job), "no fork server")
+    wait_until(lambda: fork_server_of(job), "no fork server")
     job.process.send_signal(signal.SIGINT)
     began = time.monotonic()
     assert job.end()[0]["exit_code"] == 130

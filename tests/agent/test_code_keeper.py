@@ -13,7 +13,8 @@ from orch_runtime.agent.code_keeper import CodeKeeper, EditedFiles
 from orch_runtime.local import code_versions
 from orch_runtime.local.code_archive import CodeArchive
 from orch_runtime.rpc.folder_transfer import upload_code
-from tests.support.control import ControlPlane, until
+from orch_testing.polling import await_until
+from tests.support.control import ControlPlane
 
 SPEC = JobSpec("test", script="train.py")
 
@@ -37,11 +38,11 @@ def test_a_new_version_reaches_an_agent_through_the_coordinators(tmp_path, monke
                 host, job, lambda: None, lambda one: events.append(one.kind), lambda f, *a: f(*a), watches=False
             )
             keeper.follow(ClusterState(replace(SPEC, code=new, args=("--lr", "1")), 1.0))
-            await until(lambda: bool(events))
+            await await_until(lambda: bool(events))
             assert not keeper.is_ready
             await plane.stop("c0")
             await upload_code(job, command, new.digest)
-            await until(lambda: keeper.is_ready)
+            await await_until(lambda: keeper.is_ready)
             await keeper.close()
             await plane.stop("c1")
             with pytest.raises(ConfigurationError, match="could not be sent"):

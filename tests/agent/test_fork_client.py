@@ -28,6 +28,7 @@ from orch_runtime.agent.spawn.environment import (
 from orch_runtime.agent.spawn.fork_client import SLOW_S, ForkClient
 from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.process import Spawner
+from orch_testing.polling import await_until
 
 pytestmark = pytest.mark.slow
 
@@ -74,17 +75,12 @@ class Bench:
 
     async def _close(self):
         self.fork_server.close()
-        await self.until(lambda: self.fork_server._child is None)
+        await await_until(lambda: self.fork_server._child is None)
         self.spawner.close()
         self.pump.close()
 
-    async def until(self, condition):
-        async with asyncio.timeout(HANG_S):
-            while not condition():  # noqa: ASYNC110 - of files and processes, which tell nobody
-                await asyncio.sleep(0.005)
-
     async def decided(self):
-        await self.until(lambda: not self.fork_server.is_warming(time.monotonic()))
+        await await_until(lambda: not self.fork_server.is_warming(time.monotonic()))
 
     async def begin(self, worker, warm, code="", output=None):
         """Start a worker, and return the child (or None) and the path of its output."""
@@ -112,7 +108,7 @@ class Bench:
         self.spawner.forget(child)
         self.pump.ended(child.name)
         log = str(self.folder / f"{child.name}.out")
-        await self.until(lambda: not self.pump._ended and log not in open_files(os.getpid()))  # the pump is done
+        await await_until(lambda: not self.pump._ended and log not in open_files(os.getpid()))  # the pump is done
         return child.exit_code
 
     def ended(self, worker, code, *, warm=True):
@@ -239,7 +235,7 @@ def test_nothing_that_the_fork_server_or_the_agent_has_open_is_inherited(bench):
         await bench.decided()
         code = "import time\nos.mkdir('ready')\ntime.sleep(600)"  # at once, and with nothing open
         child, _ = await bench.begin("w2.5", True, f"os.chdir({str(bench.folder)!r})\n{code}")
-        await bench.until(lambda: (bench.folder / "ready").exists())
+        await await_until(lambda: (bench.folder / "ready").exists())
         own = open_files(child.pid) - {os.readlink(f"/proc/{child.pid}/fd/1")}  # the agent reads that
         assert own & (open_files(bench.fork_server._child.pid) | open_files(os.getpid())) == {"/dev/null"}
         files = {"/dev/null", f"{bench.folder}/notes/w2.5", "/memfd:orch-stacks (deleted)"}
@@ -316,7 +312,7 @@ def test_what_a_worker_forks_is_known_by_its_id(bench):
             "import time\nif os.fork() == 0:\n    os.setsid()\nopen(f'{os.getpid()}.up', 'w').close()\ntime.sleep(600)"
         )
         child, _ = await bench.begin("w2.7", True, f"os.chdir({str(bench.folder)!r})\n{code}")
-        await bench.until(lambda: len(list(bench.folder.glob("*.up"))) == 2)
+        await await_until(lambda: len(list(bench.folder.glob("*.up"))) == 2)
         ids = {int(path.stem) for path in bench.folder.glob("*.up")}
         assert set(orphan_guardian.members(str(bench.folder), "w2.7")) == ids
         child.kill()
@@ -383,7 +379,7 @@ def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):
         os.kill(bench.fork_server._child.pid, signal.SIGCONT)
         child, path = await bench.begin("w1.1", True, "print('later')")
         assert await bench.end(child) == 0
-        await bench.until(lambda: path.read_text() == "later\n")
+        await await_until(lambda: path.read_text() == "later\n")
 
     bench.runner.run(run())
     assert bench.folder.joinpath("w0.1.out").read_text() == ""
@@ -403,7 +399,7 @@ os._exit(21)
         async def run():
             await bench.decided()
             child, _ = await bench.begin("w0.1", True)
-            await bench.until(lambda: (tmp_path / "w0.1.up").exists())
+            await await_until(lambda: (tmp_path / "w0.1.up").exists())
             first = bench.fork_server._child.pid
             os.kill(first, signal.SIGKILL)
             began = time.monotonic()
@@ -411,13 +407,13 @@ os._exit(21)
                 nothing, _ = await bench.begin("w1.1", True)
             assert nothing is None
             assert time.monotonic() - began < 2 * SLOW_S
-            await bench.until(lambda: bench.fork_server._child is None)
+            await await_until(lambda: bench.fork_server._child is None)
             bench.fork_server._due_at = 0.0
             bench.fork_server.reconcile(time.monotonic())
-            await bench.until(lambda: bench.fork_server._ready_at is not None)
+            await await_until(lambda: bench.fork_server._ready_at is not None)
             assert bench.fork_server._child.pid != first
             other, _ = await bench.begin("w1.2", True)
-            await bench.until(lambda: (tmp_path / "w1.2.up").exists())
+            await await_until(lambda: (tmp_path / "w1.2.up").exists())
             assert child.alive
             for name in ("w0.1.go", "w1.2.go"):
                 (tmp_path / name).touch()
@@ -449,7 +445,7 @@ def test_imports_that_start_threads_are_left_to_the_workers(tmp_path, names, for
                 assert bench.fork_server.reconcile(time.monotonic()) is None, "it should not be tried again"
                 return
             assert await bench.end(child) == 0
-            await bench.until(lambda: path.read_text().endswith("through\n"))
+            await await_until(lambda: path.read_text().endswith("through\n"))
             assert path.read_text().startswith("The Zen"), "the script's own import prints"
 
         bench.runner.run(run())

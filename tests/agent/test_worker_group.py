@@ -11,6 +11,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.agent.worker_group import WorkerGroup
 from orch_runtime.local import local_ranks, proc
+from orch_testing.polling import await_until
 
 PROGRAM = """
 import os, signal, sys, time
@@ -61,18 +62,12 @@ class Owner:
 
     async def up(self):
         self.group.start()
-        await until(lambda: all(log.endswith("\n") for log in self.logs()))
+        await await_until(lambda: all(log.endswith("\n") for log in self.logs()))
         return self.group
 
     async def end(self):
-        await until(lambda: "ended" in self.events)
+        await await_until(lambda: "ended" in self.events)
         return self.group.exit_code, self.group.ended_by
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
 
 
 @pytest.fixture
@@ -101,7 +96,7 @@ def test_all_ranks_get_one_address_and_every_signal(run):
         assert [log.split()[1] for log in owner.logs()] == ["0", "1", "2"]
         assert len({log.split()[2] for log in owner.logs()}) == 1
         group.signal(signal.SIGTERM)
-        await until(lambda: all("terminated" in log for log in owner.logs()))
+        await await_until(lambda: all("terminated" in log for log in owner.logs()))
 
     run(scenario)
 
@@ -120,7 +115,7 @@ def test_only_the_exit_of_rank_0_ends_the_worker_with_code_0(run):
     async def scenario(owner):
         group = await owner.up()
         os.kill(group.pids[1], signal.SIGUSR1)
-        await until(lambda: not group.children[1].alive)
+        await await_until(lambda: not group.children[1].alive)
         assert group.exit_code is None
         os.kill(group.pid, signal.SIGUSR1)
         assert await owner.end() == (0, None)
@@ -133,7 +128,7 @@ def test_a_rank_does_not_wait_to_be_killed_after_another_has_exited_with_code_0(
         group = await owner.up()
         ranks = local_ranks.LocalRanks(0, 3, exits=owner.logs()[0].split()[3])
         os.kill(group.pids[2], signal.SIGUSR1)
-        await until(lambda: not group.children[2].alive)
+        await await_until(lambda: not group.children[2].alive)
         assert str(ranks.await_kill("a pass")).startswith("local rank 2 has exited with code 0, while local rank 0")
 
     run(scenario)
@@ -152,7 +147,7 @@ def test_no_rank_is_blamed_when_the_agent_kills_the_worker(run, size):
 def test_a_process_that_cannot_be_created_ends_those_before_it(run, refused, started):
     async def scenario(owner):
         owner.group.start()
-        await until(lambda: not started or "ended" in owner.events)
+        await await_until(lambda: not started or "ended" in owner.events)
 
     events = [event for event in run(scenario, refused=refused).events if isinstance(event, str)]
     assert events == [*["started"] * started, "cannot start", *["ended"] * bool(started)]
@@ -162,11 +157,11 @@ def test_rank_0_is_stopped_for_as_long_as_another_rank_is(run):
     async def scenario(owner):
         group = await owner.up()
         os.kill(group.pids[2], signal.SIGSTOP)
-        await until(lambda: group.follow_stops() == 2 and proc.state(group.pid) == "T")
+        await await_until(lambda: group.follow_stops() == 2 and proc.state(group.pid) == "T")
         os.kill(group.pids[2], signal.SIGCONT)
-        await until(lambda: group.follow_stops() is None and proc.state(group.pid) != "T")
+        await await_until(lambda: group.follow_stops() is None and proc.state(group.pid) != "T")
         os.kill(group.pid, signal.SIGSTOP)
-        await until(lambda: group.follow_stops() == 0)
+        await await_until(lambda: group.follow_stops() == 0)
         assert group.follow_stops() == 0, "a stop by somebody else is not undone"
 
     run(scenario)

@@ -28,6 +28,7 @@ from typing import Any
 from orch_core.contracts import codec
 from orch_runtime.coordinator.status_document import FINAL
 from orch_testing.netns import Hosts
+from orch_testing.polling import Hung, wait_until
 from tests.campaign import comparison, machines
 from tests.campaign.injection import COORDINATOR, Injected, Injector
 from tests.campaign.job import Job, Status, Violation
@@ -139,11 +140,10 @@ def _why_not_whole(job: Job, status: Status | None) -> str:
 
 def _await(objection: Callable[[], object], patience_s: float = PATIENCE_S) -> None:
     """Wait until `objection` returns nothing. Raises Violation."""
-    began = time.monotonic()
-    while reason := objection():
-        if time.monotonic() - began > patience_s:
-            raise Violation(f"after {patience_s:g} s: {reason}")
-        time.sleep(POLL_S)
+    try:
+        wait_until(lambda: not objection(), objection, timeout_s=patience_s, interval_s=POLL_S)
+    except Hung as error:
+        raise Violation(str(error)) from error
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ import pytest
 
 from orch_testing import netns
 from orch_testing.live import HANG_S, plain_weights
+from orch_testing.polling import wait_until
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ENV = {"EPOCHS": "60", "PAUSE": "0.04", "OMP_NUM_THREADS": "1"}
@@ -93,10 +94,7 @@ class Far:
     def wait(self, what: str, truth: Callable[[], Any], within_s: float = LONG_S) -> float:
         """Seconds until it was true."""
         began = time.monotonic()
-        while not truth():
-            took_s = time.monotonic() - began
-            assert took_s < within_s, f"{what}: not after {took_s:.1f} s\n{self.told()}"
-            time.sleep(0.02)
+        wait_until(truth, lambda: f"{what}\n{self.told()}", timeout_s=within_s, interval_s=0.02)
         return time.monotonic() - began
 
     def is_whole(self) -> bool:

@@ -2,7 +2,6 @@
 
 import json
 import resource
-import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,6 +11,7 @@ from orch_core import plugins
 from orch_runtime.cli.doctor import device_checks, host_checks
 from orch_testing.fake_host import FakeHost
 from orch_testing.live import HANG_S
+from orch_testing.polling import wait_until
 
 WITH_FAKE = """
 import torch._dynamo  # the fake device's first operation would import it, within the deadline
@@ -48,10 +48,12 @@ def test_each_device_is_judged_by_itself_and_nothing_is_left_running(orch, tmp_p
     assert "has not ended within 10 s" in found["device 2"]["text"]
     assert found["transport"]["facts"]["transport"] != "links"
     assert all(one["remedy"] for one in found.values() if one["level"] != "ok")
-    deadline = time.monotonic() + HANG_S
-    while any(runs_in(process, tmp_path) for process in Path("/proc").glob("[0-9]*")):
-        assert time.monotonic() < deadline, "the check of the hung device is still running"
-        time.sleep(0.05)
+    wait_until(
+        lambda: not any(runs_in(process, tmp_path) for process in Path("/proc").glob("[0-9]*")),
+        "the check of the hung device is still running",
+        timeout_s=HANG_S,
+        interval_s=0.05,
+    )
 
 
 def runs_in(process, folder):

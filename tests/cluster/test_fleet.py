@@ -27,6 +27,7 @@ from orch_core.contracts.status import AgentProgress, Progress
 from orch_runtime.cluster import fleet as module
 from orch_runtime.cluster.fleet import Fleet, LauncherBackend
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
+from orch_testing.polling import wait_until
 
 
 class Hosts(Launcher):
@@ -102,10 +103,7 @@ class Job:
         self.fleet.on_update(self.cluster_state, Progress(agents=tuple(rows)))
 
     def until(self, truth: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 20
-        while not truth():
-            assert time.monotonic() < deadline, (self.hosts.running, self.said, self.failures)
-            time.sleep(0.005)
+        wait_until(truth, lambda: (self.hosts.running, self.said, self.failures))
 
 
 @pytest.fixture

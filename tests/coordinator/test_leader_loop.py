@@ -26,7 +26,8 @@ from orch_runtime.protocol.leader import next_cluster_state as cluster
 from orch_runtime.protocol.leader.next_cluster_state import NextClusterState, Observed
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_testing.consensus_fake import FakeCluster
-from tests.support.control import until, worker_status
+from orch_testing.polling import await_until
+from tests.support.control import worker_status
 
 C0, C1 = CoordinatorId("c0"), CoordinatorId("c1")
 SPEC = JobSpec(JobName("test"), workers=1, max_workers=1)
@@ -90,7 +91,7 @@ async def on(stage: Stage) -> AsyncIterator[Stage]:
 
 async def elected(stage: Stage) -> None:
     await stage.consensus.elect(C0)
-    await until(lambda: stage.board.term == stage.consensus.term)
+    await await_until(lambda: stage.board.term == stage.consensus.term)
 
 
 def test_the_first_leader_creates_the_document() -> None:
@@ -109,7 +110,7 @@ def test_the_next_leader_goes_on_with_it_and_is_counted() -> None:
         async with on(Stage()) as stage:
             await elected(stage)
             await stage.consensus.elect(C1)
-            await until(lambda: stage.board.term is None)
+            await await_until(lambda: stage.board.term is None)
             await elected(stage)
             assert stage.cluster_state.leader_changes == 1
             assert stage.cluster_state.term == stage.consensus.term
@@ -127,7 +128,7 @@ def test_a_leader_that_hears_of_nobody_while_a_job_trains_gives_way_and_waits_lo
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: stage.cluster_state.view is not None)
+            await await_until(lambda: stage.cluster_state.view is not None)
             first = await patience(stage)
             await elected(stage)
             assert 0.3 < first < 0.6 < await patience(stage)
@@ -138,7 +139,7 @@ def test_a_leader_that_hears_of_nobody_while_a_job_trains_gives_way_and_waits_lo
         while stage.board.term is not None:
             stage.now += 0.1
             looked = len(stage.judged)
-            await until(lambda looked=looked: len(stage.judged) > looked or stage.board.term is None)
+            await await_until(lambda looked=looked: len(stage.judged) > looked or stage.board.term is None)
         return stage.now - began
 
     asyncio.run(scenario())
@@ -149,7 +150,7 @@ def test_the_only_coordinator_goes_on_from_what_a_worker_has_sent_if_its_log_is_
         async with on(Stage()) as before:
             await elected(before)
             before.leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: before.cluster_state.view is not None)
+            await await_until(lambda: before.cluster_state.view is not None)
             known = replace(before.cluster_state, lineage=(("the lost one", 0),))
         async with on(Stage(alone=True)) as stage:
             await elected(stage)
@@ -171,19 +172,19 @@ def test_nothing_is_published_before_its_commit() -> None:
         async with on(Stage()) as stage:
             stage.consensus.commits_pass.clear()
             await stage.consensus.elect(C0)
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             assert stage.board.term is None  # not even the initial cluster state
             stage.consensus.commits_pass.set()
-            await until(lambda: stage.board.term is not None)
+            await await_until(lambda: stage.board.term is not None)
 
             stage.consensus.commits_pass.clear()
             stage.leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             shown = [update async for update in _some(stage.board, 1)]
             assert codec.decode(ClusterState, shown[0].cluster_state or b"").view is None
             assert stage.cluster_state.view is None
             stage.consensus.commits_pass.set()
-            await until(lambda: stage.cluster_state.view is not None)
+            await await_until(lambda: stage.cluster_state.view is not None)
             assert stage.cluster_state == stage.committed()[-1]
 
     asyncio.run(scenario())
@@ -195,7 +196,7 @@ def test_one_commit_is_in_flight_and_what_comes_meanwhile_is_heard_after_it() ->
             await elected(stage)
             stage.consensus.commits_pass.clear()
             stage.leader.post(worker_status("w0.1", 1, Phase.READY))
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             decided = len(stage.seen)
             for sequence in range(2, 50):
                 stage.leader.post(worker_status("w0.1", sequence, Phase.TRAINING, doing=f"step {sequence}"))
@@ -203,7 +204,7 @@ def test_one_commit_is_in_flight_and_what_comes_meanwhile_is_heard_after_it() ->
             assert stage.consensus.waiting == 1
             assert len(stage.seen) == decided
             stage.consensus.commits_pass.set()
-            await until(lambda: len(stage.seen) > decided)
+            await await_until(lambda: len(stage.seen) > decided)
             assert stage.seen[decided].workers[WorkerId("w0.1")].status.sequence == 49  # the newest, no other
 
     asyncio.run(scenario())
@@ -214,14 +215,14 @@ def test_what_was_heard_is_dropped_with_the_leadership() -> None:
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", 5))
-            await until(lambda: bool(stage.seen and stage.seen[-1].workers))
+            await await_until(lambda: bool(stage.seen and stage.seen[-1].workers))
             await stage.consensus.elect(C1)
-            await until(lambda: stage.board.term is None)
+            await await_until(lambda: stage.board.term is None)
             stage.leader.post(worker_status("w0.1", 6))  # to nobody
             stage.seen.clear()
             await elected(stage)
             stage.leader.post(worker_status("w1.1", 1))
-            await until(lambda: bool(stage.seen and stage.seen[-1].workers))
+            await await_until(lambda: bool(stage.seen and stage.seen[-1].workers))
             assert set(stage.seen[-1].workers) == {"w1.1"}
             assert stage.seen[-1].leading_since == 0.0
 
@@ -234,10 +235,10 @@ def test_a_lost_commit_ends_the_leadership_and_publishes_nothing(caplog: pytest.
             await elected(stage)
             stage.consensus.commits_pass.clear()
             stage.leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             await stage.consensus.elect(None)
             stage.consensus.commits_pass.set()
-            await until(lambda: stage.board.term is None)
+            await await_until(lambda: stage.board.term is None)
             assert [d.view for d in stage.committed()] == [None]
             assert stage.cluster_state.view is None
 
@@ -253,12 +254,12 @@ def test_a_resumed_leader_accuses_nobody() -> None:
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", 1, Phase.READY))
-            await until(lambda: stage.cluster_state.view is not None)
+            await await_until(lambda: stage.cluster_state.view is not None)
             stage.now += 3600.0
             judged = len(stage.judged)
-            await until(lambda: len(stage.judged) > judged)
+            await await_until(lambda: len(stage.judged) > judged)
             stage.leader.post(worker_status("w0.1", 2, Phase.TRAINING))
-            await until(lambda: stage.seen[-1].workers[WorkerId("w0.1")].status.sequence == 2)
+            await await_until(lambda: stage.seen[-1].workers[WorkerId("w0.1")].status.sequence == 2)
             assert stage.judged[-1] <= stage.judged[judged - 1] + 2 * leader_state.CLOCK_STEP_S
             assert stage.cluster_state.view is not None
             assert stage.cluster_state.view.number == 1
@@ -279,7 +280,7 @@ def test_the_leader_looks_again_when_decide_wants_it_even_if_nobody_speaks() -> 
             for _ in range(5):
                 count = len(looked)
                 stage.now += leader_state.PENDING_S
-                await until(lambda count=count: len(looked) > count)
+                await await_until(lambda count=count: len(looked) > count)
             assert looked[-1] >= 4 * leader_state.PENDING_S  # small steps, so that the leader's clock keeps up
 
     asyncio.run(scenario())
@@ -307,13 +308,15 @@ def test_a_command_is_committed_before_it_is_answered() -> None:
             await elected(stage)
             stage.consensus.commits_pass.clear()
             answer = asyncio.create_task(stage.leader.command("stop", {}))
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             assert not answer.done()
             stage.consensus.commits_pass.set()
             revision = await answer
             (cluster_state,) = [d for d in stage.committed() if d.revision == revision]
             assert cluster_state.stop == "stopped"
-            await until(lambda: stage.cluster_state.status is JobStatus.STOPPED)  # nobody trains yet, so that is all
+            await await_until(
+                lambda: stage.cluster_state.status is JobStatus.STOPPED
+            )  # nobody trains yet, so that is all
 
     asyncio.run(scenario())
 
@@ -326,7 +329,7 @@ def test_a_command_is_refused_by_who_does_not_lead_and_fails_with_the_leadership
             await elected(stage)
             stage.consensus.commits_pass.clear()
             answer = asyncio.create_task(stage.leader.command("stop", {}))
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             await stage.consensus.elect(C1)
             with pytest.raises(LeadershipLost):
                 await answer
@@ -352,7 +355,7 @@ def test_a_coordinator_that_lost_its_log_is_replaced_by_command_and_the_document
             with pytest.raises(ConfigurationError, match="c1 answers"):
                 await stage.leader.command("evict", {"coordinator": C1})
             stage.consensus.refused = (C1,)
-            await until(lambda: stage.cluster_state.refused == (C1,))
+            await await_until(lambda: stage.cluster_state.refused == (C1,))
             await stage.leader.command("evict", {"coordinator": C1})
             assert stage.consensus.refused == ()
             assert [event.kind for event in stage.cluster_state.events] == ["refused", "evict"]
@@ -365,7 +368,7 @@ def test_on_one_host_a_coordinator_that_lost_its_log_is_replaced_at_once() -> No
         async with on(Stage(one_host=True)) as stage:
             await elected(stage)
             stage.consensus.refused = (C1,)
-            await until(lambda: bool(stage.cluster_state.events))
+            await await_until(lambda: bool(stage.cluster_state.events))
             assert (stage.consensus.refused, [event.kind for event in stage.cluster_state.events]) == ((), ["evict"])
 
     asyncio.run(scenario())
@@ -377,7 +380,7 @@ def test_commands_that_wait_are_bounded() -> None:
             await elected(stage)
             stage.consensus.commits_pass.clear()
             many = [asyncio.create_task(stage.leader.command("stop", {})) for _ in range(leader_loop.COMMANDS_LIMIT)]
-            await until(lambda: stage.consensus.waiting == 1)
+            await await_until(lambda: stage.consensus.waiting == 1)
             with pytest.raises(ConfigurationError, match="too many"):
                 await stage.leader.command("stop", {})
             stage.consensus.commits_pass.set()
@@ -391,14 +394,14 @@ def test_the_word_of_an_agent_reaches_decide_and_a_gone_life_is_forgotten() -> N
         async with on(Stage()) as stage:
             await elected(stage)
             stage.leader.post(worker_status("w0.1", 1, Phase.STARTING))
-            await until(lambda: bool(stage.cluster_state.places))
+            await await_until(lambda: bool(stage.cluster_state.places))
             report = ProcessReport(WorkerId("w0.1"), 1, ProcessState.EXITED, exit_code=-9)
             stage.leader.post(AgentStatus(AgentId("a0"), 1, "here", (report,)))
-            await until(lambda: "w0.1" in stage.cluster_state.dead)
+            await await_until(lambda: "w0.1" in stage.cluster_state.dead)
             stage.leader.post(worker_status("w0.2", 1, Phase.STARTING))
-            await until(lambda: stage.cluster_state.places[0].worker == "w0.2")
+            await await_until(lambda: stage.cluster_state.places[0].worker == "w0.2")
             stage.leader.post(worker_status("w0.2", 2, Phase.STARTING))
-            await until(lambda: stage.seen[-1].workers[WorkerId("w0.2")].status.sequence == 2)
+            await await_until(lambda: stage.seen[-1].workers[WorkerId("w0.2")].status.sequence == 2)
             assert set(stage.seen[-1].workers) == {"w0.2"}
 
     asyncio.run(scenario())
@@ -417,17 +420,17 @@ def test_a_worker_that_has_left_is_not_called_silent(monkeypatch: pytest.MonkeyP
             assert set(told) == {"w0.1"}
             report = ProcessReport(WorkerId("w0.1"), 1, ProcessState.EXITED, exit_code=0)
             stage.leader.post(AgentStatus(AgentId("a0"), 1, "here", (report,)))
-            await until(lambda: stage.cluster_state.places[0].state is IncarnationState.GONE)
+            await await_until(lambda: stage.cluster_state.places[0].state is IncarnationState.GONE)
             told.clear()
             await measured(stage)
             assert told == []
 
     async def measured(stage: Stage) -> None:
         """Wait until the leader has updated its metrics again."""
-        await until(lambda: bool(stage.cluster_state.places))
+        await await_until(lambda: bool(stage.cluster_state.places))
         shown = stage.board.progress
         stage.now += leader_loop.HEARTBEAT_INTERVAL_S
-        await until(lambda: stage.board.progress is not shown)
+        await await_until(lambda: stage.board.progress is not shown)
 
     asyncio.run(scenario())
 
@@ -457,7 +460,7 @@ def test_a_leader_of_whom_nobody_wants_anything_still_gives_signs_of_life() -> N
             for _ in range(3):
                 shown = stage.board.progress
                 stage.now += leader_loop.HEARTBEAT_INTERVAL_S
-                await until(lambda shown=shown: stage.board.progress is not shown)
+                await await_until(lambda shown=shown: stage.board.progress is not shown)
 
     asyncio.run(scenario())
 

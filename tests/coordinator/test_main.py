@@ -26,6 +26,7 @@ from orch_runtime.coordinator import main as main_module
 from orch_runtime.rpc import client
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_testing.consensus_fake import FakeCluster, FakeConsensus
+from orch_testing.polling import wait_until
 from tests.support.control import HANG_S, worker_status
 
 TOKEN = "a secret"
@@ -83,17 +84,15 @@ class Job:
 
     def status(self, fits: Callable[[client.StatusJson], bool]) -> client.StatusJson:
         """Poll the job's status and return the first one that satisfies `fits`."""
-        deadline, last = time.monotonic() + HANG_S, None
-        while time.monotonic() < deadline:
+
+        def look() -> client.StatusJson | None:
             try:
-                last = client.inspect(self.addresses, TOKEN)
+                status = client.inspect(self.addresses, TOKEN)
             except Unreachable:
-                time.sleep(0.02)
-                continue
-            if fits(last):
-                return last
-            time.sleep(0.02)
-        raise AssertionError(f"no status fits; the last one: {last}; the logs:\n{self.logs()}")
+                return None
+            return status if fits(status) else None
+
+        return wait_until(look, self.logs, timeout_s=HANG_S, interval_s=0.02)
 
     def logs(self) -> str:
         return "\n".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(self.folder.glob("*.log")))
@@ -223,10 +222,7 @@ def test_on_one_host_a_coordinator_that_lost_its_log_counts_again_by_itself(job:
 
 
 def wait_for_words(job: Job, name: str, words: str) -> None:
-    deadline = time.monotonic() + HANG_S
-    while words not in (job.folder / f"{name}.log").read_text():
-        assert time.monotonic() < deadline, job.logs()
-        time.sleep(0.02)
+    wait_until(lambda: words in (job.folder / f"{name}.log").read_text(), job.logs, timeout_s=HANG_S)
 
 
 def test_a_minority_says_that_it_has_no_quorum_until_the_others_are_back(job: Job) -> None:
@@ -291,10 +287,7 @@ def test_a_coordinator_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
             parent.stdin.write("\n")
             parent.stdin.flush()
             parent.wait(HANG_S)
-            deadline = time.monotonic() + HANG_S
-            while _lives(pid):
-                assert time.monotonic() < deadline, job.logs()
-                time.sleep(0.02)
+            wait_until(lambda: not _lives(pid), job.logs, timeout_s=HANG_S)
         assert "event=orphaned" in job.logs()
     finally:
         job.close()

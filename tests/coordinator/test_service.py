@@ -17,7 +17,8 @@ from orch_runtime.coordinator import service
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
-from tests.support.control import HANG_S, ControlPlane, until, worker_status
+from orch_testing.polling import await_until
+from tests.support.control import HANG_S, ControlPlane, worker_status
 
 
 def channel(plane: ControlPlane, name: str = "c0") -> grpc.aio.Channel:
@@ -50,7 +51,7 @@ def test_malformed_statuses_are_dropped_in_one_line_each_and_the_stream_goes_on(
                 await call.write(message)
             await call.write(wire.pack_status(worker_status("w0.1", phase=Phase.READY)))
             board = plane.coordinators["c0"].board
-            await until(lambda: bool(board.cluster_state and board.cluster_state.places))
+            await await_until(lambda: bool(board.cluster_state and board.cluster_state.places))
             assert [p.worker for p in board.cluster_state.places] == ["w0.1"]  # type: ignore[union-attr]
             call.cancel()
 
@@ -133,7 +134,7 @@ def test_a_follower_is_inspected_from_what_it_has_seen_committed() -> None:
         async with ControlPlane() as plane, channel(plane, "c1") as opened:
             await plane.elect("c0")
             plane.coordinators["c0"].leader.post(worker_status("w0.1", phase=Phase.READY))
-            await until(lambda: len(plane.consensus.history) > 1)
+            await await_until(lambda: len(plane.consensus.history) > 1)
             await asyncio.sleep(0)
             reply = await stub(opened).Inspect(pb.InspectRequest(version=1), metadata=wire.metadata(plane.token, "cli"))
             status = json.loads(reply.status)

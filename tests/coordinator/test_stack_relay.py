@@ -10,7 +10,8 @@ from orch_runtime.cli.output import stack_report
 from orch_runtime.coordinator import stack_relay
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.stack_transfer import fetch_stacks, send_stacks
-from tests.support.control import ControlPlane, until
+from orch_testing.polling import await_until
+from tests.support.control import ControlPlane
 
 
 def stacks_of(host):
@@ -38,7 +39,7 @@ async def fetch(hosts, silent=0):
         streams = [LeaderStream(plane.addresses, plane.token, f"agent-{n}") for n in range(hosts + silent)]
         for stream in streams:
             await stack.enter_async_context(stream)
-        await until(lambda: all(stream.leader for stream in streams))
+        await await_until(lambda: all(stream.leader for stream in streams))
         for stream, stacks in zip(streams, answers, strict=False):
             tasks.create_task(answer(stream, stacks))
         board = plane.coordinators["c0"].board

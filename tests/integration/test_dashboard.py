@@ -7,7 +7,6 @@ import select
 import signal
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Callable
 from contextlib import closing
@@ -21,6 +20,7 @@ from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.live import LiveJob, members, plain_weights
+from orch_testing.polling import wait_until
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 WAIT_S = 60.0
@@ -54,12 +54,7 @@ def ask(address: str, path: str, token: str = "", body: bytes | None = None) -> 
 
 
 def wait_for(what: str, found: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + WAIT_S
-    while time.monotonic() < deadline:
-        if value := found():
-            return value
-        time.sleep(POLL_S)
-    raise AssertionError(f"{what}: not within {WAIT_S:.0f} s")
+    return wait_until(found, what, timeout_s=WAIT_S, interval_s=POLL_S)
 
 
 def page_of(job: LiveJob) -> str:

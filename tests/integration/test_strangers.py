@@ -20,6 +20,7 @@ from orch_core.network import certificate_authority, tls
 from orch_core.network.certificate_authority import Identity, identity
 from orch_testing.live import HANG_S, POLL_S
 from orch_testing.netns import Host, Hosts, why_not
+from orch_testing.polling import wait_until
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 TOKEN, ANOTHER = "0123456789abcdef" * 2, "fedcba9876543210" * 2
@@ -61,10 +62,7 @@ class Site:
         return (self.folder / f"{name}.out").read_text()
 
     def until_said(self, name: str, words: str) -> None:
-        deadline = time.monotonic() + HANG_S
-        while words not in self.said(name):
-            assert time.monotonic() < deadline, self.said(name)
-            time.sleep(POLL_S)
+        wait_until(lambda: words in self.said(name), lambda: self.said(name), timeout_s=HANG_S, interval_s=POLL_S)
 
 
 @pytest.fixture

@@ -7,7 +7,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -17,6 +16,7 @@ import pytest
 
 from orch_testing.live import HANG_S, POLL_S, members, plain_weights
 from orch_testing.netns import Host, Hosts, why_not
+from orch_testing.polling import wait_until
 
 TREE = Path(__file__).parents[2]
 PAGE = TREE / "docs/reference/manual-start.md"
@@ -133,15 +133,16 @@ class Site:
 
     def wait(self, name: str, what: str, found: Callable[[Status], Any]) -> Status:
         """Until `orch status` on the host `name` says so."""
-        deadline = time.monotonic() + HANG_S
-        while time.monotonic() < deadline:
+
+        def look() -> Status | None:
             seen = self.glance(name)
             status = self.status(name) if seen is not None and found(seen) else None
             if status is not None and found(status):
                 return status
             assert all(process.poll() is None for process in self.started), f"ended before {what}: {self.output()}"
-            time.sleep(POLL_S)
-        raise AssertionError(f"{what}: not within {HANG_S:.0f} s: {self.output()}")
+            return None
+
+        return wait_until(look, lambda: f"{what}: {self.output()}", timeout_s=HANG_S, interval_s=POLL_S)
 
     def close(self) -> None:
         for asker in self.askers.values():
@@ -163,10 +164,7 @@ def is_left_to_a(status: Status) -> bool:
 
 
 def until_written(path: Path) -> None:
-    deadline = time.monotonic() + HANG_S
-    while not path.exists() or not path.read_text():
-        assert time.monotonic() < deadline, f"no {path}"
-        time.sleep(0.02)
+    wait_until(lambda: path.exists() and path.read_text(), f"no {path}", timeout_s=HANG_S)
 
 
 def start(site: Site, example: list[tuple[str, list[str]]]) -> None:

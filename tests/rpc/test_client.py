@@ -9,14 +9,15 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.rpc import client
-from tests.support.control import ControlPlane, until
+from orch_testing.polling import await_until
+from tests.support.control import ControlPlane
 
 
 def test_the_leaders_answer_is_the_one_that_is_shown() -> None:
     async def scenario() -> client.StatusJson:
         async with ControlPlane() as plane:
             await plane.elect("c1")
-            await until(lambda: plane.coordinators["c1"].board.progress is not None)
+            await await_until(lambda: plane.coordinators["c1"].board.progress is not None)
             return await asyncio.to_thread(client.inspect, plane.addresses, plane.token)
 
     status = asyncio.run(scenario())

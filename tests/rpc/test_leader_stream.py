@@ -22,7 +22,8 @@ from orch_runtime.rpc import leader_stream as stream_module
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.v1 import control_pb2_grpc
-from tests.support.control import HANG_S, ControlPlane, until, worker_status
+from orch_testing.polling import await_until
+from tests.support.control import HANG_S, ControlPlane, worker_status
 
 TOKEN = "a token"
 
@@ -68,7 +69,7 @@ async def rate(calls: Callable[[], int]) -> float:
     """Return the calls per second, measured until half a second after the second call."""
     loop = asyncio.get_running_loop()
     began = loop.time()
-    await until(lambda: calls() >= 2)
+    await await_until(lambda: calls() >= 2)
     await asyncio.sleep(0.5)
     return calls() / (loop.time() - began)
 
@@ -112,7 +113,7 @@ def test_the_stream_follows_from_leader_to_leader() -> None:
                 await first(stream, lambda u: has_document(u) and u.term == plane.consensus.term)
                 assert stream.leader == plane.address(name)
                 board = plane.coordinators[name].board
-                await until(lambda board=board: bool(board.progress and board.progress.workers))  # heard again
+                await await_until(lambda board=board: bool(board.progress and board.progress.workers))  # heard again
 
     asyncio.run(scenario())
 
@@ -163,7 +164,7 @@ def test_the_newest_status_is_the_one_that_a_leader_hears_first() -> None:
             for sequence in range(50):
                 stream.send(worker_status("w0.1", sequence))
             async with stream:
-                await until(lambda: bool(heard))
+                await await_until(lambda: bool(heard))
 
     asyncio.run(scenario())
     assert isinstance(heard[0], WorkerStatus)
@@ -179,7 +180,7 @@ def test_a_slow_reader_finds_the_newest_document_and_the_newest_progress() -> No
 
     async def scenario() -> None:
         async with serving(Scripted(talk)) as address, LeaderStream([address], TOKEN, "w0.1") as stream:
-            await until(
+            await await_until(
                 lambda: bool(stream._pending_update and stream._pending_update.progress == b"the last progress")
             )
             update = await first(stream, lambda _: True)
@@ -327,7 +328,7 @@ def test_a_wrong_token_is_never_let_in_and_leaves_a_line_on_the_other_side(caplo
             with caplog.at_level(logging.WARNING):
                 async with LeaderStream(plane.addresses, "guessed", "w0.1") as stream:
                     stream.send(worker_status("w0.1", phase=Phase.READY))
-                    await until(lambda: "token-refused" in caplog.text)
+                    await await_until(lambda: "token-refused" in caplog.text)
                     assert stream.leader is None
             board = plane.coordinators["c0"].board
             assert board.cluster_state is not None
@@ -344,11 +345,11 @@ def test_updates_end_with_the_stream_and_nothing_is_left_running() -> None:
             await plane.elect("c0")
             async with LeaderStream(plane.addresses, plane.token, "w0.1") as stream:
                 reader = asyncio.create_task(_drain(stream))
-                await until(lambda: stream.leader is not None)
+                await await_until(lambda: stream.leader is not None)
             async with asyncio.timeout(HANG_S):
                 await reader
             ours = ("leader-stream", "ask ", "report ")  # gRPC's own have no names
-            await until(lambda: not [t for t in asyncio.all_tasks() if t.get_name().startswith(ours)])
+            await await_until(lambda: not [t for t in asyncio.all_tasks() if t.get_name().startswith(ours)])
 
     asyncio.run(scenario())
 

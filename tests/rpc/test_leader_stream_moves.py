@@ -10,7 +10,8 @@ from orch_runtime.rpc import client, wire
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
-from tests.support.control import HANG_S, until
+from orch_testing.polling import await_until
+from tests.support.control import HANG_S
 
 TOKEN = "a token"
 
@@ -86,7 +87,7 @@ def test_an_outdated_lookup_does_not_replace_what_the_leader_has_sent_but_a_new_
             async with LeaderStream([c0.address], TOKEN, "agent", whereabouts=look_up) as stream:
                 await received(stream, c0)
                 c0.leads, before = False, len(lookups)
-                await until(lambda: len(lookups) >= before + 2)
+                await await_until(lambda: len(lookups) >= before + 2)
                 c1.learn(2, c1)
                 await received(stream, c1)
                 c1.leads = False

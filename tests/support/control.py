@@ -9,7 +9,7 @@
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
@@ -29,6 +29,7 @@ from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import Decide
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_testing.consensus_fake import FakeCluster
+from orch_testing.polling import await_until
 
 HANG_S = 30.0
 TOKEN = "a secret of 32 bytes, or nearly so"
@@ -123,18 +124,11 @@ class ControlPlane:
         """Make `name` the leader and wait for its first commit. With None, wait until there is no leader."""
         await self.consensus.elect(None if name is None else CoordinatorId(name))
         term = self.consensus.term
-        await until(
+        await await_until(
             lambda: all(
                 (c.board.term == term) if n == name else c.board.term is None for n, c in self.coordinators.items()
             )
         )
-
-
-async def until(condition: Callable[[], bool], timeout_s: float = HANG_S) -> None:
-    """Wait until `condition` holds, or raise TimeoutError."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110 - what tests look at has no event
-            await asyncio.sleep(0.002)
 
 
 def worker_status(worker: str, sequence: int = 1, phase: Phase = Phase.STARTING, doing: str = "") -> WorkerStatus:

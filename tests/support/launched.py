@@ -15,6 +15,7 @@ from typing import Any, Self
 
 from orch_testing.live import HANG_S, POLL_S
 from orch_testing.netns import Host
+from orch_testing.polling import wait_until
 
 ORCH = [sys.executable, "-m", "orch_core.cli.main"]
 JOB = "far"
@@ -135,21 +136,20 @@ class Launched:
 
     def wait_for(self, truth: Callable[[Status], object]) -> Status:
         """Poll the job's status until it satisfies `truth`, and return that status."""
-        deadline = time.monotonic() + HANG_S
-        status = None
-        while time.monotonic() < deadline:
+
+        def look() -> Status | None:
             if (status := self._ask()) and truth(status):
                 return status
             assert not (status and status.get("summary") and status["started_at"] > self._launched_at), self.output()
-            time.sleep(3 * POLL_S)
-        raise AssertionError(f"it never came about: {self.output()[-5000:]}\nthe last status: {status}")
+            return None
+
+        return wait_until(
+            look, lambda: f"{self.output()[-5000:]}\nstatus: {self._ask()}", timeout_s=HANG_S, interval_s=3 * POLL_S
+        )
 
     def until(self, truth: Callable[[], object]) -> None:
         """Poll until `truth()` holds, without asking for the job's status, which would fetch its output."""
-        deadline = time.monotonic() + HANG_S
-        while not truth():
-            assert time.monotonic() < deadline, f"it never came about: {self.output()[-5000:]}"
-            time.sleep(5 * POLL_S)
+        wait_until(truth, lambda: self.output()[-5000:], timeout_s=HANG_S, interval_s=5 * POLL_S)
 
     def _ask(self) -> Status | None:
         if self._asker is None:

@@ -28,6 +28,7 @@ from orch_core.contracts.errors import Unreachable
 from orch_core.network import links
 from orch_runtime.rpc import client
 from orch_testing.live import HANG_S, MARKER, POLL_S, kill_marked, workers_of
+from orch_testing.polling import wait_until
 
 JOB = "far"
 GRACE_S = 10.0  # from SIGTERM to SIGKILL, at the end of a test
@@ -105,14 +106,15 @@ class SeveralHosts:
         The command is run only once the coordinators at `addresses` report such a status.
         """
         token = (self.folder / "token").read_text().strip()
-        deadline = time.monotonic() + HANG_S
+
+        def look() -> dict[str, Any] | None:
+            with suppress(Unreachable):
+                if truth(inspector.inspect()) and truth(status := self.status(name)):
+                    return status
+            return None
+
         with client.Inspector(addresses.split(","), token) as inspector:
-            while time.monotonic() < deadline:
-                with suppress(Unreachable):
-                    if truth(inspector.inspect()) and truth(status := self.status(name)):
-                        return status
-                time.sleep(POLL_S)
-        raise AssertionError(f"it never came about; {name}: {self.output(name)[-3000:]}")
+            return self.until(f"the status on {name}", look)
 
     def status(self, name: str) -> dict[str, Any]:
         return dict(json.loads(self.orch(name, "status", "--json")))
@@ -128,11 +130,7 @@ class SeveralHosts:
 
     def until(self, what: str, look: Callable[[], T | None]) -> T:
         """Poll `look` and return its first true result."""
-        deadline = time.monotonic() + HANG_S
-        while not (found := look()):
-            assert time.monotonic() < deadline, "\n".join([f"{what}: it never came about", *self.outputs()])
-            time.sleep(POLL_S)
-        return found
+        return wait_until(look, lambda: "\n".join([what, *self.outputs()]), timeout_s=HANG_S, interval_s=POLL_S)
 
     def workers(self) -> list[int]:
         """Return the process ids of all live workers on all hosts."""

@@ -9,7 +9,6 @@ import hmac
 import shutil
 import socket
 import subprocess
-import time
 import urllib.request
 import uuid
 from collections.abc import Iterator, Mapping
@@ -20,6 +19,8 @@ import pytest
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
 from orch_testing.die_with_parent import end_with_parent
+from orch_testing.polling import wait_until
+from tests.support.ports import is_listening
 
 PROGRAM = "azurite-blob"
 ACCOUNT = "devstoreaccount1"
@@ -43,7 +44,7 @@ def azure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     command = [PROGRAM, "--blobPort", str(port), *options]
     folder = tmp_path_factory.mktemp("azure")
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL, preexec_fn=end_with_parent) as server:
-        _wait_until_it_listens(port)
+        wait_until(lambda: is_listening(port), "the server listens", timeout_s=START_S)
         yield f"http://127.0.0.1:{port}/{ACCOUNT}"
         server.terminate()
 
@@ -88,14 +89,3 @@ def test_a_folder_in_a_container_has_the_name_that_was_given(container: str) -> 
         store.put("key", name.encode())
         assert list(store.list("")) == ["key"]
     assert list(BucketStore(container).list("")) == sorted(f"{name}/key" for name in names)
-
-
-def _wait_until_it_listens(port: int) -> None:
-    until = time.monotonic() + START_S
-    while True:
-        try:
-            socket.create_connection(("127.0.0.1", port), timeout=1.0).close()
-            return
-        except ConnectionRefusedError:
-            assert time.monotonic() < until, f"{PROGRAM} does not listen"
-            time.sleep(0.05)

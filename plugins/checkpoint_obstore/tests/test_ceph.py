@@ -6,7 +6,6 @@ On Debian: ``apt-get install radosgw ceph-mon ceph-osd``.
 import shutil
 import socket
 import subprocess
-import time
 import urllib.request
 import uuid
 from collections.abc import Callable, Iterator
@@ -20,7 +19,9 @@ from orch_checkpoint_obstore import clouds
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
 from orch_testing.die_with_parent import end_with_parent
+from orch_testing.polling import wait_until
 from tests.support.intensity import by_intensity
+from tests.support.ports import is_listening
 from tests.support.power_cuts import survive_power_cuts
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
@@ -88,7 +89,7 @@ class Cluster:
         account = ("--uid=someone", "--display-name=someone", "--access-key=someone", "--secret-key=secret")
         self._run("radosgw-admin", "user", "create", *account)
         self._keep("radosgw", "-f", "-n", "client.admin", f"--rgw-frontends=beast endpoint=127.0.0.1:{gateway}")
-        _wait_until_it_listens(gateway)
+        wait_until(lambda: is_listening(gateway), "the server listens", timeout_s=START_S)
         return f"http://127.0.0.1:{gateway}"
 
     def close(self) -> None:
@@ -150,14 +151,3 @@ def _free_port() -> int:
     with socket.socket() as found:
         found.bind(("127.0.0.1", 0))
         return int(found.getsockname()[1])
-
-
-def _wait_until_it_listens(port: int) -> None:
-    until = time.monotonic() + START_S
-    while True:
-        try:
-            socket.create_connection(("127.0.0.1", port), timeout=1.0).close()
-            return
-        except ConnectionRefusedError:
-            assert time.monotonic() < until, "radosgw does not listen"
-            time.sleep(0.05)

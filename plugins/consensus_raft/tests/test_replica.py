@@ -8,7 +8,7 @@ import os
 import shutil
 import socket
 import struct
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from orch_consensus_raft.transport import Transport
 from orch_core.contracts.consensus import Leadership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
+from orch_testing.polling import await_until
 
 A, B, C = (CoordinatorId(name) for name in ("c0", "c1", "c2"))
 PATIENCE_S = 20.0
@@ -59,11 +60,6 @@ def run(scenario: Coroutine[Any, Any, None]) -> None:
     with asyncio.Runner(debug=True) as runner:
         runner.get_loop().slow_callback_duration = 10
         runner.run(scenario)
-
-
-async def until(true: Callable[[], bool]) -> None:
-    while not true():  # noqa: ASYNC110 - what is waited for has no event of its own
-        await asyncio.sleep(0.005)
 
 
 def full(*_: Any) -> int:
@@ -122,7 +118,7 @@ def test_the_others_lead_on_when_the_leaders_disk_is_full(tmp_path: Path, monkey
     async def scenario() -> None:
         replicas = {spec.id: RaftReplica(spec) for spec in specs(tmp_path, 3)}
         async with running(*replicas.values()):
-            await until(lambda: any(one.status().role == "leader" for one in replicas.values()))
+            await await_until(lambda: any(one.status().role == "leader" for one in replicas.values()))
             me, broken = next((me, one) for me, one in replicas.items() if one.status().role == "leader")
             leadership = await broken.lead()
             await leadership.commit(b"before")
@@ -154,7 +150,7 @@ def test_a_slow_disk_of_a_leader_stops_no_commit(tmp_path: Path, monkeypatch: py
     async def scenario() -> None:
         replicas = [RaftReplica(spec) for spec in specs(tmp_path, 3)]
         async with running(*replicas):
-            await until(lambda: any(one.status().role == "leader" for one in replicas))
+            await await_until(lambda: any(one.status().role == "leader" for one in replicas))
             leader = next(one for one in replicas if one.status().role == "leader")
             leadership = await leader.lead()
             log = leader._wal
@@ -183,7 +179,7 @@ def test_a_replica_with_another_token_gets_no_connection(tmp_path: Path, caplog:
     async def scenario() -> None:
         good, bad = (RaftReplica(spec) for spec in specs(tmp_path, 2, ("right", "wrong")))
         async with running(good, bad):
-            await until(lambda: "does not know the job's token" in caplog.text)
+            await await_until(lambda: "does not know the job's token" in caplog.text)
             assert good.status().role != "leader"
             assert bad.status().role != "leader"
             assert not good._transport._inward
@@ -207,7 +203,7 @@ def test_nonsense_from_a_stranger_is_refused_in_one_line(
             host, _, port = spec.peers[A].rpartition(":")
             _, writer = await asyncio.open_connection(host, int(port))
             writer.write(nonsense)
-            await until(lambda: "connection refused" in caplog.text)
+            await await_until(lambda: "connection refused" in caplog.text)
             writer.transport.abort()
             await leadership.commit(b"undisturbed")
 
@@ -223,12 +219,12 @@ def test_a_malformed_message_from_a_peer_closes_that_link_and_it_comes_back(
     async def scenario() -> None:
         replicas = [RaftReplica(spec) for spec in specs(tmp_path, 3)]
         async with running(*replicas):
-            await until(lambda: any(one.status().role == "leader" for one in replicas))
+            await await_until(lambda: any(one.status().role == "leader" for one in replicas))
             leader = next(one for one in replicas if one.status().role == "leader")
             peer, writer = next(iter(leader._transport._outward.items()))
             writer.write(struct.pack("!I", 5) + b"what?")
-            await until(lambda: "malformed message" in caplog.text)
-            await until(lambda: leader._transport._outward.get(peer) not in (None, writer))
+            await await_until(lambda: "malformed message" in caplog.text)
+            await await_until(lambda: leader._transport._outward.get(peer) not in (None, writer))
             leaders = [asyncio.create_task(one.lead()) for one in replicas]
             done, pending = await asyncio.wait(leaders, return_when=asyncio.FIRST_COMPLETED)
             await done.pop().result().commit(b"on")
@@ -303,7 +299,7 @@ def test_a_replica_ignores_calls_for_the_previous_user_of_its_address(
         async with running(founder, joiner):
             await founder.lead()
             await founder.add_learner(B, spec.peers[C])
-            await until(lambda: caplog.text.count("dial failed replica=c0 peer=c1") >= 3)
+            await await_until(lambda: caplog.text.count("dial failed replica=c0 peer=c1") >= 3)
             assert (joiner.status().role, joiner.status().term) == ("joining", 0)
             await promote(founder, spec)
             assert founder.status().learners == (B,)
@@ -321,7 +317,7 @@ def test_joined_replicas_replace_a_founder_that_goes_silent_without_a_reset(tmp_
             for spec in later:
                 await promote(founder, spec)
             founder._owner.cancel()  # its connections stay open
-            await until(lambda: any(one.status().role == "leader" for one in joiners))
+            await await_until(lambda: any(one.status().role == "leader" for one in joiners))
             leader = next(one for one in joiners if one.status().role == "leader")
             leadership = await leader.lead()
             await leader.remove(A)
@@ -341,7 +337,7 @@ def test_a_replica_stops_dialling_a_removed_one(tmp_path: Path) -> None:
                 await founder.add_learner(B, f"127.0.0.1:{mute.getsockname()[1]}")
                 assert founder._transport._tasks
                 await founder.remove(B)
-                await until(lambda: not founder._transport._tasks)
+                await await_until(lambda: not founder._transport._tasks)
                 with pytest.raises(ConfigurationError):
                     await founder.add_learner(C, "no port")
 
@@ -391,11 +387,11 @@ def test_nothing_is_left_behind(tmp_path: Path) -> None:
         before = open_files()
         replicas = [RaftReplica(spec) for spec in specs(tmp_path, 3)]
         async with running(*replicas):
-            await until(lambda: any(one.status().quorum for one in replicas))
+            await await_until(lambda: any(one.status().quorum for one in replicas))
         await asyncio.sleep(0)
         assert [task for task in asyncio.all_tasks() if task is not asyncio.current_task()] == []
         assert not [thread for thread in threading.enumerate() if thread.name.startswith("raft-disk")]
-        await until(lambda: open_files() <= before)
+        await await_until(lambda: open_files() <= before)
 
     run(scenario())
 
@@ -418,7 +414,7 @@ def test_a_group_continues_from_the_logs_of_the_release_before_membership_change
             leadership = await first_leadership(*replicas)
             assert leadership.document == b"last"
             for replica in replicas:
-                await until(lambda replica=replica: replica.status().commit_index > 3)
+                await await_until(lambda replica=replica: replica.status().commit_index > 3)
                 assert (replica.status().voters, replica.status().refused) == ((A, B, C), ())
 
     for me in (A, B, C):
@@ -437,7 +433,7 @@ def test_a_founder_that_restarts_with_joins_before_any_change_leads_and_adds_a_l
         async with running(founder, learner):
             assert (await founder.lead()).document == b"lists c1"
             await founder.add_learner(B, joining[1].peers[B])
-            await until(lambda: learner.status().role == "learner")
+            await await_until(lambda: learner.status().role == "learner")
 
     run(scenario())
 
@@ -457,6 +453,6 @@ def test_messages_go_to_a_members_address_although_a_namesake_has_called_first(t
             namesake.set_members([B], joiner_spec.peers)
             await connected.wait()
             joiner.set_members([A], member_spec.peers)
-            await until(lambda: joiner.send(A, Introduction({})) or not received.empty())
+            await await_until(lambda: joiner.send(A, Introduction({})) or not received.empty())
 
     run(scenario())

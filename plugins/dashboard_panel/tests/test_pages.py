@@ -15,6 +15,7 @@ import pytest
 from playwright.sync_api import Browser, Dialog, Route, expect
 
 from browser import CHARTS, CHROMIUM, MISSING, WAIT_MS, Tab, chromium
+from orch_testing.polling import wait_until
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 pytestmark = pytest.mark.slow
@@ -422,13 +423,11 @@ def test_a_closed_tab_leaves_nothing(browser: Browser, address: str) -> None:
 
 
 def viewers(address: str, are_so_many: Callable[[float], bool]) -> bool:
-    end = time.monotonic() + WAIT_MS / 1000
-    while time.monotonic() < end:
+    def is_so() -> bool:
         found = told(address, "query?query=orch_dashboard_viewers")["data"]["result"]
-        if found and are_so_many(float(found[0]["value"][1])):
-            return True
-        time.sleep(0.25)
-    return False
+        return bool(found) and are_so_many(float(found[0]["value"][1]))
+
+    return wait_until(is_so, "the number of viewers", timeout_s=WAIT_MS / 1000, interval_s=0.25)
 
 
 @pytest.mark.thorough

@@ -5,7 +5,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
@@ -14,6 +13,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from orch_testing.polling import wait_until
 
 RULES = str(files("orch_dashboard_panel") / "default_rules.yaml")
 WAIT_S = 60.0
@@ -79,11 +80,7 @@ def told(address: str) -> Any:
 
 def when(ask: Callable[[], Any]) -> Any:
     """Poll `ask` until it returns a true value, and return that value."""
-    deadline = time.monotonic() + WAIT_S
-    while not (found := ask()):
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
-    return found
+    return wait_until(ask, timeout_s=WAIT_S, interval_s=0.1)
 
 
 def test_prometheus_takes_the_figures_and_evaluates_the_rules(dashboard: str, prometheus: Ask) -> None:

@@ -22,6 +22,7 @@ from websockets.sync.client import connect
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
+from orch_testing.polling import wait_until
 
 TOKEN = "0123456789abcdef"
 WAIT_S = 20.0
@@ -216,9 +217,10 @@ def test_a_stand_in_has_the_rules_of_the_submitting_host_and_always_asks_for_the
         with pytest.raises(urllib.error.HTTPError, match="401") as refused:
             get(dashboard, "api/v1/query?query=1")
         refused.value.close()
-        deadline = time.monotonic() + WAIT_S
-        while not (notified.exists() and "SubmittingHostLost" in notified.read_text()):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        wait_until(
+            lambda: notified.exists() and "SubmittingHostLost" in notified.read_text(),
+            timeout_s=WAIT_S,
+            interval_s=0.05,
+        )
     finally:
         dashboard.close()

@@ -3,13 +3,13 @@
 import errno
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
 from orch_demo import fillable_disk
 from orch_demo.fillable_disk import SmallDisk
+from orch_testing.polling import wait_until
 
 
 @pytest.mark.skipif(fillable_disk.why_not() is not None, reason=str(fillable_disk.why_not()))
@@ -36,10 +36,7 @@ def test_it_ends_with_who_has_made_it_even_if_that_is_killed(tmp_path: Path):
         "with SmallDisk(Path(sys.argv[1]), 2**20): os.kill(os.getpid(), 9)"
     )
     assert subprocess.run([sys.executable, "-c", program, str(place)], check=False).returncode == -9
-    deadline = time.monotonic() + 30
-    while place.is_mount():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
+    wait_until(lambda: not place.is_mount(), timeout_s=30)
 
 
 def test_without_root_it_says_so(monkeypatch: pytest.MonkeyPatch):

@@ -5,7 +5,6 @@ import os
 import re
 import shutil
 import signal
-import time
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from orch_launch_kubernetes import launcher
 from orch_launch_kubernetes.plugin import orch_make_launcher
 from orch_testing.live import HANG_S
 from orch_testing.netns import Hosts, why_not
+from orch_testing.polling import wait_until
 from tests.support import lost_hosts
 from tests.support.launched import Launched, members
 from tests.support.launcher_examples import examples, section
@@ -65,10 +65,7 @@ def on(job: Launched) -> list[str]:
 
 
 def until(truth: Callable[[], object], describe: Callable[[], object]) -> None:
-    deadline = time.monotonic() + HANG_S
-    while not truth():
-        assert time.monotonic() < deadline, describe()
-        time.sleep(POLL_S)
+    wait_until(truth, describe, timeout_s=HANG_S, interval_s=POLL_S)
 
 
 def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, on: list[str]) -> None:

@@ -3,8 +3,7 @@
 import json
 import os
 import socket
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from orch_launch_ray.helper_client import Driver, connected
 from orch_launch_ray.launcher import EXTRA_S
 from orch_launch_ray.placement import Node, choose
 from orch_launch_ray.plugin import orch_make_launcher
+from orch_testing.polling import wait_until
 from tests.support.launcher_examples import dry_runs
 
 FAKE = Path(__file__).parent / "fake"
@@ -62,13 +62,6 @@ class Site:
         return path.read_text() if path.exists() else ""
 
 
-def until(truth: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 20
-    while not truth():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
-
-
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setenv("PYTHONPATH", f"{FAKE}:{os.environ.get('PYTHONPATH', '')}")
@@ -112,14 +105,14 @@ def test_what_an_agent_prints_comes_here(site: Site) -> None:
     ray = orch_make_launcher("", {}, site.command)
     ray.start(2, 1)
     one, other = ray.agents()
-    until(lambda: ray.agents() == dict.fromkeys((one, other), AgentState.RUNNING) and site.output(one))
+    wait_until(lambda: ray.agents() == dict.fromkeys((one, other), AgentState.RUNNING) and site.output(one))
     said = f"-m orch_core.cli.main agent --name {one} --workers 1 --join a:1"
     assert site.output(one) == f"{TOKEN} sweet & sour gpus= {said}\n", "it has no GPU, so it sees none"
     ray.stop(one)
-    until(lambda: [*ray.agents()] == [other])
+    wait_until(lambda: [*ray.agents()] == [other])
     assert site.output(one).endswith("left\n")
     assert ray.is_dead(one)
-    until(lambda: ray.agents() and site.output(other))
+    wait_until(lambda: ray.agents() and site.output(other))
     ray.close()
     assert site.output(other).endswith("left\n")
     assert not [*site.folder.glob("orch-job-*")], "the store's folder, which holds the token"
@@ -129,10 +122,10 @@ def test_agents_are_found_again_and_one_that_waits_for_a_node_need_not_come(site
     orch_make_launcher("", {}, site.command).start(2, 3)
     again = orch_make_launcher("", {}, site.command)
     one, other = (options["name"] for options, _ in site.made()[1:])
-    until(lambda: again.agents() == {one: AgentState.RUNNING, other: AgentState.PENDING})
+    wait_until(lambda: again.agents() == {one: AgentState.RUNNING, other: AgentState.PENDING})
     again.stop(other)
     assert [*again.agents()] == [one]
-    until(lambda: again.agents() and site.output(one))
+    wait_until(lambda: again.agents() and site.output(one))
     assert site.output(one).count("--join") == 1, "it has not been started twice"
 
 
@@ -141,7 +134,7 @@ def test_output_outlives_its_actor_and_is_collected_once(site: Site) -> None:
     orch_make_launcher("", {}, site.command).start(1, 1)
     successor = orch_make_launcher("", {}, site.elsewhere())
     successor.take_over()
-    until(lambda: not successor.agents() and site.actors() == ["store"])
+    wait_until(lambda: not successor.agents() and site.actors() == ["store"])
     [tail] = (site.folder / "elsewhere").iterdir()
     assert tail.read_text().endswith("over\n"), "it explains a failed start"
 
@@ -156,10 +149,10 @@ def test_a_pending_agent_starts_without_a_launcher_and_joins_the_current_coordin
     ray.coordinators_moved(["b:1"])  # there is no store yet
     ray.start(2, 3)
     one, other = (options["name"] for options, _ in site.made()[1:])
-    until(lambda: ray.agents() and site.output(one))
+    wait_until(lambda: ray.agents() and site.output(one))
     ray.coordinators_moved(["b:1", "c:1"])
     (site.folder / "over").touch()
-    until(lambda: any("over" in path.read_text() for path in site.folder.glob(f"orch-job-*/{other}.out")))
+    wait_until(lambda: any("over" in path.read_text() for path in site.folder.glob(f"orch-job-*/{other}.out")))
     ray.collect()
     assert "--join a:1\n" in site.output(one)
     assert "--join b:1,c:1\n" in site.output(other)
@@ -196,7 +189,7 @@ def test_a_node_that_is_set_aside_gets_no_agent(site: Site) -> None:
     ray.exclude(["10.0.0.1"])  # where the fake runs every actor
     ray.start(1, 1)
     name = site.made()[-1][0]["name"]
-    until(lambda: name not in ray.agents())
+    wait_until(lambda: name not in ray.agents())
     assert site.output(name) == "Ray has placed this agent on 10.0.0.1, which is set aside\n"
 
 
@@ -207,7 +200,7 @@ def test_a_replacement_gets_the_vacant_bundle_and_the_group_ends_with_its_last_a
     assert (group["bundles"], group["lifetime"]) == ([{"CPU": 1}] * 2, "detached")
     second = site.made()[2][0]["name"]
     ray.stop(second)
-    until(lambda: second not in ray.agents())
+    wait_until(lambda: second not in ray.agents())
     ray.exclude(["10.0.0.2"])  # the node of that bundle
     ray.start(1, 1)
     ray.exclude([])
@@ -215,7 +208,7 @@ def test_a_replacement_gets_the_vacant_bundle_and_the_group_ends_with_its_last_a
     places = [options["scheduling_strategy"] for options, _ in site.made()[1:]]
     assert places == ["group 0, bundle 0", "group 0, bundle 1", "10.0.0.1", "group 0, bundle 1"]
     (site.folder / "over").touch()
-    until(lambda: (site.folder / "groups").read_text() == "[null]")
+    wait_until(lambda: (site.folder / "groups").read_text() == "[null]")
 
 
 def test_the_examples_of_the_readme_ask_for_a_group_with_all_gpus(site: Site) -> None:
@@ -245,7 +238,7 @@ def test_an_agent_that_receives_the_script_needs_no_folder(site: Site, directory
     ray = orch_make_launcher("", {}, replace(site.command, directory=str(site.folder / directory), sends_script=True))
     ray.start(1, 1)
     [name] = ray.agents()
-    until(lambda: ray.agents() is not None and site.output(name))
+    wait_until(lambda: ray.agents() is not None and site.output(name))
     assert site.output(name).startswith(TOKEN)
 
 
@@ -254,7 +247,7 @@ def test_a_lost_node_says_why(site: Site, monkeypatch: pytest.MonkeyPatch) -> No
     ray.start(1, 1)
     [lost] = ray.agents()
     (site.folder / "lost").touch()
-    until(lambda: not ray.agents())
+    wait_until(lambda: not ray.agents())
     assert site.output(lost).endswith("Ray says: The actor died because its node has died.\n")
     assert not ray.is_dead(lost), "its workers may train on for a while"
     monkeypatch.setattr("orch_launch_ray.launcher.LOST_S", 0.0)
@@ -265,7 +258,7 @@ def test_a_lost_node_says_why(site: Site, monkeypatch: pytest.MonkeyPatch) -> No
 def test_a_folder_that_a_node_lacks_is_named(site: Site) -> None:
     ray = orch_make_launcher("", {}, replace(site.command, directory="/nowhere"))
     ray.start(1, 1)
-    until(lambda: not ray.agents())
+    wait_until(lambda: not ray.agents())
     [output] = site.command.outputs.iterdir()
     assert "has no /nowhere" in output.read_text()
 

@@ -2,11 +2,11 @@
 
 import os
 import subprocess
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from orch_testing.netns import Host
+from orch_testing.polling import wait_until
 
 CONFIGURATION = """\
 ClusterName=lab
@@ -64,10 +64,7 @@ class Cluster:
         files = {"key-file": key, "socket": self._folder / "munge"}
         files |= {name: self._folder / f"munge.{name}" for name in ("pid-file", "log-file", "seed-file")}
         self._start(host, "munged", "--foreground", "--force", *(f"--{name}={path}" for name, path in files.items()))
-        deadline = time.monotonic() + START_S
-        while not files["socket"].exists():
-            assert time.monotonic() < deadline, "munged has not started"
-            time.sleep(0.01)
+        wait_until(lambda: files["socket"].exists(), "munged has not started", timeout_s=START_S)
 
     def _start(self, host: Host, *program: str) -> None:
         """Start a daemon under the host's own host name, which Slurm checks against its configuration."""

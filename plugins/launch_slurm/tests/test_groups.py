@@ -6,7 +6,6 @@ import shlex
 import shutil
 import signal
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +19,7 @@ from orch_launch_slurm.commands import Commands
 from orch_launch_slurm.plugin import orch_make_launcher
 from orch_testing.live import HANG_S
 from orch_testing.netns import Hosts, why_not
+from orch_testing.polling import wait_until
 from tests.support.launched import Launched, members
 from tests.support.launcher_examples import examples
 
@@ -57,11 +57,12 @@ def slurm_says(*command: str) -> str:
 
 
 def until(truth):
-    deadline = time.monotonic() + HANG_S
-    while not (found := truth()):
-        assert time.monotonic() < deadline, slurm_says("squeue", "--steps") + slurm_says("squeue", "--states=all")
-        time.sleep(0.2)
-    return found
+    return wait_until(
+        truth,
+        lambda: slurm_says("squeue", "--steps") + slurm_says("squeue", "--states=all"),
+        timeout_s=HANG_S,
+        interval_s=0.2,
+    )
 
 
 @pytest.fixture

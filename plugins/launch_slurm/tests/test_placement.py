@@ -3,7 +3,6 @@
 import os
 import shutil
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from orch_launch_slurm.commands import Commands, list_jobs
 from orch_launch_slurm.plugin import orch_make_launcher
 from orch_testing.live import HANG_S
 from orch_testing.netns import Hosts, why_not
+from orch_testing.polling import wait_until
 
 pytestmark = [
     pytest.mark.live,
@@ -48,11 +48,7 @@ def command(tmp_path: Path) -> AgentCommand:
 
 
 def until(truth):
-    deadline = time.monotonic() + HANG_S
-    while not (found := truth()):
-        assert time.monotonic() < deadline, list_jobs(Commands(os.environ))
-        time.sleep(0.2)
-    return found
+    return wait_until(truth, lambda: list_jobs(Commands(os.environ)), timeout_s=HANG_S, interval_s=0.2)
 
 
 def submit(slurm, command, count):

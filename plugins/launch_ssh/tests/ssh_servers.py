@@ -3,12 +3,12 @@
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from orch_testing.live import HANG_S, POLL_S
 from orch_testing.netns import Host
+from orch_testing.polling import wait_until
 
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin")
 
@@ -40,8 +40,10 @@ def start_servers(hosts: Iterable[Host], folder: Path, *, private: Path | None =
         host.popen(
             [*(hidden if private else ()), str(SSHD), "-D", "-f", "/dev/null", *words], stderr=subprocess.DEVNULL
         )
-    deadline = time.monotonic() + HANG_S
-    while not all(path.exists() for path in pid_files):
-        assert time.monotonic() < deadline, "an sshd has not started"
-        time.sleep(POLL_S)
+    wait_until(
+        lambda: all(path.exists() for path in pid_files),
+        "an sshd has not started",
+        timeout_s=HANG_S,
+        interval_s=POLL_S,
+    )
     return {"IdentityFile": key, "StrictHostKeyChecking": "no", "UserKnownHostsFile": folder / "known"}

@@ -3,7 +3,6 @@
 import json
 import queue
 import re
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -14,6 +13,7 @@ import pytest
 
 from orch_testing.live import HANG_S, POLL_S
 from orch_testing.netns import Host, Hosts, why_not
+from orch_testing.polling import wait_until
 from ssh_servers import SSHD, start_servers
 from tests.support import lost_hosts
 from tests.support.launched import JOB, Launched
@@ -104,10 +104,7 @@ def test_alerts_move_to_another_host_and_back(tmp_path: Path) -> None:
         assert webhook.senders("AllReport", count=3)[2] == hosts["z"].address
         assert webhook.senders("SubmittingHostLost", "resolved") == [stand_in]
         assert len(re.findall(r"dashboard: http\S+", job.output())) == 2
-        deadline = time.monotonic() + HANG_S
-        while process.exists():
-            assert time.monotonic() < deadline, "the stand-in still runs"
-            time.sleep(POLL_S)
+        wait_until(lambda: not process.exists(), "the stand-in still runs", timeout_s=HANG_S, interval_s=POLL_S)
 
         while not webhook.arriving.empty():
             webhook.received.append(webhook.arriving.get())

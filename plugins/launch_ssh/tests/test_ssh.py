@@ -18,6 +18,7 @@ from orch_launch_ssh import launcher
 from orch_launch_ssh.output import OutputCopy
 from orch_launch_ssh.plugin import orch_make_launcher
 from orch_launch_ssh.variables import Variables
+from orch_testing.polling import wait_until
 from tests.support.launcher_examples import dry_runs
 
 TOKEN = "0123456789abcdef"
@@ -89,10 +90,7 @@ class Site:
         return path.read_text() if path.exists() else ""
 
     def until(self, truth: Callable[[], object]) -> None:
-        deadline = time.monotonic() + 20
-        while not truth():
-            assert time.monotonic() < deadline, [path.read_text() for path in self.folder.glob("agents/*")]
-            time.sleep(0.01)
+        wait_until(truth, lambda: [path.read_text() for path in self.folder.glob("agents/*")])
 
 
 @pytest.fixture

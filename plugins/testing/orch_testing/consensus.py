@@ -29,6 +29,7 @@ import pytest
 from orch_core.contracts.consensus import Committed, Consensus, Leadership, ReplicaMembership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
+from orch_testing.polling import await_until
 
 PATIENCE_S = 30.0
 POLL_S = 0.005  # for conditions that the contract has no event for
@@ -380,7 +381,7 @@ class MembershipConformance:
         await membership.add_learner(_A, replicas.reserve(_A))
         with pytest.raises(ConfigurationError):
             await membership.promote(_A)
-        await _poll(lambda: replicas.alive[founder].status().unheard == (_A,))
+        await await_until(lambda: replicas.alive[founder].status().unheard == (_A,))
         await membership.remove(_A)
         status = replicas.alive[founder].status()
         assert (status.voters, status.learners, status.unheard) == ((founder,), (), ())
@@ -420,7 +421,7 @@ class MembershipConformance:
         alive, dead = (one for one in replicas.ids if one != leader)
         await membership.add_learner(_A, replicas.reserve(_A))
         await replicas.end(dead)
-        await _poll(lambda: dead in replicas.alive[leader].status().unheard)
+        await await_until(lambda: dead in replicas.alive[leader].status().unheard)
         for change in (
             partial(membership.add_learner, _A, replicas.reserve(_B)),
             partial(membership.promote, _B),
@@ -506,7 +507,7 @@ class MembershipConformance:
         leader, leadership = await replicas.leader()
         await _retry(lambda: _membership(replicas, leader).remove(founder))
         await replicas.start(founder)
-        await _poll(lambda: replicas.alive[founder].status().role == "removed")
+        await await_until(lambda: replicas.alive[founder].status().role == "removed")
         await leadership.commit(b"undisturbed")
         assert replicas.alive[leader].status().term == leadership.term > before.term
 
@@ -533,11 +534,6 @@ async def _retry(change: Callable[[], Awaitable[None]]) -> None:
     while True:
         with contextlib.suppress(ConfigurationError):
             return await change()
-        await asyncio.sleep(POLL_S)
-
-
-async def _poll(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 - the status has no event
         await asyncio.sleep(POLL_S)
 
 

@@ -33,16 +33,14 @@ from orch_core.contracts.job import DEFAULT_SHARDS
 from orch_runtime.api.connections import client
 from orch_runtime.api.host import proc
 from orch_testing.die_with_parent import end_with_parent
+from orch_testing.polling import Hung as Hung
+from orch_testing.polling import wait_until
 
 MARKER = "ORCH_TEST_MARKER"
 HANG_S = 120.0
 POLL_S = 0.05
 
 T = TypeVar("T")
-
-
-class Hung(AssertionError):
-    """The failure of a wait that timed out or outlasted the job. The message ends with the tail of the job's output."""
 
 
 class Refused(AssertionError):
@@ -205,15 +203,15 @@ class LiveJob:
         Raises:
             Hung: If the timeout expires or the job ends first.
         """
-        deadline = time.monotonic() + timeout_s
-        while time.monotonic() < deadline:
-            ended = self.process is not None and self.process.poll() is not None
-            if not ended and (found := look()):
-                return found
-            if ended:
+
+        def look_while_running() -> T | None:
+            if self.process is not None and self.process.poll() is not None:
                 raise Hung(f"the job ended before {what}\n{self.output()[-4000:]}")
-            time.sleep(POLL_S)
-        raise Hung(f"{what}: not within {timeout_s:.0f} s\n{self.output()[-4000:]}")
+            return look()
+
+        return wait_until(
+            look_while_running, lambda: f"{what}\n{self.output()[-4000:]}", timeout_s=timeout_s, interval_s=POLL_S
+        )
 
     def wait_step(self, step: int, timeout_s: float = HANG_S) -> dict[str, Any]:
         """Wait until the job has reached global step `step`, and return its status. Raises Hung like :meth:`wait`."""

@@ -10,19 +10,8 @@ from orch_runtime.protocol.worker import catch_up
 from orch_runtime.protocol.worker.catch_up import feeder_for
 from orch_runtime.worker.diagnostics.reproducibility import DIFFERENT
 from orch_runtime.worker.view import state_sender
-from tests.worker.loops.threaded_job import (
-    BATCH,
-    EPOCHS,
-    Job,
-    data,
-    door,
-    initial,
-    joins,
-    reference,
-    same,
-    strategy,
-    wait_until,
-)
+from orch_testing.polling import wait_until
+from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, data, door, initial, joins, reference, same, strategy
 
 __all__ = ["door", "reference", "strategy"]  # fixtures
 

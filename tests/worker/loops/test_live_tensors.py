@@ -19,6 +19,7 @@ from orch_runtime.worker.state.live_tensors import ContentChanged
 from orch_runtime.worker.state.state_difference import OwnTensors
 from orch_runtime.worker.view import state_sender
 from orch_runtime.worker.view.state_receiver import read_header, read_state
+from orch_testing.polling import wait_until
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,
@@ -31,7 +32,6 @@ from tests.worker.loops.threaded_job import (
     joins,
     same,
     strategy,
-    wait_until,
 )
 from tests.worker.view.test_state_sender import snapshot
 

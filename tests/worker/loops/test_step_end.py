@@ -12,18 +12,8 @@ from orch_core.dataplane import GradientSync
 from orch_runtime.dataplane.reduce import rounds
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.strategy import bucket_rounds
-from tests.worker.loops.threaded_job import (
-    HANG_S,
-    STEPS,
-    Job,
-    alone,
-    door,
-    joins,
-    reference,
-    same,
-    strategy,
-    wait_until,
-)
+from orch_testing.polling import wait_until
+from tests.worker.loops.threaded_job import HANG_S, STEPS, Job, alone, door, joins, reference, same, strategy
 
 __all__ = ["door", "reference", "strategy"]  # fixtures
 

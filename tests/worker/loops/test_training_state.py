@@ -19,6 +19,7 @@ from orch_runtime.worker.run import Run
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import ControlBridge
+from orch_testing.polling import wait_until
 from tests.worker.loops.threaded_job import (
     BATCH,
     EPOCHS,
@@ -35,7 +36,6 @@ from tests.worker.loops.threaded_job import (
     same,
     script,
     strategy,
-    wait_until,
 )
 
 __all__ = ["door", "reference", "strategy"]  # fixtures

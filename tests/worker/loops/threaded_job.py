@@ -33,6 +33,7 @@ from orch_runtime.worker.standalone import standalone_bridge
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 from orch_runtime.worker.view.peers import Listener, Peers
 from orch_runtime.worker.view.state_receiver import StateReceiver
+from orch_testing.polling import wait_until
 
 HANG_S = 120.0
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40
@@ -382,13 +383,6 @@ def same(done, reference):
 def is_asked(worker):
     """A follower has dialled it."""
     return bool(worker.bridge.feeds._feeds)
-
-
-def wait_until(truth):
-    deadline = time.monotonic() + HANG_S
-    while not truth():
-        assert time.monotonic() < deadline, "it never came about"
-        time.sleep(0.001)
 
 
 def joins(name, *, reluctant=False, kills=None, at=()):

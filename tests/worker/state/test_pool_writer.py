@@ -26,7 +26,8 @@ from orch_runtime.worker.checkpoint.storage_format import load
 from orch_runtime.worker.state.capture import Start, capture
 from orch_runtime.worker.state.prepared import Prepared
 from orch_testing.checkpoint import MemoryStore
-from tests.worker.state.test_writer import HANG_S, WORKERS, Member, snapshot, wait_until
+from orch_testing.polling import wait_until
+from tests.worker.state.test_writer import HANG_S, WORKERS, Member, snapshot
 
 LAYER = 64 * 64 * 4  # bytes
 FROZEN = 4 * LAYER

@@ -5,7 +5,6 @@ import json
 import os
 import socket
 import threading
-import time
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from multiprocessing import Pipe
 from types import SimpleNamespace
@@ -33,6 +32,7 @@ from orch_runtime.worker.sharded import local_shards, whole_tensors
 from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_testing.checkpoint import MemoryStore
+from orch_testing.polling import wait_until
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 WORKERS = ("w0.1", "w1.1")
@@ -133,13 +133,6 @@ class Process:
 def together(act, processes):
     with ThreadPoolExecutor(len(processes)) as pool:
         return [*pool.map(act, processes)]
-
-
-def wait_until(truth):
-    deadline = time.monotonic() + HANG_S
-    while not truth():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 @pytest.fixture

@@ -34,6 +34,7 @@ from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.tensorfile import parse, pieces
 from orch_testing.checkpoint import MemoryStore, write_empty
+from orch_testing.polling import wait_until
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 TENSORS = [torch.arange(12.0).view(3, 4), torch.tensor(5), torch.zeros(0), torch.full((7,), 1.5, dtype=torch.bfloat16)]
@@ -106,13 +107,6 @@ def job(monkeypatch):
     for member in members:
         member.hear(living=())
         member.checkpoints.close()
-
-
-def wait_until(truth):
-    deadline = time.monotonic() + HANG_S
-    while not truth():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def save(members, step, order):

@@ -19,7 +19,8 @@ from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
 from orch_runtime.worker.view.control_thread import ControlThread, fail_on_callback_errors, steps_per_s
 from orch_runtime.worker.view.recovery_clock import RecoveryClock
-from tests.support.control import ControlPlane, until
+from orch_testing.polling import await_until
+from tests.support.control import ControlPlane
 
 HANG_S = 60.0
 
@@ -96,7 +97,7 @@ async def job(*members, min_workers=1, **options):
 def test_three_workers_open_the_first_view_and_their_links_carry_blobs():
     async def scenario():
         async with job("w0.1", "w1.1", "w2.1") as (_, members):
-            await until(lambda: all(len(m.members()) == 3 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 3 for m in members))
 
             def talk(member):
                 group = member.offer.links
@@ -114,10 +115,10 @@ def test_three_workers_open_the_first_view_and_their_links_carry_blobs():
 def test_a_member_that_falls_away_is_out_of_a_later_view_and_the_others_go_on():
     async def scenario():
         async with job("w0.1", "w1.1", "w2.1") as (_, members):
-            await until(lambda: all(len(m.members()) == 3 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 3 for m in members))
             await asyncio.to_thread(members[1].stop)
             rest = [members[0], members[2]]
-            await until(lambda: all(m.members() == ("w0.1", "w2.1") for m in rest), HANG_S)
+            await await_until(lambda: all(m.members() == ("w0.1", "w2.1") for m in rest))
             assert all(m.offer.plan.step == 0 for m in rest)
 
     asyncio.run(scenario())
@@ -128,13 +129,13 @@ def test_who_is_silent_is_named_when_another_link_ends_the_view():
 
     async def scenario():
         async with job("w0.1", "w1.1", "w2.1") as (_, members):
-            await until(lambda: all(len(m.members()) == 3 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 3 for m in members))
             first, silent, reset = members
             first.keeper._peers.silent = lambda view: {silent.worker}
             reset.offer.links.abort()
-            await until(lambda: silent.left, HANG_S)
+            await await_until(lambda: silent.left)
             assert silent.left[0][0] == EVICTED
-            await until(lambda: first.members() == ("w0.1", "w2.1"), HANG_S)
+            await await_until(lambda: first.members() == ("w0.1", "w2.1"))
             assert first.offer.plan.view.number == 2
 
     asyncio.run(scenario())
@@ -143,7 +144,7 @@ def test_who_is_silent_is_named_when_another_link_ends_the_view():
 def test_a_script_that_met_the_broken_link_first_has_closed_the_others_and_tells_who_was_silent():
     async def scenario():
         async with job("w0.1", "w1.1", "w2.1") as (_, members):
-            await until(lambda: all(len(m.members()) == 3 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 3 for m in members))
             first, silent, _ = members
 
             def loses():  # in the keeper's own thread, so that it has seen nothing
@@ -151,9 +152,9 @@ def test_a_script_that_met_the_broken_link_first_has_closed_the_others_and_tells
                 first.bridge.lose(first.offer.plan.view.number, 2, quiet=frozenset({1}))
 
             first.keeper._loop.call_soon_threadsafe(loses)
-            await until(lambda: silent.left or first.left, HANG_S)
+            await await_until(lambda: silent.left or first.left)
             assert {code for code, _ in silent.left} == {EVICTED}
-            await until(lambda: first.members() == ("w0.1", "w2.1"), HANG_S)
+            await await_until(lambda: first.members() == ("w0.1", "w2.1"))
             assert first.left == []
 
     asyncio.run(scenario())
@@ -162,7 +163,7 @@ def test_a_script_that_met_the_broken_link_first_has_closed_the_others_and_tells
 def test_an_agents_word_ends_the_wait_for_a_dead_member_whose_sockets_are_still_open():
     async def scenario():
         async with job("w0.1", "w1.1", "w2.1") as (plane, members):
-            await until(lambda: all(len(m.members()) == 3 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 3 for m in members))
             dying, frees_memory = members[1], threading.Event()
             dying.keeper._loop.call_soon_threadsafe(frees_memory.wait)  # nothing of it moves, nothing is closed
             try:
@@ -173,7 +174,7 @@ def test_an_agents_word_ends_the_wait_for_a_dead_member_whose_sockets_are_still_
                 with pytest.raises(ViewBroken):
                     await asyncio.wait_for(waiting, HANG_S)
                 rest = [members[0], members[2]]
-                await until(lambda: all(m.members() == ("w0.1", "w2.1") for m in rest), HANG_S)
+                await await_until(lambda: all(m.members() == ("w0.1", "w2.1") for m in rest))
                 assert [m.offer.plan.view.cause for m in rest] == [Cause.DEATH, Cause.DEATH]
             finally:
                 frees_memory.set()
@@ -184,11 +185,11 @@ def test_an_agents_word_ends_the_wait_for_a_dead_member_whose_sockets_are_still_
 def test_who_was_asked_to_leave_ends_with_0_when_the_others_hold_the_state():
     async def scenario():
         async with job("w0.1", "w1.1") as (_, members):
-            await until(lambda: all(len(m.members()) == 2 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 2 for m in members))
             members[0].keeper._loop.call_soon_threadsafe(members[0].keeper._leave)
-            await until(lambda: bool(members[0].left), HANG_S)
+            await await_until(lambda: bool(members[0].left))
             assert members[0].left[0][0] == 0
-            await until(lambda: members[1].members() == ("w1.1",), HANG_S)
+            await await_until(lambda: members[1].members() == ("w1.1",))
 
     asyncio.run(scenario())
 
@@ -196,7 +197,7 @@ def test_who_was_asked_to_leave_ends_with_0_when_the_others_hold_the_state():
 def test_members_whose_kernels_or_models_differ_are_refused_with_both_named():
     async def scenario(options, words):
         async with job("w0.1", "w1.1", **options) as (_, members):
-            await until(lambda: any(m.left for m in members), HANG_S)
+            await await_until(lambda: any(m.left for m in members))
             code, reason = next(m.left[0] for m in members if m.left)
             assert code == 2
             assert all(word in reason for word in ("w0.1", "w1.1", *words))
@@ -210,7 +211,7 @@ def test_members_whose_kernels_or_models_differ_are_refused_with_both_named():
 def test_a_worker_that_comes_when_the_job_runs_hears_so_and_is_taken_in():
     async def scenario():
         async with job("w0.1", "w1.1", min_workers=2) as (plane, members):  # w0.1 alone does not go on: no one follows
-            await until(lambda: all(len(m.members()) == 2 for m in members), HANG_S)
+            await await_until(lambda: all(len(m.members()) == 2 for m in members))
             await asyncio.to_thread(members[1].stop)
             members[0].bridge.tell_now(paused=True)
             late = Member(plane, "w1.2")
@@ -219,7 +220,7 @@ def test_a_worker_that_comes_when_the_job_runs_hears_so_and_is_taken_in():
             late._script.start()
             late.bridge.tell_now(announcement=late.announcement)
             try:
-                await until(lambda: late.members() == members[0].members() == ("w0.1", "w1.2"), HANG_S)
+                await await_until(lambda: late.members() == members[0].members() == ("w0.1", "w1.2"))
                 assert late.offer.plan.without_state == ("w1.2",)
                 assert late.offer.plan.donor == "w0.1"
             finally:
@@ -231,13 +232,13 @@ def test_a_worker_that_comes_when_the_job_runs_hears_so_and_is_taken_in():
 def test_a_worker_that_comes_after_the_end_makes_room_as_one_that_was_left_out():
     async def scenario():
         async with job("w0.1") as (plane, (member,)):
-            await until(lambda: bool(member.members()), HANG_S)
+            await await_until(lambda: bool(member.members()))
             member.bridge.tell_now(done=Finished(0, "digest", "weights", {}, Training(1, 8, 8)))
             assert await asyncio.to_thread(member.ended.wait, HANG_S)  # the end is committed
             late = Member(plane, "w1.1")
             late.keeper.start()
             try:
-                await until(lambda: bool(late.left), HANG_S)
+                await await_until(lambda: bool(late.left))
                 assert late.left[0] == (EVICTED, "the job has ended without this worker")
                 assert member.left == []
             finally:
@@ -267,7 +268,7 @@ class TestRecoveryClock:
     def view(self):
         async def first():
             async with job("w0.1") as (_, members):
-                await until(lambda: bool(members[0].members()), HANG_S)
+                await await_until(lambda: bool(members[0].members()))
                 return members[0].offer.plan.view
 
         return asyncio.run(first())

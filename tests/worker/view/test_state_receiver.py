@@ -19,6 +19,7 @@ from orch_runtime.worker.view import control_bridge as module
 from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.greetings import LENGTH, Greeting
 from orch_runtime.worker.view.state_receiver import StateReceiver
+from orch_testing.polling import wait_until
 from tests.worker.view.test_state_sender import snapshot
 
 HANG_S = 20.0
@@ -98,13 +99,6 @@ def follow():
         following._thread.join(HANG_S)
 
 
-def until(truth):
-    deadline = time.monotonic() + HANG_S
-    while not truth():
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
-
-
 def install(bridge, step):
     """Install the state that has arrived, as the script would."""
     assert isinstance(bridge.next(), TakeBeside)
@@ -152,13 +146,13 @@ def test_when_its_feeder_goes_later_it_asks_another_for_what_is_missing_and_take
     members[1].asked()
     members[1].send_state(5)
     members[1].send_results(5)
-    until(lambda: following.follower.had == 5)
+    wait_until(lambda: following.follower.had == 5)
     install(following._bridge, 5)
     members[1].hang_up()
     assert members[0].asked() == 5
     for step in (5, 6):
         members[0].send_results(step)
-    until(lambda: following.follower.had == 6)
+    wait_until(lambda: following.follower.had == 6)
 
 
 def test_a_feeder_that_is_out_of_the_view_is_let_go_though_its_connection_stands(members, follow):
@@ -173,7 +167,7 @@ def test_with_a_state_and_nobody_left_to_ask_it_is_lost(members, follow):
     following = follow(members[:1])
     members[0].asked()
     members[0].send_state(5)
-    until(lambda: following.follower.had == 4)
+    wait_until(lambda: following.follower.had == 4)
     members[0].hang_up()
     following._thread.join(HANG_S)
     assert following.follower.lost
@@ -201,7 +195,7 @@ def test_it_is_not_level_while_more_arrives(members, follow):
     members[0].send_state(5)
     members[0].send_results(5)
     left = members[0].send_results(6, but=1)
-    until(lambda: bridge._stepper._expected == 6)
+    wait_until(lambda: bridge._stepper._expected == 6)
     install(bridge, 5)
     apply(bridge, 5)
     with bridge as stepper:
@@ -231,7 +225,7 @@ def test_a_script_that_takes_nothing_for_long_does_not_fill_the_memory(members, 
     members[0].send_state(5)
     for step in range(5, 9):
         members[0].send_results(step)
-    until(lambda: bridge._stepper._expected == 7)
+    wait_until(lambda: bridge._stepper._expected == 7)
     assert bridge.read().position.applied == 6, "step 7 waits outside"
     install(bridge, 5)
     for step in range(5, 9):
