@@ -158,6 +158,7 @@ def test_a_killed_worker_is_replaced_by_the_next_incarnation(run):
 
 
 @pytest.mark.parametrize("group", [False, True])
+@pytest.mark.clock
 def test_ctrl_c_ends_with_130_and_leaves_nothing(run, group):
     job = run(worker=FINISHES.replace("finish", "never").replace("time.sleep(0.2)", ""), leader="starts")
     job.wait_for_files("up-w0", "up-w1")
@@ -170,6 +171,7 @@ def test_ctrl_c_ends_with_130_and_leaves_nothing(run, group):
     assert not job.living()
 
 
+@pytest.mark.clock
 def test_a_second_ctrl_c_kills_at_once(run):
     job = run(worker="signal.signal(signal.SIGTERM, signal.SIG_IGN)\n" + WAITS)
     job.wait_for_files("up-w0.1", "up-w1.1")
@@ -184,6 +186,7 @@ def test_a_second_ctrl_c_kills_at_once(run):
     assert not job.living()
 
 
+@pytest.mark.clock
 def test_ctrl_c_does_not_wait_for_a_leader_that_is_not_there(run):
     job = run(worker=WAITS, leader="none")
     job.wait_for_files("up-w0.1", "up-w1.1")
@@ -368,6 +371,7 @@ def test_kill_9_of_the_agent_leaves_no_fork_server_and_no_forked_worker(run, del
 
 
 @pytest.mark.cold
+@pytest.mark.clock
 def test_ctrl_c_while_the_fork_server_imports_ends_at_once(run):
     job = run(script=WAITS, leader="starts")
     wait_until(lambda: fork_server_of(job), "no fork server")

@@ -367,6 +367,7 @@ def test_a_fork_server_that_waits_for_a_cpu_is_waited_for(bench):
     bench.runner.run(run())
 
 
+@pytest.mark.clock
 def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):
     async def run():
         await bench.decided()
@@ -385,6 +386,7 @@ def test_a_frozen_fork_server_costs_half_a_second_and_leaves_no_process(bench):
     assert bench.folder.joinpath("w0.1.out").read_text() == ""
 
 
+@pytest.mark.clock
 def test_the_death_of_the_fork_server_is_not_its_workers_and_another_one_comes(tmp_path):
     script = """
 import os, time

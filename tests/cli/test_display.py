@@ -135,6 +135,7 @@ def test_a_flood_that_fits_is_shown_whole(streams, tmp_path):
     assert own == ""
 
 
+@pytest.mark.clock
 def test_a_blocked_terminal_blocks_nobody_and_what_is_left_out_is_said(tmp_path, monkeypatch):
     monkeypatch.setattr(display, "OUTPUT_LIMIT", 100_000)
     monkeypatch.setattr(display, "BLOCKED_S", 0.2)

@@ -107,6 +107,7 @@ def test_a_host_on_which_passes_fail_is_set_aside(tmp_path, weights, fault, caus
 
 
 @thorough
+@pytest.mark.clock
 def test_a_host_whose_device_fails_at_every_start_is_set_aside(tmp_path, weights):
     bad, good = FakeHost.create(tmp_path / "bad", 1), FakeHost.create(tmp_path / "good", 1)
     bad.fail(0, *cuda_errors.message("2.12", *cuda_errors.ECC))
@@ -131,6 +132,7 @@ def held_at_exit(pid):
 
 
 @thorough
+@pytest.mark.clock
 def test_a_host_whose_process_cannot_be_killed_is_set_aside(tmp_path, weights):
     with SeveralHosts(tmp_path, SCRIPT) as job:
         scene = Scene(job, {})

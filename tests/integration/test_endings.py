@@ -96,6 +96,7 @@ def test_steps_that_take_longer_than_the_grace_are_not_waited_for(tmp_path):
     assert ended.summary["weights_sha256"] == plain_weights(SMALL, shards=12, EPOCHS="1")
 
 
+@pytest.mark.clock
 def test_a_mended_script_goes_on_at_the_step_in_which_it_had_failed(tmp_path):
     script = tmp_path / "train.py"
     good = EPOCHS.read_text()

@@ -230,6 +230,7 @@ def test_a_leader_that_has_lost_its_log_is_sent_the_newest_document() -> None:
     assert [cluster_state.revision for cluster_state in heard if isinstance(cluster_state, ClusterState)] == [7]
 
 
+@pytest.mark.clock
 def test_a_replica_that_never_answers_holds_nobody_up() -> None:
     """The replica acts like a stopped process: the kernel accepts its connections, but nothing answers."""
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 QUICK, SYSTEM, THOROUGH = TIERS = ("quick", "system", "thorough")
-SYSTEM_MARKS = frozenset({"live", "clock", "slow"})
+SYSTEM_MARKS = frozenset({"live", "slow"})
 
 _MARK = re.compile(r"pytest\.mark\.(\w+)")
 _MODULE_MARK = re.compile(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", re.MULTILINE)
@@ -23,6 +23,8 @@ def tier_of(marks: Collection[str]) -> str:
     """Return the tier of a test that has the marks with these names."""
     if "thorough" in marks:
         return THOROUGH
+    if "clock" in marks:  # the quick tests run in parallel
+        return SYSTEM
     return QUICK if "smoke" in marks or SYSTEM_MARKS.isdisjoint(marks) else SYSTEM
 
 

@@ -235,6 +235,7 @@ def test_what_was_measured_is_sent_however_a_worker_ends(ended, how):
     assert [point.value for point in receiver.points if point.name == "orch.deal.changes"] == [17]
 
 
+@pytest.mark.clock
 def test_a_receiver_that_hangs_does_not_hold_up_who_is_told_to_go(start):
     with Receiver(answers=False) as receiver:
         process = start(

@@ -35,6 +35,7 @@ def train(run, epochs):
     return model.weight.detach().clone()
 
 
+@pytest.mark.clock
 def test_a_script_that_fails_is_reported_although_its_store_hangs(alone, monkeypatch):
     may = threading.Event()
 

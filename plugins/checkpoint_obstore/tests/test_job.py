@@ -86,6 +86,7 @@ def test_a_frozen_base_is_uploaded_once_and_deleted_with_the_last_run(tmp_path, 
 
 
 @pytest.mark.thorough
+@pytest.mark.clock
 def test_a_server_that_hangs_when_training_ends_delays_the_end_by_less_than_a_minute(tmp_path, serve, bucket, use):
     hangs, test_ends, gate = threading.Event(), threading.Event(), tmp_path / "gate"
 

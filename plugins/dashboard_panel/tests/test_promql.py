@@ -288,6 +288,7 @@ def test_too_much_is_refused(store: Store) -> None:
         evaluate(parse("requests"), store, T0 + np.linspace(0, 100, 3_000_000))
 
 
+@pytest.mark.clock
 def test_a_pattern_that_would_take_python_for_ever_takes_no_time() -> None:
     began = monotonic()
     assert not fully_matches("(a*)*(a*)*(a*)*b", "a" * 4000)  # backtracking would take exponential time

@@ -192,6 +192,7 @@ def test_a_host_that_does_not_answer_comes_last_and_its_error_is_reported(site: 
     assert site.output("gone") == "ssh: Could not resolve hostname gone\n"
 
 
+@pytest.mark.clock
 def test_silent_hosts_delay_a_launcher_only_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher, "GLANCE_S", 0.2)
     monkeypatch.setattr(launcher, "ANSWER_S", 0.4)

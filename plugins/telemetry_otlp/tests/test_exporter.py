@@ -235,6 +235,7 @@ def test_a_receiver_that_hangs_does_not_hold_up_the_end(protocol):
     assert said["untouched"]
 
 
+@pytest.mark.clock
 def test_a_receiver_that_is_not_there_is_named_once_and_costs_nothing(protocol):
     """Retries have a jitter, so this is where the SDK would have drawn from the script's random numbers."""
     body = """

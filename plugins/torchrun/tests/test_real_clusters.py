@@ -140,6 +140,7 @@ def test_a_paused_agent_restarts_nothing_even_while_the_script_makes_no_steps(si
 
 
 @pytest.mark.parametrize("fault", ["device", "disk", "unkillable"])
+@pytest.mark.clock
 def test_a_bad_host_costs_at_most_90_s_and_no_restart_of_the_budget(site, fault):
     disk = site.folder / "disk"
     disk.mkdir()

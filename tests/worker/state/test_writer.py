@@ -628,6 +628,7 @@ def test_a_slow_store_gets_fewer_checkpoints_and_a_broken_one_none(job):
     assert member.saved == []
 
 
+@pytest.mark.clock
 def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_time(job, monkeypatch):
     class Pausing(MemoryStore):
         """A store that accepts each piece after `pause_s`, or as soon as `go_on` is set."""
