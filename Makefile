@@ -228,7 +228,7 @@ $(MADE):
 # What `make run` needs, and no more: a newcomer waits for it.
 # While pip installs the rest, another core compiles what a worker imports; nothing depends on its success.
 # All editables at once without isolation: 3 s instead of 18 s.
-$(RUNS): constraints.txt .ci/requirements.py $(addsuffix /pyproject.toml,$(DEFAULT)) | $(MADE)
+$(RUNS): constraints.txt orch_core/version.py .ci/requirements.py $(addsuffix /pyproject.toml,$(DEFAULT)) | $(MADE)
 	@echo "installing PyTorch, orch and what the examples need into $(VENV): about a minute, once"
 	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
 	$(INSTALL) torch numpy

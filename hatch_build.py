@@ -26,6 +26,7 @@ RESOLVING = "ORCH_BUILD_RESOLVING"  # a variable, because hatchling loads this f
 class LocalPlugins(MetadataHookInterface):
     def update(self, metadata: dict[str, Any]) -> None:
         required, extras = metadata["dependencies"], metadata["optional-dependencies"].values()
+        required[:] = [one.replace("==0+local", f"=={metadata['version']}+local") for one in required]
         kept = [] if RESOLVING in os.environ else [_name(one) for one in required]
         if RESOLVING in os.environ or BUILT_BY_PIP in os.environ:
             for requirements in (required, *extras):

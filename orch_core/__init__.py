@@ -5,9 +5,9 @@ This package holds what plugins are written against. A training script calls ``i
 """
 
 from orch_core import forwarding
+from orch_core.version import __version__
 
 __all__ = ["Run", "__version__", "init", "mixed", "shuffled"]
-__version__ = "0.1.1"
 
 __getattr__ = forwarding.name
 forwarding.install()

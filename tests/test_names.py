@@ -9,6 +9,8 @@ import tomllib
 from pathlib import Path
 
 import pytest
+from hatchling.metadata.core import ProjectMetadata
+from hatchling.plugin.manager import PluginManager
 
 from orch_core import __version__
 from orch_core.plugins import FACTORIES
@@ -57,7 +59,7 @@ def test_a_plugin_says_which_core_it_is_for(folder: Path) -> None:
 
 def test_a_plugin_has_the_version_of_the_core(folder: Path) -> None:
     """pip keeps an installed distribution whose version is the same, which would mix the code of two releases."""
-    version = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"]
+    version = ProjectMetadata(str(folder), PluginManager()).version
     assert version == (f"{__version__}+local" if folder.name in PARTS else __version__)
 
 
@@ -71,7 +73,7 @@ def test_the_extra_all_has_every_plugin() -> None:
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     named = {f"orch-{folder.name.replace('_', '-')}" for folder in PLUGINS}
     required = {f"orch-{name}" for name in PARTS}
-    assert {f"{name}=={__version__}+local" for name in required} <= set(project["dependencies"])
+    assert {f"{name}==0+local" for name in required} <= set(project["dependencies"])
     assert set(project["optional-dependencies"]["all"]) == named - required
 
 

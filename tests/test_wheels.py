@@ -137,3 +137,12 @@ for found in plugins.installed().available():
 """
     for line in run("-c", program, str(site), cwd=tmp_path, PYTHONPATH=str(site)).splitlines():
         assert line.split()[1:] == ["True", "False"], line
+
+
+@pytest.mark.parametrize("dist", [".", "plugins/streams", "plugins/sync_topk"])
+def test_a_source_distribution_builds_without_the_repository(wheels: list[Path], dist: str, tmp_path: Path) -> None:
+    """`build` makes the wheel from the source distribution, which has no ../../orch_core/version.py."""
+    run("-m", "build", "--no-isolation", "-o", str(tmp_path), str(TREE / dist), cwd=tmp_path)
+    [built] = tmp_path.glob("*.whl")
+    file = f"{built.name.removesuffix('-py3-none-any.whl')}.dist-info/METADATA"
+    assert zipfile.ZipFile(built).read(file) == zipfile.ZipFile(wheels[0].with_name(built.name)).read(file)
