@@ -5,8 +5,8 @@ processes. After :func:`install`, ``subprocess`` forks them from a *template* th
 (:mod:`tests.support.template`). Other programs start normally, as does everything while `cold` is set.
 
 The new process is a child of the requester, with the requested arguments, environment, descriptors and working
-directory, also as seen in /proc. ``tests/testing/test_warm.py`` checks that both ways to start look the same. A forked
-`orch run` gets its own template, from which it starts its coordinators and its fork server.
+directory, also as seen in /proc. ``tests/test_support/test_warm.py`` checks that both ways to start look the same. A
+forked `orch run` gets its own template, from which it starts its coordinators and its fork server.
 """
 
 import json

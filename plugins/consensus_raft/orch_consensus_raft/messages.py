@@ -2,7 +2,7 @@
 
 Four messages are the paper's two RPCs and their replies (Ongaro and Ousterhout, figure 2). InstallSnapshot is not a
 separate message: an entry holds a whole document, so a snapshot is no larger than an entry and travels in `Append`. The
-fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `founding`. The sixth,
+fifth message, `Introduction`, is for replicas that are not in the configuration yet; see `bootstrap`. The sixth,
 `Handover`, transfers the leadership; see `membership`.
 
 The encoding is big-endian and versioned. Decoding checks everything that can be checked without a log and raises
@@ -166,7 +166,7 @@ class AppendReply:
 class Introduction:
     """A bootstrap message with the voters that the sender has persisted.
 
-    Replicas without a vote send it, and voters answer with their own. `founding` explains the meaning of `voters` that
+    Replicas without a vote send it, and voters answer with their own. `bootstrap` explains the meaning of `voters` that
     lack the sender.
     """
 

@@ -43,7 +43,7 @@ writing them (thesis 10.2.1), and counts itself towards the majority only on ``P
 **Lost disks.** A replica that starts with an emptied folder has lost its vote and its log without knowing it. Each disk
 therefore has a random id, drawn when its log is created, and the *configuration* (6; thesis 4.1) maps replicas to disk
 ids. A vote or acknowledgement counts only if it comes from the disk in the counting replica's configuration, and a
-replica that is not in its own configuration does not campaign. `founding` explains where the first configuration comes
+replica that is not in its own configuration does not campaign. `bootstrap` explains where the first configuration comes
 from.
 
 `membership` explains how replicas are added, removed and replaced, and how the leadership is transferred.
