@@ -14,7 +14,7 @@ import pytest
 
 from orch_core import __version__
 
-TREE = Path(__file__).parents[1]
+TREE = Path(__file__).parents[2]
 DISTS = [TREE, *sorted(path.parent for path in TREE.glob("plugins/*/pyproject.toml"))]
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,139 @@
+"""The manual's install commands, typed in a new environment outside the checkout, followed by the README's job.
+
+Commands and script come from the pages' text. The repository is a copy of the work tree, without `.venv`, so the builds
+see nothing of orch that their own requirements do not name.
+"""
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from orch_core import __version__
+from orch_testing.live import LiveJob, plain_weights
+
+TREE = Path(__file__).parents[2]
+INSTALLATION = "docs/reference/installation.md"
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(1200), pytest.mark.proves("installation")]
+
+
+class Environment:
+    """A new virtual environment, and a shell in which it is activated."""
+
+    def __init__(self, folder, repository):
+        self.folder, self._repository = folder, repository
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        [self._site] = folder.glob("lib/*/site-packages")
+        kept = {name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "MAKE", "ARGS"))}
+        path = [entry for entry in os.get_exec_path() if not Path(entry).is_relative_to(sys.prefix)]
+        self.env = kept | {"PATH": os.pathsep.join([f"{folder}/bin", *path]), "XDG_CACHE_HOME": f"{folder}/cache"}
+        self.env["PIP_COMPILE"] = "0"  # Python compiles the little that it imports
+
+    def reuse_third_party_packages(self):
+        """Add the packages of the development environment, except for orch's, pip and anything that extends paths."""
+        reused = self.folder / "reused"
+        reused.mkdir()
+        for entry in Path(sysconfig.get_path("purelib")).iterdir():
+            if not entry.name.startswith(("orch", "_editable", "pip")) and entry.suffix != ".pth":
+                (reused / entry.name).symlink_to(entry)
+        (self._site / "reused.pth").write_text(f"{reused}\n")
+        assert self.orch_distributions() == {}
+        assert self.type("python -I -c 'import importlib.util as u; print(u.find_spec(\"orch_core\"))'") == "None\n"
+
+    def type(self, line, cwd=None):
+        line = line.replace("git+URL", f"git+file://localhost{self._repository}")
+        done = subprocess.run(line, shell=True, cwd=cwd or self.folder, env=self.env, capture_output=True, text=True)
+        assert done.returncode == 0, f"{line}\n{done.stdout[-3000:]}{done.stderr[-6000:]}"
+        return done.stdout
+
+    def packages(self):
+        return {row["name"]: row["version"] for row in json.loads(self.type("pip list --format json"))}
+
+    def orch_distributions(self):
+        return {name: version for name, version in self.packages().items() if name.startswith("orch")}
+
+
+@pytest.fixture
+def repository(tmp_path):
+    folder = tmp_path / "orch"
+    listing = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.check_output(listing, cwd=TREE, text=True).split("\0"):
+        if (TREE / name).is_file():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(TREE / name, folder / name)
+    git = "git -c user.name=test -c user.email=test@localhost -c commit.gpgsign=false -c gc.auto=0"
+    subprocess.run(f"git init -q && git add -A && {git} commit -qm test", shell=True, cwd=folder, check=True)
+    return folder
+
+
+def command(page, beginning):
+    """Return the page's first command that begins with these words."""
+    return re.search(rf"^\$ ({re.escape(beginning)}.*)", (TREE / page).read_text(), re.MULTILINE)[1]
+
+
+def train_as_the_readme_says(environment, folder):
+    """Run the README's job, kill its main worker, load the dashboard, and compare the weights with plain Python's."""
+    assert {version.removesuffix("+local") for version in environment.orch_distributions().values()} == {__version__}
+    folder.mkdir()
+    script = folder / "train.py"
+    script.write_text(re.search(r"```python\n(# train.py\n.*?)```", (TREE / "README.md").read_text(), re.DOTALL)[1])
+    *words, name = shlex.split(command("README.md", "orch run"), comments=True)
+    assert {"--sync=allreduce", "--dashboard"} <= {*words}
+    job = LiveJob(folder, script)
+    job.env = environment.env | {key: value for key, value in job.env.items() if key.startswith(("ORCH", "OMP"))}
+    job.command = [*words, f"--job={job.name}", f"--summary={job.summary_path}", "--seed=7", "--dashboard-port=0", name]
+    with job:
+        job.wait_step(10)
+        job.wait_out(job.kill_worker("w0.1"))
+        address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
+        scripts = re.findall(r'<script[^>]* src="([^"]+)"', fetch(address))
+        assert scripts and all(fetch(f"{address}/{source}") for source in scripts)
+        job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
+        ended = job.finish(600)
+    assert ended.code == 0, ended.output[-3000:]
+    assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ())
+    assert ended.summary["weights_sha256"] == plain_weights(script, shards=3)
+    assert (folder / "model.pt").is_file()
+
+
+def fetch(url):
+    with urllib.request.urlopen(url, timeout=120) as answer:
+        return answer.read().decode()
+
+
+def test_the_readmes_install_line_works(repository, tmp_path):
+    environment = Environment(tmp_path / "venv", repository)
+    environment.reuse_third_party_packages()
+    environment.type(command("README.md", "pip install"))
+    shutil.rmtree(repository)
+    train_as_the_readme_says(environment, tmp_path / "project")
+
+
+def test_the_wheels_of_a_new_clone_work(repository, tmp_path):
+    environment = Environment(tmp_path / "venv", repository)
+    environment.reuse_third_party_packages()
+    environment.type(command(INSTALLATION, "make wheels"), cwd=repository)
+    environment.type(command(INSTALLATION, "pip install dist"), cwd=repository)
+    shutil.rmtree(repository)
+    train_as_the_readme_says(environment, tmp_path / "project")
+
+
+@pytest.mark.thorough
+def test_the_quick_starts_install_line_works_from_nothing_and_can_be_reproduced(repository, tmp_path):
+    first, second = (Environment(tmp_path / name, repository) for name in ("first", "second"))
+    torch = re.search(r"^torch==.*", (TREE / "constraints.txt").read_text(), re.MULTILINE)[0]
+    first.type(f"pip install {torch}")  # the reference weights come from this version
+    first.type(command("docs/guide/quick-start.md", "pip install"))
+    train_as_the_readme_says(first, tmp_path / "project")
+    first.type(command(INSTALLATION, "pip freeze"), cwd=tmp_path)
+    second.type(command(INSTALLATION, "pip install --no-cache-dir"), cwd=tmp_path)
+    assert second.packages() == first.packages()
