@@ -8,8 +8,9 @@ MADE    := $(VENV)/.made
 RUNS    := $(VENV)/.runs
 PAGES   := $(VENV)/.dashboard
 BUILDS  := $(VENV)/.builds
-K8S     := $(VENV)/kubernetes
+TOOLS   := $(VENV)/tools
 STAMP   := $(VENV)/.installed
+COMPILED := $(VENV)/.compiled
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
 DISTS   := . $(PLUGINS)
 DEFAULT := . plugins/runtime plugins/adapters plugins/streams plugins/testing plugins/check plugins/checkpoint_local plugins/consensus_raft plugins/demo plugins/guard plugins/jobs plugins/replay plugins/sync_allreduce plugins/torchrun
@@ -25,10 +26,11 @@ WORKERS ?= 3
 SEEDS   ?= 10000
 ARGS    ?=
 
-PYTEST   := OMP_NUM_THREADS=1 PATH="$(CURDIR)/$(K8S)/bin:$$PATH" $(PY) -m pytest
+PYTEST   := OMP_NUM_THREADS=1 PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH:$(CURDIR)/$(BIN)" $(PY) -m pytest
 # More processes than cores, because many tests wait.
 PARALLEL := -n 3 --dist worksteal
-RESULTS  := build/test-all$(if $(PART),-$(subst /,-of-,$(PART))).jsonl
+# A selection by ARGS has its own file, so that it neither uses nor ends an unfinished run of all tests.
+RESULTS  := build/test-$(if $(ARGS),some,all)$(if $(PART),-$(subst /,-of-,$(PART))).jsonl
 
 # Runs the tests that OPTIONS select, and those with time limits alone. Exit code 5 means that a run has no test.
 parallel_then_alone = \
@@ -40,27 +42,42 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help venv run test test-system test-thorough check oldest frameworks transformers lightning upgrades platforms sim sim-raft chaos campaign soak daemons programs bytecode engines judge bench gpu protos wheels format clean
+.PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
-help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
-
-venv: $(STAMP) ## Make .venv with everything installed (the other commands install what they need)
+##@ Use orch
 
 # 30 epochs take about 15 s, which leaves time to kill a worker. A later --epochs in ARGS wins.
 run: $(if $(DASHBOARD),$(PAGES),$(RUNS)) ## Train EXAMPLE=digits (bytegpt, diloco) on WORKERS=3 workers; DASHBOARD=1 adds the dashboard
 	$(BIN)/orch run --workers $(WORKERS) --seed 7 --summary summary.json $(if $(DASHBOARD),--dashboard) \
 		examples/$(EXAMPLE)/train.py $(if $(filter digits,$(EXAMPLE)),--epochs 30) $(ARGS)
 
-test: $(STAMP) ## Run the quick tests, among them real jobs with kills (ARGS="-k name" for some)
-	$(PYTEST) --tier quick $(PARALLEL) $(ARGS)
+venv: $(STAMP) ## Make .venv with everything installed (the other commands install what they need)
 
-test-system: $(STAMP) programs ## Run the other tests of CI: mutants, long jobs, a browser, sshd and Slurm
-	$(call parallel_then_alone,--tier system)
+wheels: $(BUILDS) ## Build the wheels of all distributions into dist/
+	rm -rf dist
+	@for dist in $(DISTS); do $(PY) -m build --wheel --no-isolation --outdir dist $$dist >/dev/null || exit 1; done
+	@ls -1 dist
 
-test-all: $(STAMP) programs ## Run every test, continuing an unfinished run (PART=2/4 for a part)
-	$(call parallel_then_alone,--results $(RESULTS) $(if $(PART),--part $(PART)))
-	@$(if $(ARGS),,mv $(RESULTS) $(basename $(RESULTS))-passed.jsonl)
+help: ## Show this list
+	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-28s %s\n", $$1, $$2 }' Makefile
+
+##@ Test (ARGS="-k name" or ARGS=PATH selects tests)
+
+test: $(COMPILED) ## Run the quick tests, among them real jobs with kills
+	@$(PYTEST) --tier quick $(PARALLEL) $(ARGS)
+
+test-system: $(COMPILED) install-system-tools ## Run the rest of CI: mutants, and every feature from end to end
+	@$(call parallel_then_alone,--tier system)
+
+# The results are put aside when all tests have passed, so that the next run begins anew.
+test-all: $(COMPILED) install-all-tools ## Run every test, or continue an unfinished run (PART=2/4 for a part)
+	@$(call parallel_then_alone,--results $(RESULTS) $(if $(PART),--part $(PART)))
+	@mv $(RESULTS) $(basename $(RESULTS))-passed.jsonl
+
+coverage: $(COMPILED) ## Run the quick tests, and write their coverage to build/coverage as HTML and JSON
+	@$(PYTEST) --tier quick $(PARALLEL) --cov --cov-report term:skip-covered --cov-report html --cov-report json $(ARGS)
+
+##@ Check and change the code
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.
@@ -81,8 +98,42 @@ check: $(STAMP) ## Lint, format, types, import rules, dependencies, generated co
 			diff -u plugins/runtime/$$made $$scratch/$$made || { echo "generated code is out of date: make protos"; exit 1; }; \
 		done && echo "generated code is up to date"
 
+check-features: $(COMPILED) ## Fail if a plugin, a command or a promise has no end-to-end test in CI
+	@$(PYTEST) --collect-only -qq --check-features > $(VENV)/.features || { tail -40 $(VENV)/.features; exit 1; }
+
+format: $(STAMP) ## Format the code and sort the imports
+	$(BIN)/ruff format .
+	$(BIN)/ruff check --fix .
+
+protos: $(STAMP) ## Generate the gRPC stubs from protos/
+	@$(call generate,plugins/runtime)
+
+clean: ## Remove what was made, .venv too
+	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
+	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+
+##@ Long campaigns
+
+test-intense: $(COMPILED) install-system-tools ## Repeat the tests of failures with cold starts and many more rounds
+	@export ORCH_TEST_INTENSITY=high; $(call parallel_then_alone,--cold $(CHAOS))
+
+simulate: $(STAMP) ## Simulate SEEDS=10000 jobs with faults and print seeds/s
+	$(PY) -m tests.simulator --seeds $(SEEDS) $(ARGS)
+
+simulate-raft: $(STAMP) ## Simulate SEEDS=10000 fixed Raft groups with faults, and as many whose members change
+	$(PY) plugins/consensus_raft/tests/simulation.py --seeds $(SEEDS) $(ARGS)
+	$(PY) plugins/consensus_raft/tests/changing_groups.py --seeds $(SEEDS) $(ARGS)
+
+campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of random faults (ARGS="3 7" for some seeds)
+	$(PY) -m tests.campaign $(ARGS)
+
+soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that no process or folder has grown
+	$(PY) benchmarks/soak.py --kills $(or $(KILLS),500) $(ARGS)
+
+##@ Other versions of what orch depends on (test-all runs these, too)
+
 # torch of that age comes with 2 GB for GPUs unless pip knows an index with builds for CPUs. BUT=torch takes today's.
-oldest: $(STAMP) ## Install the oldest versions that orch allows, and train with them
+compat-oldest-dependencies: $(STAMP) ## Install the oldest versions that orch allows, and train with them
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		$(PY) .ci/oldest.py $(addprefix --but ,$(BUT)) $(addsuffix /pyproject.toml,$(DISTS)) > $$scratch/oldest && \
 		$(PYTHON) -m venv $$scratch/venv && \
@@ -94,77 +145,35 @@ oldest: $(STAMP) ## Install the oldest versions that orch allows, and train with
 		cd $$scratch && \
 		venv/bin/orch run --workers 2 --dashboard --dashboard-port 0 $(CURDIR)/examples/digits/train.py
 
-frameworks: $(STAMP) ## Test the adapters with the newest versions, also with pretrained models and with streams
-	ORCH_CHAOS=full $(PY) -m pytest $(wildcard plugins/integration_*) $(ARGS)
-
 # Beside what is in .venv, which has the newest one, with what else it cannot use from there.
 OLD_TRANSFORMERS := transformers==5.4.0 accelerate==1.12.0 tokenizers==0.22.2 huggingface_hub==1.33.0 kernels==0.12.3 \
 	httpx==0.28.1 httpcore==1.0.9 h11==0.16.0
-transformers: $(STAMP) ## Test the adapter for transformers with the oldest version that it allows
+compat-oldest-transformers: $(STAMP) ## Test the adapter for transformers with the oldest version that it allows
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		$(PIP) install --quiet --no-deps --target $$scratch $(OLD_TRANSFORMERS) && \
-		TRANSFORMERS=$$scratch $(PY) -m pytest plugins/integration_transformers/tests/test_jobs.py \
+		TRANSFORMERS=$$scratch $(PYTEST) --tier quick --tier system plugins/integration_transformers/tests/test_jobs.py \
 			plugins/integration_transformers/tests/test_loops.py $(ARGS)
 
-lightning: $(STAMP) ## Test the adapter for Lightning with the oldest version that it allows
+compat-oldest-lightning: $(STAMP) ## Test the adapter for Lightning with the oldest version that it allows
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		$(PIP) install --quiet --no-deps --target $$scratch lightning==2.4.0 && \
-		LIGHTNING=$$scratch $(PY) -m pytest plugins/integration_lightning/tests $(ARGS)
+		LIGHTNING=$$scratch $(PYTEST) --tier quick --tier system plugins/integration_lightning/tests $(ARGS)
 
-upgrades: $(STAMP) ## Write checkpoints with older versions of torch (5 GB each), and resume them with newer ones
+compat-torch-upgrades: $(STAMP) ## Write checkpoints with older versions of torch (5 GB each), and resume them with newer ones
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		for dist in $(DEFAULT); do \
 			$(PY) -m build --wheel --no-isolation --outdir $$scratch $$dist >/dev/null || exit 1; \
 		done && \
 		$(PY) .ci/upgrades.py $(ARGS) $$scratch/*.whl
 
-platforms: $(STAMP) ## Train under other Pythons, in containers and on old kernels: docs/contributors/test-reports.md
+compat-pythons: $(STAMP) ## Train under conda-forge's and uv's builds of Python
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		for dist in $(DEFAULT); do \
 			$(PY) -m build --wheel --no-isolation --outdir $$scratch $$dist >/dev/null || exit 1; \
 		done && \
 		$(PY) .ci/pythons.py $$scratch/*.whl
-	ORCH_PLATFORMS=full $(PY) -m pytest tests/integration/test_platforms.py $(ARGS)
 
-sim: $(STAMP) ## Simulate SEEDS=10000 jobs with faults and print seeds/s
-	$(PY) -m tests.simulator --seeds $(SEEDS) $(ARGS)
-
-sim-raft: $(STAMP) ## Simulate SEEDS=10000 fixed Raft groups with faults, and as many whose members change
-	$(PY) plugins/consensus_raft/tests/simulation.py --seeds $(SEEDS) $(ARGS)
-	$(PY) plugins/consensus_raft/tests/changing_groups.py --seeds $(SEEDS) $(ARGS)
-
-chaos: $(STAMP) ## Test real jobs with cold starts, and with more kills, power cuts, ends and schedules than CI
-	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m "not clock" -n 2 --dist worksteal $(ARGS) || [ $$? = 5 ]
-	ORCH_CHAOS=full $(PY) -m pytest $(CHAOS) -m clock $(ARGS) || [ $$? = 5 ]
-
-campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of random faults (ARGS="3 7" for some seeds)
-	$(PY) -m tests.campaign $(ARGS)
-
-soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that no process or folder has grown
-	$(PY) benchmarks/soak.py --kills $(or $(KILLS),500) $(ARGS)
-
-# After $(MADE), which may use apt too.
-daemons: | $(MADE)
-	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }
-	@$(STARTS_SERVICES) || { $(call debian,slurmctld,slurm-wlm munge,jobs on a cluster are tested with it); }
-
-programs: daemons
-	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
-
-# Compiles the tests and what they import, which each process of pytest would otherwise do at the same time.
-bytecode: $(STAMP)
-	@$(PY) -m pytest --collect-only >/dev/null || true
-	@$(PY) -c 'import datasets, lightning, transformers.trainer' >/dev/null 2>&1 || true
-
-engines: $(STAMP) daemons ## Train on fake hosts with a real sshd, a real Slurm, a real Kubernetes and a real Ray
-	@$(call conda,$(K8S),kubernetes-server=1.34 kubernetes-client=1.34 etcd,jobs on Kubernetes are tested with it)
-	@$(PY) -c 'import ray' 2>/dev/null || \
-		$(PIP) install --quiet --constraint constraints.txt --no-build-isolation --editable 'plugins/launch_ray[ray]' || \
-		echo "Ray could not be installed: tests that need it are skipped"
-	ORCH_CHAOS=full PATH="$(CURDIR)/$(K8S)/bin:$$PATH" $(PY) -m pytest -m live $(wildcard plugins/launch_*) $(ARGS)
-
-judge: $(STAMP) ## Print what alerts and insights say about recorded jobs, and what is wrong (ARGS="storm hang" for some)
-	PYTHONPATH=plugins/dashboard_panel/tests $(PY) -m recordings.judge $(ARGS)
+##@ Measure
 
 bench: $(STAMP) ## Run the benchmarks into benchmarks/RESULTS.json (SHORT=1, ONLY="recovery join" for some)
 	@$(PY) benchmarks $(if $(SHORT),--short) --only $(ONLY) -- $(ARGS)
@@ -172,21 +181,30 @@ bench: $(STAMP) ## Run the benchmarks into benchmarks/RESULTS.json (SHORT=1, ONL
 gpu: $(STAMP) ## Try orch on this machine's GPU, and write gpu.md
 	$(PY) benchmarks/gpu.py $(ARGS)
 
-protos: $(STAMP) ## Generate the gRPC stubs from protos/
-	@$(call generate,plugins/runtime)
+alerts-report: $(STAMP) ## Print what alerts and insights say about recorded jobs, and what is wrong (ARGS="storm hang" for some)
+	PYTHONPATH=plugins/dashboard_panel/tests $(PY) -m recordings.judge $(ARGS)
 
-wheels: $(BUILDS) ## Build the wheels of all distributions into dist/
-	rm -rf dist
-	@for dist in $(DISTS); do $(PY) -m build --wheel --no-isolation --outdir dist $$dist >/dev/null || exit 1; done
-	@ls -1 dist
+##@ Programs for tests (the targets above install what they need; apt is used only by root)
 
-format: $(STAMP) ## Format the code and sort the imports
-	$(BIN)/ruff format .
-	$(BIN)/ruff check --fix .
+# After $(MADE), which may use apt too.
+daemons: | $(MADE)
+	@$(call debian,ip,iproute2,test hosts are network namespaces)
+	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }
+	@$(STARTS_SERVICES) || { $(call debian,slurmctld,slurm-wlm munge,jobs on a cluster are tested with it); }
 
-clean: ## Remove what was made, .venv too
-	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
-	find . -name __pycache__ -type d -prune -exec rm -rf {} +
+install-system-tools: daemons ## Install sshd, Slurm and Chromium
+	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
+
+install-all-tools: $(STAMP) install-system-tools ## Also install Kubernetes, Ray, Ceph, Azurite, Prometheus and nginx
+	@$(call conda,$(TOOLS),kubernetes-server=1.34 kubernetes-client=1.34 etcd actionlint,tests need them)
+	@$(PY) -c 'import ray' 2>/dev/null || \
+		$(INSTALL) --no-build-isolation --editable 'plugins/launch_ray[ray]' || \
+		echo "Ray could not be installed: tests that need it are skipped"
+	@test -e $(BIN)/azurite-blob || npm install --silent --global --prefix $(VENV) azurite || \
+		echo "Azurite could not be installed: tests that need it are skipped"
+	@$(STARTS_SERVICES) || { $(call debian,radosgw,radosgw ceph-mon ceph-osd,the S3 store is tested with it); }
+	@$(STARTS_SERVICES) || { $(call debian,prometheus,prometheus,it reads the dashboard's metrics in a test); }
+	@$(STARTS_SERVICES) || { $(call debian,nginx,nginx-light,the dashboard is tested behind it); }
 
 # Where packages start their services, nobody wants an sshd because of tests.
 STARTS_SERVICES := test -d /run/systemd/system
@@ -258,4 +276,11 @@ $(STAMP): $(RUNS) $(addsuffix /pyproject.toml,$(PLUGINS))
 	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(filter-out $(DEFAULT),$(DISTS)))
 	$(PY) -m orch_dashboard_panel.pages --keep
+	@touch $@
+
+# Compiles the tests and what they import, which each process of pytest would otherwise do at the same time.
+$(COMPILED): $(STAMP)
+	@echo "compiling the tests and their libraries, once"
+	@$(PY) -c 'import datasets, lightning, transformers.trainer' >/dev/null 2>&1 & \
+		$(PY) -m pytest --collect-only --tier quick >/dev/null; wait
 	@touch $@

@@ -1,4 +1,4 @@
-"""Print the oldest allowed version of each dependency as `name==version` lines, for `make oldest`.
+"""Print the oldest allowed version of each dependency as `name==version` lines, for `make compat-oldest-dependencies`.
 
     oldest.py [--but NAME]... PYPROJECT...
 

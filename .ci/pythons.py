@@ -1,4 +1,4 @@
-"""Test training with common Python builds, for `make platforms`: conda-forge's with its PyTorch, and uv's.
+"""Test training with common Python builds, for `make compat-pythons`: conda-forge's with its PyTorch, and uv's.
 
     pythons.py WHEEL...
 

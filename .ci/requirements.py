@@ -2,8 +2,8 @@
 
     requirements.py [--to-run | --to-build] PYPROJECT...
 
-Extras and dependency groups are included, except the extra `ray`, which only `make engines` needs. --to-run prints only
-what running the examples needs, and --to-build only what building the wheels needs. orch's own distributions are
+Extras and dependency groups are included, except the extra `ray`, which only `make test-all` needs. --to-run prints
+only what running the examples needs, and --to-build only what building the wheels needs. orch's own distributions are
 omitted, because they are installed as editables.
 """
 

@@ -1,4 +1,4 @@
-"""Check that checkpoints resume with the same and newer versions of torch, for `make upgrades`.
+"""Check that checkpoints resume with the same and newer versions of torch, for `make compat-torch-upgrades`.
 
     upgrades.py [--keep FOLDER] WHEEL...
 

@@ -2,7 +2,7 @@
 
     python benchmarks/engines.py [--only ssh slurm kubernetes ray] [--rounds 3] [--baseline PYTHON] [--json]
 
-Needs root and `make engines`. Reports median seconds from issuing the command:
+Needs root and `make install-all-tools`. Reports median seconds from issuing the command:
 
     engine_s   until the backend alone has started an empty program on both hosts
     plain_s    until a plain PyTorch script has made a step on both, which is mostly importing torch
@@ -32,7 +32,7 @@ from orch_testing.netns import Hosts, why_not
 from tests.support.launched import Launched, members
 
 SCRIPT = Path(__file__).parent / "workloads" / "log_step_hosts.py"
-KUBERNETES = Path(sys.prefix) / "kubernetes" / "bin"  # where `make engines` puts it
+KUBERNETES = Path(sys.prefix) / "tools" / "bin"  # where `make install-all-tools` puts it
 HANG_S, LOOK_S = 120.0, 0.1
 NOT_HERE = 77
 
@@ -145,7 +145,7 @@ def main() -> int:
     os.environ["PATH"] = f"{KUBERNETES}{os.pathsep}{os.environ['PATH']}"
     names = [name for name in options.only if is_installed(name)]
     if missing := [name for name in options.only if name not in names]:
-        print(f"left out, because `make engines` has not installed it: {', '.join(missing)}", file=sys.stderr)
+        print(f"left out, because `make install-all-tools` has not installed it: {', '.join(missing)}", file=sys.stderr)
     if (why := why_not()) or not names:
         print(why or "no engine is installed", file=sys.stderr)
         return NOT_HERE

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from orch_core import __version__
 from orch_testing.live import LiveJob, members, run_plain
 
 TREE = Path(__file__).parents[1]
@@ -30,7 +31,8 @@ SOURCES = ("orch_core/**/*.py", "plugins/*/orch_*/**/*.py", "plugins/*/tests/*.p
 MANUAL = [TREE / "README.md", *sorted(TREE.glob("docs/**/*.md"))]
 NOT_HERE = {  # what a command has in it -> why it does not run here
     "git clone": "it needs the network",
-    "pip install": "it needs the network; tests/test_wheels.py installs the wheels",
+    "pip install": "tests/installation runs it",
+    "pip freeze": "tests/installation runs it",
     "make ": "it is about a clone of the repository; CI runs `make test`",
     "s3://": "it needs a bucket; the tests of plugins/checkpoint_obstore have one",
     "orch coordinator": "it needs a second host; tests/integration has some",
@@ -295,3 +297,19 @@ def test_the_map_shows_calls_that_exist() -> None:
         owner, _, function = name.rpartition(".")
         assert re.search(rf"def {function}\(", text), (name, file)
         assert not owner or re.search(rf"class {owner}\b", text), (name, file)
+
+
+def test_the_changelog_begins_with_the_present_version() -> None:
+    assert re.findall(r"^## (\S+)", (TREE / "CHANGELOG.md").read_text(), re.MULTILINE)[0] == __version__
+
+
+def test_every_make_target_that_a_file_cites_exists() -> None:
+    files = [*PAGES, *TREE.glob(".ci/*.py"), *(file for pattern in SOURCES for file in TREE.glob(pattern))]
+    cited = {name for file in files for name in re.findall(r"(?:`|\$ )make ([a-z-]+)", file.read_text())}
+    assert cited - {*re.findall(r"^([a-z-]+):", (TREE / "Makefile").read_text(), re.MULTILINE)} == set()
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(shutil.which("actionlint") is None, reason="`make install-all-tools` installs actionlint")
+def test_the_workflows_are_valid() -> None:
+    subprocess.run(["actionlint"], cwd=TREE, check=True)

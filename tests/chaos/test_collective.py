@@ -10,7 +10,7 @@ from orch_core.filesystem import write_atomically
 from orch_testing.live import LiveJob, run_plain
 from tests.support.tiers import thorough_except
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "buckets.py"
 OPTIONS = ["--coordinators", "1", "--transport", "collective", "--overlap", "on", "--max-restarts", "99"]

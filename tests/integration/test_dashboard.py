@@ -44,7 +44,7 @@ groups:
         annotations: {summary: 'view {{ $value }} is installed'}
 """
 
-pytestmark = [pytest.mark.live, pytest.mark.chaos]
+pytestmark = [pytest.mark.live]
 
 
 def ask(address: str, path: str, token: str = "", body: bytes | None = None) -> Any:

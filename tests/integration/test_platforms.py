@@ -1,6 +1,6 @@
 """Jobs in containers and on kernels unlike a developer's machine: see docs/contributors/test-reports.md#platforms.
 
-`make platforms` runs all of them, and `make test` those two that have most of the differences at once. In each job a
+CI runs those two that have most of the differences at once. In each job a
 worker dies, so that one is also started while the others train.
 """
 

@@ -125,7 +125,7 @@ def test_before_the_loops_the_step_is_that_of_the_checkpoint(alone, tmp_path):
 
 @pytest.mark.parametrize("written_with", ["aa0622f/compiled", "torch-2.4.1", "torch-2.6.0"])
 def test_what_older_versions_have_stored_comes_to_the_weights_of_an_undisturbed_run(alone, tmp_path, written_with):
-    """The checkpoints from older versions of torch were written by `make upgrades`."""
+    """The checkpoints from older versions of torch were written by `make compat-torch-upgrades`."""
     spec = importlib.util.spec_from_file_location("optimizers", TESTS / "scripts" / "optimizers.py")
     script = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(script)

@@ -30,6 +30,7 @@ START_S = 60.0
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.thorough,  # CI does not install the server
     pytest.mark.skipif(shutil.which(PROGRAM) is None, reason="azurite is not installed"),
 ]
 

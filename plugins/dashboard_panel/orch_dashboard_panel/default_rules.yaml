@@ -4,7 +4,7 @@
 #
 # A rule fires only when the user should act. So it counts by slot (the label orch_place), because a worker's id
 # changes after each death; compares with what is usual in this job; and waits until orch has had time to recover by
-# itself. `make judge` shows what each rule reports for the recorded jobs.
+# itself. `make alerts-report` shows what each rule reports for the recorded jobs.
 groups:
   - name: workers
     interval: 5s

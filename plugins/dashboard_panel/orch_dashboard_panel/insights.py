@@ -3,7 +3,7 @@
 An insight has numeric evidence, the possible gain, and the exact option to change. A function yields nothing if the
 series it needs are missing, if their values are normal for this job, or if the remedy would cost about as much as it
 gains. Most functions use a time window or need several occurrences, so that a single outlier triggers no advice.
-`make judge` shows the advice for the recorded jobs.
+`make alerts-report` shows the advice for the recorded jobs.
 """
 
 import re

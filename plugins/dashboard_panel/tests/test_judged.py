@@ -1,4 +1,4 @@
-"""Tests that each recorded or generated job triggers exactly the expected alerts and insights (see `make judge`).
+"""Tests that each recorded or generated job triggers exactly the expected alerts and insights (`make alerts-report`).
 
 The expectations are model-labelled, and are in recordings/judged.py.
 """

@@ -29,6 +29,7 @@ scrape_configs:
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.thorough,  # CI does not install the server
     pytest.mark.skipif(shutil.which("prometheus") is None, reason="apt-get install prometheus"),
 ]
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
 
 SCRIPT = Path(__file__).parent / "scripts" / "classify.py"
 ENVIRONMENT = {"OMP_NUM_THREADS": "1"}
-if OLDER := os.environ.get("LIGHTNING"):  # a folder with another version: see `make lightning`
+if OLDER := os.environ.get("LIGHTNING"):  # a folder with another version: see `make compat-oldest-lightning`
     ENVIRONMENT["PYTHONPATH"] = OLDER
 ENDLESS = 1_000_000
 MORE = 10  # steps, after the job was stopped

@@ -27,7 +27,7 @@ ARGUMENTS = (
     "--save_total_limit 2 --report_to none --disable_tqdm True"
 )
 ENVIRONMENT = {"OMP_NUM_THREADS": "1"}
-if OLDER := os.environ.get("TRANSFORMERS"):  # a folder with another version: see `make transformers`
+if OLDER := os.environ.get("TRANSFORMERS"):  # a folder with another version: see `make compat-oldest-transformers`
     ENVIRONMENT["PYTHONPATH"] = OLDER
 CLOCKED = ("_runtime", "_per_second")
 MORE = 10  # steps, after the job was stopped

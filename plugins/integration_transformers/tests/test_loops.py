@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
 
 SCRIPT = Path(__file__).parent / "scripts" / "causal.py"
 ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}
-if OLDER := os.environ.get("TRANSFORMERS"):  # a folder with another version: see `make transformers`
+if OLDER := os.environ.get("TRANSFORMERS"):  # a folder with another version: see `make compat-oldest-transformers`
     ENVIRONMENT["PYTHONPATH"] = OLDER
 ACCUMULATING = ("--gradient_accumulation_steps", "5", "--lr_scheduler_type", "constant_with_warmup")
 MORE = 10  # steps of the optimizer, after the job was stopped

@@ -25,7 +25,7 @@ pytestmark = [
     pytest.mark.thorough,
     pytest.mark.timeout(900),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
-    pytest.mark.skipif(not HAS_RAY, reason="Ray is not installed: `make engines` installs it"),
+    pytest.mark.skipif(not HAS_RAY, reason="Ray is not installed: `make install-all-tools` installs it"),
 ]
 
 SEES = 'import os; print("sees GPU", os.environ["CUDA_VISIBLE_DEVICES"], "with threads", os.environ["OMP_NUM_THREADS"])'

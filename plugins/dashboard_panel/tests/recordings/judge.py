@@ -1,4 +1,4 @@
-"""`make judge`: prints the alerts and insights of each test job, and how they differ from the expected ones."""
+"""`make alerts-report`: prints the alerts and insights of each test job, and how they differ from the expected ones."""
 
 import sys
 from collections.abc import Iterator
