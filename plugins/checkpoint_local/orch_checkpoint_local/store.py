@@ -28,6 +28,7 @@ TRIES = 100  # attempts to create a file while other processes remove its empty 
 UNTOUCHED_S = 24 * 3600.0
 FOREIGN_UNTOUCHED_S = 600.0
 _WRITER = re.compile(r"\.host-([0-9a-f]{8})\.tmp$")
+_TEMPORARY = re.compile(r"\..+\.[0-9a-f]{16}\.host-[0-9a-f]{8}\.tmp")
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._=@+-]*(/[A-Za-z0-9_][A-Za-z0-9._=@+-]*)*")
 
 
@@ -141,7 +142,7 @@ class LocalStore(CheckpointStore):
                 return  # not empty, or gone
 
     def _tidy(self, besides: Path) -> None:
-        """Delete the temporary files of killed writers, and empty folders, except in the folder `besides`.
+        """Delete the temporary files of killed writers, and folders that held nothing else, except in `besides`.
 
         Other hosts may be writing there, and some network file systems do not show their locks.
         """
@@ -149,10 +150,9 @@ class LocalStore(CheckpointStore):
             folder = Path(name)
             if folder == besides:
                 continue
-            for file in files:
-                if file.startswith(".") and file.endswith(".tmp"):
-                    _delete_if_abandoned(folder / file)
-            self._remove_empty(folder)
+            for file in filter(_TEMPORARY.fullmatch, files):
+                _delete_if_abandoned(folder / file)
+                self._remove_empty(folder)
 
 
 def _unless_gone(error: OSError) -> None:

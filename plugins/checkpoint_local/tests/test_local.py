@@ -64,20 +64,32 @@ def test_without_exclusive_renames_a_sentence_names_the_folder(tmp_path, monkeyp
 def test_without_locks_what_has_not_changed_for_a_day_is_a_dead_writers(tmp_path):
     store = LocalStore(tmp_path)
     store.put("a/b", b"")
-    for name, age_s in ((".old.tmp", 2 * UNTOUCHED_S), (".new.tmp", 0.0)):
+    for name, age_s in (
+        (".old.0123456789abcdef.host-00000000.tmp", 2 * UNTOUCHED_S),
+        (".new.0123456789abcdef.host-00000000.tmp", 0.0),
+    ):
         (tmp_path / "a" / name).write_bytes(b"half")
         os.utime(tmp_path / "a" / name, 2 * (time.time() - age_s,))
     store.put("c/d", b"")
-    assert sorted(path.name for path in tmp_path.rglob("*")) == [".new.tmp", "a", "b", "c", "d"]
+    assert sorted(path.name for path in tmp_path.rglob("*")) == [
+        ".new.0123456789abcdef.host-00000000.tmp",
+        "a",
+        "b",
+        "c",
+        "d",
+    ]
 
 
 def test_another_hosts_file_stays_for_a_while_although_it_shows_no_lock(tmp_path):
     (tmp_path / "a").mkdir()
-    for name, age_s in ((".old.host-00000000.tmp", 2 * FOREIGN_UNTOUCHED_S), (".new.host-00000000.tmp", 0.0)):
+    for name, age_s in (
+        (".old.0123456789abcdef.host-00000000.tmp", 2 * FOREIGN_UNTOUCHED_S),
+        (".new.0123456789abcdef.host-00000000.tmp", 0.0),
+    ):
         (tmp_path / "a" / name).write_bytes(b"half")
         os.utime(tmp_path / "a" / name, 2 * (time.time() - age_s,))
     LocalStore(tmp_path).put("b/c", b"")
-    assert os.listdir(tmp_path / "a") == [".new.host-00000000.tmp"]
+    assert os.listdir(tmp_path / "a") == [".new.0123456789abcdef.host-00000000.tmp"]
 
 
 def test_a_disk_that_fails_is_no_file_system_that_cannot(tmp_path, monkeypatch):
@@ -151,3 +163,10 @@ def test_writers_get_through_while_others_remove_empty_folders(tmp_path):
         writer.join()
     assert not failed
     assert not list(tmp_path.iterdir())
+
+
+def test_the_users_hidden_files_and_empty_folders_stay(tmp_path: Path) -> None:
+    (tmp_path / "plots").mkdir()
+    (tmp_path / ".notes.tmp").touch()
+    LocalStore(tmp_path).put("a/b", b"")
+    assert sorted(os.listdir(tmp_path)) == [".notes.tmp", "a", "plots"]

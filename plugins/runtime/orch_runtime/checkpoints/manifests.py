@@ -17,7 +17,6 @@ from orch_core.contracts.guard import format_steps
 from orch_core.contracts.ids import GlobalStep, Step
 from orch_runtime.checkpoints import doubts
 from orch_runtime.checkpoints.concurrent_requests import for_each
-from orch_runtime.checkpoints.tensor_pool import POOL
 from orch_runtime.protocol.keep_best import Metric
 
 FORMAT = 1
@@ -27,6 +26,16 @@ MANIFEST = "manifest.json"
 LAST = "last"  # a manifest's first entry: whether its writers have saved the state because they end
 FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
 WEIGHTS = "model/"  # the key prefix of parameters and buffers
+CLAIM = "claim"  # the file that decides which of several failing workers writes a checkpoint
+COMPARED = "compared"  # an empty file: the members' states were equal when the checkpoint was taken
+
+_PART = r"part-\d+-of-\d+(\.(save|alone|rank)-\d+)*\.(json|(pooled\.)?safetensors|[0-9a-f]{12}\.references)"
+_OWN_KEY = re.compile(rf"[0-9a-f]{{11}}-step-\d{{9,}}-\d+/(manifest\.json|{CLAIM}|{COMPARED}|{_PART})")
+
+
+def is_own(key: str) -> bool:
+    """Return whether `key` names a file that orch writes for a checkpoint. Users keep other files in stores, too."""
+    return _OWN_KEY.fullmatch(key) is not None
 
 
 def found(store: CheckpointStore) -> list[str]:
@@ -42,7 +51,7 @@ def in_doubt(store: CheckpointStore) -> set[str]:
 
 def whole(keys: Iterable[str]) -> list[str]:
     """Return the names of the checkpoints whose manifest is among the store keys `keys`, in the order of the keys."""
-    return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}")]
+    return [key.partition("/")[0] for key in keys if key.endswith(f"/{MANIFEST}") and is_own(key)]
 
 
 def exists(store: CheckpointStore, name: str, *, listing: bool = False, last: bool = False) -> bool:
@@ -64,7 +73,7 @@ def halves(keys: Iterable[str]) -> dict[str, list[str]]:
     """Return the keys of each checkpoint that has no manifest, because it is being written or its writers died."""
     found: dict[str, list[str]] = {}
     for key in keys:
-        if not key.startswith(POOL) and not doubts.is_mark(key):
+        if is_own(key):
             found.setdefault(key.partition("/")[0], []).append(key)
     return {name: inside for name, inside in found.items() if f"{name}/{MANIFEST}" not in inside}
 
@@ -84,7 +93,7 @@ def at_least_as_new(store: CheckpointStore, name: str, *, last: bool = False) ->
 def jobs(store: CheckpointStore) -> list[str]:
     """Return the jobs that have a checkpoint in a store shared by several jobs, the most recently started first."""
     keys = [key.split("/") for key in store.list("") if key.endswith(f"/{MANIFEST}")]
-    newest = {job: name for job, name, _ in sorted(key for key in keys if len(key) == 3)}
+    newest = {job: name for job, name, _ in sorted(key for key in keys if is_own("/".join(key[1:])))}
     return sorted(newest, key=newest.__getitem__, reverse=True)
 
 
@@ -237,8 +246,8 @@ def delete(store: CheckpointStore, name: str) -> None:
 
 
 def delete_keys(store: CheckpointStore, keys: Iterable[str]) -> None:
-    """Delete files of checkpoints, and all manifests among them before any other file."""
-    unique = dict.fromkeys(keys)
+    """Delete files of checkpoints, and all manifests among them first. Keys that are not orch's own stay."""
+    unique = dict.fromkeys(filter(is_own, keys))
     for_each(store.delete, [key for key in unique if key.endswith(f"/{MANIFEST}")])
     for_each(store.delete, [key for key in unique if not key.endswith(f"/{MANIFEST}")])
 

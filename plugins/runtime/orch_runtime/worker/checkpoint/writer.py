@@ -51,7 +51,6 @@ from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 
 ANOTHER_S = 10.0  # the wait for another worker that fails at the same time and writes the same state
-CLAIM = "claim"  # the key that decides which of those workers writes
 
 logger = logging.getLogger(__name__)
 
@@ -434,7 +433,7 @@ def _is_written_by_another(store: CheckpointStore, name: str) -> bool:
     """Try to claim the checkpoint `name`. Return True if another worker has the claim and saves the state in time."""
     until = time.monotonic() + ANOTHER_S
     try:
-        if store.put_if_absent(f"{name}/{CLAIM}", b"1"):
+        if store.put_if_absent(f"{name}/{manifests.CLAIM}", b"1"):
             return False
         while time.monotonic() < until:
             if manifests.at_least_as_new(store, name):
