@@ -85,10 +85,11 @@ class JobFolder:
         host: str = HOST,
         insecure: bool = False,
         on: str = "",
+        started_at: float | None = None,
     ) -> JobFile:
         """Reserve ports for the coordinators, write ``job.json`` with a new token, and return its contents.
 
-        `host` is the address at which workers reach the coordinators. `again`, `directory`, `insecure` and `on` are
+        `host` is the address at which workers reach the coordinators. The other optional arguments are
         fields of `JobFile`. Raises ConfigurationError.
         """
         peers_at = host if spec.coordinators_move else HOST
@@ -101,7 +102,7 @@ class JobFolder:
             ),
             token=secrets.token_hex(16),
             spec=spec,
-            started_at=time.time(),
+            started_at=started_at or time.time(),
             insecure=insecure,
             again=again,
             directory=directory,
