@@ -15,7 +15,7 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.ids import CoordinatorId
 from orch_dashboard_panel.sqlite_storage import History
 from orch_dashboard_panel.store import Store
-from orch_testing.live import LiveJob
+from orch_testing.live import LiveJob, run_plain
 from tests.support.frameworks import check_resumed
 
 STORED = Path(__file__).with_name("stored") / "f5a2894"
@@ -25,7 +25,7 @@ FROZEN = STORED.with_name("59abd4f0")
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
 
 
-@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job", "59abd4f0/job"])
+@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job", "59abd4f0/job", "bc9e95a2/job"])
 def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     shutil.copytree(STORED.parent / request.param, tmp_path, dirs_exist_ok=True)
     return tmp_path / "old"
@@ -170,3 +170,28 @@ def test_a_partly_frozen_model_resumes_with_the_losses_of_an_uninterrupted_job(t
     assert found[:same] == pytest.approx(expected[:same], abs=1e-5)
     assert found == pytest.approx(expected, rel=0.01)
     assert ("the state 'right' of --sync powersgd restarts" in ended.output) == (kind == "powersgd")
+
+
+@pytest.mark.parametrize("folder", ["bc9e95a2/eventful"], indirect=True)
+def test_pooled_checkpoints_from_before_and_after_an_update_and_in_doubt_open(orch, tmp_path: Path) -> None:
+    rows = json.loads(orch("checkpoint", "ls", "--json"))
+    assert all(row["pooled_bytes"] for row in rows)
+    assert [row["step"] for row in rows if not row["in_doubt"]] == [3, 5, 7, 12, 13]
+    assert {row["step"] for row in rows if row["in_doubt"]} == {18}
+    for row in rows:
+        orch("checkpoint", "export", str(tmp_path / f"{row['name']}.safetensors"), row["name"])
+    end = json.loads(orch("status", "--json"))["end"]
+    assert (end["checkpoint"]["step"], end["command"].split()[-1]) == (13, "diverge")
+
+
+@pytest.mark.live
+def test_an_updated_job_resumes_from_before_its_checkpoints_in_doubt(tmp_path: Path) -> None:
+    script = STORED.with_name("bc9e95a2") / "eventful.py"
+    shutil.copytree(script.with_suffix(""), tmp_path / "home")
+    with LiveJob(tmp_path, script, workers=1, shards=2, options=["--resume"], name="old") as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    assert (ended.summary["resumed_at"], ended.summary["steps"]) == (13, 24)
+    undisturbed = run_plain(tmp_path / "plain", script, shards=2).summary
+    assert ended.summary["final"] == pytest.approx(undisturbed["final"], rel=1e-4)  # another CPU may round otherwise
+    assert ended.summary["final"]

@@ -165,7 +165,7 @@ def test_writers_get_through_while_others_remove_empty_folders(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_the_users_hidden_files_and_empty_folders_stay(tmp_path: Path) -> None:
+def test_the_users_hidden_files_and_empty_folders_stay(tmp_path):
     (tmp_path / "plots").mkdir()
     (tmp_path / ".notes.tmp").touch()
     LocalStore(tmp_path).put("a/b", b"")
