@@ -72,10 +72,10 @@ def test_a_finished_job_of_the_name_makes_way_and_is_kept_once(tmp_path):
     for number in range(3):
         folder = start(tmp_path, seed=number, finishes=True)
         assert (folder.previous is None) is (number == 0)
-        (folder.path / "mine").write_text(str(number))
-    assert (tmp_path / "job" / "mine").read_text() == "2"
+        (folder.path / "agent.log").write_text(str(number))
+    assert (tmp_path / "job" / "agent.log").read_text() == "2"
     assert folder.previous == tmp_path / "job" / "previous"
-    assert (tmp_path / "job" / "previous" / "mine").read_text() == "1"
+    assert (tmp_path / "job" / "previous" / "agent.log").read_text() == "1"
     assert not (tmp_path / "job" / "previous" / "previous").exists()
 
 
@@ -140,6 +140,75 @@ def test_a_start_from_which_no_job_came_replaces_nothing(tmp_path):
         folder.describe(JobSpec(name="job", seed=6), 3)
         folder.close()
     assert folders.read_description(tmp_path / "job" / "previous").spec.seed == 5
+
+
+def write(folder, names):
+    for name in names:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text("mine")
+
+
+def written(folder):
+    return {str(one.relative_to(folder)) for one in folder.rglob("*") if one.is_file() and one.read_text() == "mine"}
+
+
+USERS = {
+    "alerts.yaml", "export/model.pt", "notes/ideas.md", "logs/w0.1.out.bak", "coordinator-c0.bak/raft.log",
+    "previous-good/agent.log", "previous-20250101/agent.log", "saves/best.pt", "messages/first",
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+def test_the_users_files_stay_in_place(tmp_path, finishes):
+    write(tmp_path / "job", USERS - {"messages/first"})
+    write(start(tmp_path).path, USERS)
+    for _ in range(4):
+        start(tmp_path, finishes=finishes)
+    assert written(tmp_path / "job") == USERS
+
+
+@pytest.mark.parametrize("finishes", [False, True])
+def test_the_users_files_that_an_earlier_release_has_moved_are_kept(tmp_path, finishes):
+    write(start(tmp_path).path / "previous", USERS)
+    for _ in range(4):
+        start(tmp_path, finishes=finishes)
+    assert written(tmp_path / "job" / "previous-1") == USERS
+
+
+def test_orchs_files_do_not_reach_the_next_run_and_are_deleted_later(tmp_path):
+    job = start(tmp_path, finishes=True).path
+    write(job, ["coordinator-c0/plugin/state", "dashboard.db-wal", "agents/h1.copied", "logs/w0.1:1.out"])
+    write(job, ["torchrun/none_a1b2c3_4/attempt_0/0/error.json", ".job.json.0123456789abcdef.tmp"])
+    start(tmp_path)
+    assert all(name.startswith("previous/") for name in written(job))
+    start(tmp_path)
+    assert not written(job)
+    assert not (job / "previous-1").exists()
+
+
+@pytest.mark.parametrize("link", ["previous", "notes", "coordinator-c0"])
+def test_nothing_is_deleted_through_a_link(tmp_path, link):
+    write(tmp_path / "elsewhere", names := {"w0.1", "w0.2", "agent.log.1"})
+    shutil.rmtree(start(tmp_path).path / link, ignore_errors=True)
+    (tmp_path / "job" / link).symlink_to(tmp_path / "elsewhere")
+    for number in range(5):
+        start(tmp_path, finishes=number > 1)
+    assert written(tmp_path / "elsewhere") == names
+
+
+@pytest.mark.parametrize("name", ["summary.json", "job.json", "lock", "token", "agents/ppo.out", "code/history.jsonl"])
+def test_a_users_folder_with_one_of_orchs_names_is_refused(tmp_path, name):
+    write(tmp_path / "job", [name])
+    for _ in range(2):
+        with pytest.raises(ConfigurationError, match=f"would replace {name} in it"):
+            folders.claim(tmp_path, "job")
+    assert written(tmp_path / "job") == {name}
+
+
+def test_a_prepared_folder_is_accepted(tmp_path):
+    write(tmp_path / "job", ["checkpoints/1-step-5-1/manifest.json", "agents/environment.json"])
+    (tmp_path / "job" / "token").write_text(32 * "a" + "\n")
+    assert start(tmp_path).previous is None
 
 
 def test_odd_paths_are_paths_like_others(tmp_path):

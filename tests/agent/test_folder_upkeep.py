@@ -92,9 +92,9 @@ def test_only_the_newest_revival_takes_space_and_none_can_be_won_again(tmp_path)
 
 def test_thinning_an_earlier_run_spares_the_users_files(tmp_path):
     for _ in range(3):
-        for name in ("events.jsonl", "train.log.1", "agent.log.1", "saves/record"):
+        for name in ("events.jsonl", "agent.log.1", f"saves/{32 * 'a'}"):
             write(tmp_path / name)
-        archive_last_run(tmp_path, "lock", ())
+        write(archive_last_run(tmp_path, ()) / "train.log.1")
     assert {*os.listdir(tmp_path / "previous-1")} == {"events.jsonl", "train.log.1"}
 
 
@@ -137,11 +137,11 @@ def test_a_quota_counts_as_a_full_disk_for_as_long_as_writes_fail(tmp_path, monk
 
 
 def test_only_an_old_temporary_file_is_deleted(tmp_path):
-    for name in (".cluster-state.json.1.tmp", ".cluster-state.json.2.tmp", "cluster-state.json"):
+    for name in (".cluster-state.json.1.tmp", ".cluster-state.json.2.tmp", ".mine.1.tmp", "cluster-state.json"):
         write(tmp_path / name)
         os.utime(tmp_path / name, None if "2" in name else (0, 0))
     tidy(tmp_path)
-    assert sorted(os.listdir(tmp_path)) == [".cluster-state.json.2.tmp", "cluster-state.json"]
+    assert sorted(os.listdir(tmp_path)) == [".cluster-state.json.2.tmp", ".mine.1.tmp", "cluster-state.json"]
 
 
 def test_earlier_runs_keep_their_output_and_history_but_not_orchs_larger_files(tmp_path):
@@ -151,7 +151,7 @@ def test_earlier_runs_keep_their_output_and_history_but_not_orchs_larger_files(t
         for step in (7, 9, 8):
             with closing(NoteWriter(tmp_path / "notes" / f"w{step}.1")) as notes:
                 notes.write(Note(step, 0))
-        archive_last_run(tmp_path, "lock", ())
+        archive_last_run(tmp_path, ())
     kept = {str(path.relative_to(tmp_path / "previous-1")) for path in tmp_path.glob("previous-1/**/*.*")}
     assert kept == {"events.jsonl", "logs/w0.1.out", "notes/w9.1"}
     assert os.listdir(tmp_path / "previous" / "coordinator-c0") == ["log"]
@@ -165,5 +165,5 @@ def test_a_run_that_the_user_has_moved_and_linked_is_not_emptied(tmp_path):
     (job / "events.jsonl").touch()
     (job / "job.json").write_text('{"spec": {"resume": ["newest"]}}')
     (job / "summary.json").write_text('{"status": "finished"}')
-    archive_last_run(job, "lock", ())
+    archive_last_run(job, ())
     assert (moved / "logs").exists()

@@ -10,6 +10,7 @@ import fcntl
 import json
 import os
 import random
+import re
 import secrets
 import socket
 import time
@@ -25,7 +26,7 @@ from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.filesystem import write_atomically
 from orch_runtime.agent import previous_runs, saved_states
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
-from orch_runtime.local import proc
+from orch_runtime.local import own_files, proc
 
 LOCK, COLLECTING = "lock", "collecting.lock"
 STOP_REQUEST = "stop-request"  # a file that marks the next SIGINT as coming from `orch stop`
@@ -36,6 +37,8 @@ SUBFOLDERS = (LOGS, "failures", "notes")
 OUTPUTS, TOKEN = "agents", "token"  # used only by jobs started with --on
 LOCK_TRIES, LOCK_PAUSE_S = 10, 0.02  # `is_living` holds the lock too, but only for microseconds
 HOST = "127.0.0.1"
+NAMES_SHOWN = 5
+PREPARED = ("agents/environment.json", "agents/slurm-*.out")  # a launcher may write these in an unclaimed folder
 
 
 class InUse(ConfigurationError):
@@ -190,10 +193,11 @@ def claim_part(root: Path, job: JobName, host: str) -> JobFolder:
 def claim(root: Path, name: JobName) -> JobFolder:
     """Create and lock a job's folder, moving the files of any previous run aside.
 
-    Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable.
+    Raises InUse if another agent holds the lock, and ConfigurationError if the folder is unusable or the user's.
     """
     path = root / name
     with _using(path), contextlib.ExitStack() as on_error:
+        _refuse_foreign(path)
         lock = _open_lock(path, on_error)
         if not _try_lock(lock):
             raise InUse(
@@ -203,11 +207,11 @@ def claim(root: Path, name: JobName) -> JobFolder:
             )
         _sign(lock)
         empty_folders = [*(path / name for name in (*SUBFOLDERS, OUTPUTS)), *path.glob("coordinator-*")]
-        before = previous_runs.archive_last_run(path, LOCK, empty_folders)
+        before = previous_runs.archive_last_run(path, empty_folders)
         (path / SUMMARY).unlink(missing_ok=True)  # of a run that ended before its first event
         (path / STOP_REQUEST).unlink(missing_ok=True)
         for each in SUBFOLDERS:
-            (path / each).mkdir(mode=0o700)
+            (path / each).mkdir(mode=0o700, exist_ok=True)
         check_space(path)
         on_error.pop_all()
     return JobFolder(path, lock, before)
@@ -401,6 +405,34 @@ def _agents_first(paths: Sequence[Path]) -> list[Path]:
 
 def _has_logs(path: Path) -> bool:
     return (path / "logs").is_dir()
+
+
+def _refuse_foreign(path: Path) -> None:
+    """Raise ConfigurationError if orch has never claimed a folder, and would take files in it for its own."""
+    harmless = {LOCK: rb"", TOKEN: rb"[0-9a-f]{32}\n?"}  # contents that only orch's files have
+    taken = [
+        str(entry.relative_to(path))
+        for entry in own_files.collisions(path, {**own_files.JOB, LOCK: None})
+        if not any(map(entry.match, PREPARED))
+        and not (entry.name in harmless and _has_content(entry, harmless[entry.name]))
+    ]
+    if taken and not _was_claimed(path):  # in this order, because another agent may be claiming the folder
+        raise ConfigurationError(
+            f"{path} is not a job's folder, and orch would replace {', '.join(taken[:NAMES_SHOWN])} in it: choose"
+            " another --job name or ORCH_HOME"
+        )
+
+
+def _was_claimed(path: Path) -> bool:
+    """Return whether a folder has a job's description, or a lock file that an agent has signed."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        if {"job", "spec", "token"} <= set(json.loads((path / DESCRIPTION).read_bytes())):
+            return True
+    return _has_content(path / LOCK, rb"[0-9a-f]{%d}.*" % IDENTITY_BYTES)
+
+
+def _has_content(file: Path, pattern: bytes) -> bool:
+    return file.is_file() and re.fullmatch(pattern, file.read_bytes()) is not None
 
 
 def _open_lock(path: Path, stack: contextlib.ExitStack) -> int:

@@ -14,7 +14,7 @@ from orch_core.contracts.ids import slot_and_incarnation, worker_and_local_rank
 from orch_core.filesystem import free_bytes
 from orch_runtime.agent import start_reserve
 from orch_runtime.agent.folder import check_space
-from orch_runtime.local import bounded_log
+from orch_runtime.local import bounded_log, own_files
 
 LOOK_S = 5.0
 HUNG_S = 600.0  # work that has not begun by then is queued again
@@ -22,7 +22,7 @@ FULL_BYTES, ROOM_BYTES = 256 * 1024, 4 * 1024 * 1024  # a disk is full below the
 ABANDONED_S = 3600.0  # allows for a file server's clock
 INCARNATIONS_KEPT = 3  # of each slot, in each of PROCESS_FOLDERS
 PROCESS_FOLDERS = ("notes", "stacks", "failures")
-HELPER_LOGS = ("coordinator-*/log", "logs/nursery.out", "logs/store.out", "dashboard.log", "messages")
+HELPER_LOGS = ("logs/nursery.out", "logs/store.out", "dashboard.log", "messages")
 DASHBOARD = "dashboard: "  # the start of the line in "messages" that `orch attach` shows even if it is old
 
 
@@ -63,15 +63,17 @@ def tidy(folder: Path) -> None:
     with contextlib.suppress(OSError):
         for path in folder.glob(".*.tmp"):  # see `write_atomically`
             if time.time() - path.stat().st_mtime > ABANDONED_S:
-                path.unlink()
+                own_files.delete([path], own_files.RUN)
     for name in PROCESS_FOLDERS:
         with contextlib.suppress(OSError):
             for outdated in _outdated(folder / name):
                 os.unlink(outdated)
-    for pattern in HELPER_LOGS:
+    logs = [folder / name for name in HELPER_LOGS]
+    with contextlib.suppress(OSError):
+        logs += [coordinator / "log" for coordinator in own_files.entries(folder, own_files.COORDINATORS)]
+    for log in logs:
         with contextlib.suppress(OSError):
-            for log in folder.glob(pattern):
-                bounded_log.rotate(log, lasting=DASHBOARD)
+            bounded_log.rotate(log, lasting=DASHBOARD)
 
 
 def _outdated(folder: Path) -> Iterator[str]:

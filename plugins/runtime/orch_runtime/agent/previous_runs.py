@@ -7,19 +7,20 @@
     previous.new/         staging directory that becomes previous/
 
 The logs of a job that is interrupted repeatedly are thus kept until it finishes, but not orch's own larger files.
-Checkpoints, curves and code are not moved, because their names distinguish those of different runs.
+Checkpoints, curves and code are not moved, because their names distinguish those of different runs. Files that
+`own_files` does not list are the user's, also in ``previous*/``, where earlier releases have moved them.
 """
 
 import json
 import os
+import re
 import shutil
 from collections.abc import Iterable
 from pathlib import Path
 
 from orch_core.contracts.job import SAVED_STATE
-from orch_core.curves.file_format import FOLDER as CURVES
 from orch_runtime.checkpoints.manifests import MANIFEST
-from orch_runtime.local.code_versions import FOLDER as CODE
+from orch_runtime.local import own_files
 from orch_runtime.local.crash_note import last_step
 
 DESCRIPTION, EVENTS, SUMMARY = "job.json", "events.jsonl", "summary.json"
@@ -30,46 +31,55 @@ HISTORY = (DESCRIPTION, EVENTS, REMOTE_EVENTS, SUMMARY, "notes")
 THINNED = (
     "coordinator-*", "stacks", "saves", "main-first", "agent.log.1", "dashboard.log.1", "revived-*.json", SAVED_STATE,
 )  # fmt: skip
+SMALLEST_DATE = 1000  # from here on, the N of previous-N may be a year or a date that the user has chosen
 
 
-def archive_last_run(path: Path, lock: str, empty_folders: Iterable[Path]) -> Path | None:
+def archive_last_run(path: Path, empty_folders: Iterable[Path]) -> Path | None:
     """Move the last run's files to ``previous/``, and return that path, or None if there was no run.
 
-    This can safely be interrupted and repeated. ``job.json`` is copied, so it stays until a new one replaces it. `lock`
-    names a file that is not moved. `empty_folders` lists the directories that every start creates; they are deleted if
-    the last start logged no events.
+    This can safely be interrupted and repeated. ``job.json`` is copied, so it stays until a new one replaces it.
+    `empty_folders` lists the directories that every start creates; orch's files in them are deleted if the last start
+    logged no events.
     """
     previous, leaving = path / PREVIOUS, path / LEAVING
     bring_back(path)
     if not leaving.exists():
         if not (path / EVENTS).exists():
-            for entry in empty_folders:
-                shutil.rmtree(entry, ignore_errors=True)
+            own_files.delete(empty_folders, own_files.RUN)
             return None
         leaving.mkdir(mode=0o700)
-    staying = (lock, CURVES, CODE)
-    for entry in [*path.iterdir()]:
-        if entry.name == DESCRIPTION:
-            shutil.copy2(entry, leaving)
-        elif entry.name not in staying and not entry.name.startswith(PREVIOUS) and not _has_checkpoints(entry):
-            os.replace(entry, leaving / entry.name)
-    numbers = sorted(int(entry.name.partition("-")[2]) for entry in path.glob(f"{PREVIOUS}-*"))
+    if (path / DESCRIPTION).exists():
+        shutil.copy2(path / DESCRIPTION, leaving)
+    own_files.move(path, leaving, own_files.RUN, staying=DESCRIPTION)
     if _has_finished(leaving) or _has_finished(previous):
-        runs = [previous, *(path / f"{PREVIOUS}-{number}" for number in numbers)]
-        runs = [run for run in runs if not run.is_symlink()]  # the user has moved that one elsewhere
-        is_continued = _has_resumed(leaving)
-        _delete((one for run in runs for one in run.glob("*") if one.name not in HISTORY) if is_continued else runs)
-    if previous.exists():
-        _thin_out(previous)
-        os.replace(previous, path / f"{PREVIOUS}-{max(numbers, default=0) + 1}")
-    _delete(one for one in leaving.glob("coordinator-*/*") if one.stem != "log")  # no coordinator reads them again
+        kept = HISTORY if _has_resumed(leaving) else ()
+        for run in (*(path / f"{PREVIOUS}-{number}" for number in reversed(run_numbers(path))), previous):
+            if not run.is_symlink():  # otherwise the user has moved that run elsewhere
+                own_files.delete((one for one in run.glob("*") if one.name not in kept), own_files.RUN)
+                own_files.remove_if_empty(run)
+    if os.path.lexists(previous):
+        if not previous.is_symlink():
+            _thin_out(previous)
+        os.replace(previous, path / f"{PREVIOUS}-{max(run_numbers(path), default=0) + 1}")
+    for coordinator in own_files.entries(leaving, own_files.COORDINATORS):
+        _delete(one for one in coordinator.glob("*") if one.stem != "log")  # no coordinator reads them again
     os.replace(leaving, previous)
     return previous
 
 
+def run_numbers(path: Path) -> list[int]:
+    """Return the numbers of orch's folders ``previous-N``, ascending. A large number must follow its predecessor."""
+    found = (re.fullmatch(rf"{PREVIOUS}-([1-9][0-9]*)", entry.name) for entry in path.iterdir())
+    numbers: list[int] = []
+    for number in sorted(int(match[1]) for match in found if match):
+        if number < SMALLEST_DATE or numbers[-1:] == [number - 1]:
+            numbers.append(number)
+    return numbers
+
+
 def keeps_checkpoints(path: Path) -> bool:
     """Return whether ``previous/`` contains checkpoints, which older releases moved there."""
-    return (path / PREVIOUS).exists() and any(map(_has_checkpoints, (path / PREVIOUS).iterdir()))
+    return not (path / PREVIOUS).is_symlink() and any(map(_has_checkpoints, (path / PREVIOUS).glob("*")))
 
 
 def bring_back(path: Path) -> None:
@@ -80,8 +90,11 @@ def bring_back(path: Path) -> None:
 
 def _thin_out(run: Path) -> None:
     """Delete the files of an older run that neither belong to the user nor tell the job's history."""
-    _delete(entry for pattern in THINNED for entry in run.glob(pattern) if not _has_checkpoints(entry))
-    _delete(sorted(run.glob("notes/*"), key=lambda note: -1 if (step := last_step(note)) is None else step)[:-1])
+    own_files.delete((entry for pattern in THINNED for entry in run.glob(pattern)), own_files.RUN)
+    if not (run / "notes").is_symlink():
+        notes = own_files.entries(run / "notes", own_files.NOTES)
+        notes.sort(key=lambda note: -1 if (step := last_step(note)) is None else step)
+        own_files.delete(notes[:-1], own_files.NOTES)
 
 
 def _delete(entries: Iterable[Path]) -> None:
@@ -97,7 +110,7 @@ def _merge(source: Path, target: Path) -> None:
         destination = target / entry.name
         if not destination.exists():
             os.replace(entry, destination)
-        elif not (entry / MANIFEST).exists():
+        elif not (entry.is_symlink() or (entry / MANIFEST).exists()):
             _merge(entry, destination)
 
 

@@ -52,7 +52,7 @@ def claim_revival(folder: Path, revived: ClusterState) -> bool:
 
     Returns whether this process has won. The file appears with its content, so a winner that dies blocks nobody.
     """
-    with tempfile.NamedTemporaryFile(dir=folder) as file:
+    with tempfile.NamedTemporaryFile(dir=folder, prefix=".revived.", suffix=".tmp") as file:
         file.write(codec.encode(revived))
         file.flush()
         os.fsync(file.fileno())

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from orch_core.contracts.job import SAVED_STATE
 from orch_core.filesystem import write_atomically
+from orch_runtime.local import own_files
 
 FILE = "start.reserve"
 SIZE = 1024 * 1024
@@ -17,7 +18,7 @@ SIZE = 1024 * 1024
 def keep(folder: Path) -> None:
     """Create the reserve of each coordinator that lacks it, in a job whose coordinators move. Raises OSError."""
     if (folder / SAVED_STATE).exists():
-        for path in (coordinator / FILE for coordinator in folder.glob("coordinator-*")):
+        for path in (coordinator / FILE for coordinator in own_files.entries(folder, own_files.COORDINATORS)):
             if not path.exists():  # random bytes, because a file system may compress
                 write_atomically(path, os.urandom(SIZE), temporary=path.with_suffix(".new"))
 
@@ -25,5 +26,5 @@ def keep(folder: Path) -> None:
 def release(folder: Path) -> None:
     """Free the reserves in a job folder. Errors are ignored."""
     with contextlib.suppress(OSError):
-        for path in folder.glob(f"coordinator-*/{FILE}"):
-            path.unlink()
+        for coordinator in own_files.entries(folder, own_files.COORDINATORS):
+            (coordinator / FILE).unlink(missing_ok=True)
