@@ -3,6 +3,7 @@
 import itertools
 import json
 import math
+import shutil
 import tracemalloc
 from pathlib import Path
 
@@ -106,7 +107,7 @@ def test_damaged_lines_cost_only_their_own_rows(tmp_path, settle):
 
 def test_a_later_format_is_refused_and_left_alone(tmp_path):
     write(tmp_path, range(1), 0.0)
-    (file := run_folder(tmp_path, 1.0) / "open-new-000000.jsonl").write_text('{"version":2,"rows":"?"}\n')
+    (file := run_folder(tmp_path, 1.0) / "open-0123abcd-000000.jsonl").write_text('{"version":2,"rows":"?"}\n')
     with pytest.raises(ConfigurationError, match="later release"):
         losses(tmp_path)
     compact_all(tmp_path / "curves")
@@ -234,3 +235,15 @@ def test_the_documented_line_is_read(tmp_path):
     (run := run_folder(tmp_path, 1.0)).mkdir(parents=True)
     (run / "steps-000000000000.jsonl").write_text(line)
     assert [step for step, _ in losses(tmp_path)] == json.loads(line)["step"]
+
+
+def test_a_copy_of_a_run_is_neither_merged_nor_thinned_out(tmp_path):
+    run = run_folder(tmp_path, 1.0)
+    write(tmp_path, range(5000), 0.0)
+    compact_all(run.parent)
+    write(tmp_path, range(5000, 5010), 0.0)
+    copy = shutil.copytree(run, run.with_suffix(".bak"))
+    before = {file: file.read_bytes() for file in copy.iterdir()}
+    compaction.compact(sorted(run.glob(OPEN)), 100)
+    compact_all(run.parent)
+    assert {file: file.read_bytes() for file in copy.iterdir()} == before

@@ -90,3 +90,13 @@ def test_the_history_names_what_has_trained_each_step_of_each_run(job):
     assert len(code_versions.history(job)) == 5
     assert [code_versions.trained(job, 1.0, step) for step in (0, 10, 19, 20)] == [old, old, old, new]
     assert (code_versions.trained(job, 2.0, 30), code_versions.trained(job, 3.0, 30)) == (resumed, None)
+
+
+def test_only_orchs_files_are_deleted_with_old_versions(tmp_path):
+    old, new = (code_versions.save(tmp_path, data) for data in (b"old", b"new"))
+    mine = {"patch.diff", f"{old}.zip.bak", f"{old}.txt"}
+    for name in (*mine, f"{old}.start"):
+        (tmp_path / "code" / name).touch()
+    (tmp_path / "code" / old).mkdir()
+    code_versions.keep_only(tmp_path, [], new)
+    assert {path.name for path in (tmp_path / "code").iterdir()} == {*mine, old, f"{new}.zip"}

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from orch_core.curves.file_format import MERGED, OPEN, Block, decode, encode, merge, read_file, sliced
 from orch_core.filesystem import write_atomically
+from orch_runtime.local import own_files
 
 STEPS_PER_FILE = 4096
 STEPS_AT_ONCE = 512  # divides STEPS_PER_FILE
@@ -21,9 +22,14 @@ FEW_ROWS, FEW_NUMBERS = 16, 256  # so small a block is not thinned out, which pr
 
 def full_files(run: Path) -> list[Path]:
     """Return the open files in a run's folder whose writers have begun a later one."""
-    files = sorted(run.glob(OPEN))
+    files = _files(run, OPEN)
     newest = {file.name.rpartition("-")[0]: file for file in files}
     return [file for file in files if file not in newest.values()]
+
+
+def files_of_all_runs(curves: Path, pattern: str) -> list[Path]:
+    """Return the files in a job's folder of curves that match a glob pattern, sorted and without the user's copies."""
+    return [file for run in own_files.entries(curves, own_files.CURVES) for file in _files(run, pattern)]
 
 
 def compact(files: Sequence[Path], size_limit: int = SIZE_LIMIT) -> None:
@@ -35,6 +41,10 @@ def compact(files: Sequence[Path], size_limit: int = SIZE_LIMIT) -> None:
         _merge_files(files[index : index + FILES_AT_ONCE])
     if files:
         _thin_out(files[0].parent.parent, size_limit)
+
+
+def _files(run: Path, pattern: str) -> list[Path]:
+    return own_files.entries(run, own_files.RUN_CURVES, pattern)
 
 
 def _merge_files(files: Sequence[Path]) -> None:
@@ -77,7 +87,7 @@ def _by_range(lines: Iterable[bytes], size: int) -> Iterator[tuple[int, bytes]]:
 
 def _target(run: Path, first: int) -> Path:
     """Return the merged file that takes new rows for the steps from `first` on."""
-    files = sorted(run.glob(f"steps-{first:012d}-*.jsonl"))
+    files = _files(run, f"steps-{first:012d}-*.jsonl")
     if files and files[-1].stat().st_size < REWRITTEN_BYTES:
         return files[-1]
     return run / f"steps-{first:012d}-{len(files):06d}.jsonl"
@@ -95,7 +105,7 @@ def _thin_out(curves: Path, size_limit: int) -> None:
     """Drop every second row of the largest old files until all fit. The newest half of the limit keeps every step."""
     old: dict[Path, int] = {}
     total = 0
-    for file in sorted(curves.glob(f"*/{MERGED}"), reverse=True):
+    for file in reversed(files_of_all_runs(curves, MERGED)):
         size = file.stat().st_size
         if total > size_limit // 2:
             old[file] = size

@@ -24,7 +24,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import CodeVersion, JobSpec
 from orch_core.filesystem import write_atomically
-from orch_runtime.local import code_archive
+from orch_runtime.local import code_archive, own_files
 from orch_runtime.local.code_archive import CodeArchive
 
 FOLDER, HISTORY = "code", "history.jsonl"
@@ -180,9 +180,8 @@ def keep_only(job_folder: Path, programs: Collection[Program], current: str) -> 
     if len(programs) < len(history(job_folder)):
         _write_history(job_folder, programs)
     needed = {current, *(program.code.digest for program in programs)}
-    for path in (job_folder / FOLDER).iterdir():
-        if path.name != HISTORY and path.stem not in needed:
-            path.unlink()
+    unneeded = (path for path in (job_folder / FOLDER).iterdir() if path.name != HISTORY and path.stem not in needed)
+    own_files.delete(unneeded, own_files.CODE)
 
 
 def _write_history(job_folder: Path, programs: Iterable[Program]) -> None:

@@ -163,6 +163,6 @@ def compact_all(curves: Path, limit: int | None = None) -> None:
     A failure is only logged, because files that are not merged can be read all the same.
     """
     try:
-        compaction.compact(sorted(curves.glob(f"*/{file_format.OPEN}"))[:limit])
+        compaction.compact(compaction.files_of_all_runs(curves, file_format.OPEN)[:limit])
     except (OSError, ConfigurationError) as error:
         logger.warning("event=curves-not-kept why=%r", str(error))
