@@ -69,7 +69,8 @@ def export_curves(name: str, kind: str | None, output: Path | None, metrics: Seq
     kind = kind or FORMATS.get("" if output is None else output.suffix, "csv")
     if kind == "tensorboard" and output is None:
         raise click.UsageError(f"--format tensorboard needs a folder, such as --output runs/{name}")
-    curves = catalog.load(name).arrays()
+    job = catalog.load(name)
+    curves = job.arrays()
     if not curves:
         raise ConfigurationError(f"job {name} has no curves: {NO_CURVES}")
     _check(metrics, curves, f"job {name} has not")
@@ -87,7 +88,7 @@ def export_curves(name: str, kind: str | None, output: Path | None, metrics: Seq
     try:
         if kind == "tensorboard":
             output.mkdir(parents=True, exist_ok=True)
-            output /= tensorboard.FILE
+            output /= tensorboard.FILE.format(job=job.name)
         write_atomically(output, lambda file: file.writelines(_tracked(pieces, f"writing {output}")))
     except OSError as error:
         raise ConfigurationError(f"{output} cannot be written: {error.strerror}; choose another --output") from error

@@ -12,7 +12,7 @@ import numpy as np
 
 from orch_core.curves.reader import Curve
 
-FILE: Final = "events.out.tfevents.0.orch"  # always the same, so that a second export replaces the first
+FILE: Final = "events.out.tfevents.0.orch.{job}"  # an export replaces only an earlier one of the same job
 POINTS_AT_ONCE = 20_000
 _WALL_TIME, _STEP, _FILE_VERSION, _SUMMARY = b"\x09", b"\x10", b"\x1a", b"\x2a"  # the keys of Event's fields
 _VALUE, _TAG, _SIMPLE_VALUE = b"\x0a", b"\x0a", b"\x15"  # of Summary's and Summary.Value's

@@ -105,7 +105,7 @@ def test_the_event_file_has_valid_records_and_a_second_export_replaces_it(home, 
             rotated = (int.from_bytes(stored, "little") - 0xA282EAD8) % 2**32
             assert (rotated >> 17 | rotated << 15) % 2**32 == google_crc32c.value(content)
         events, data = [*events, data[12:end]], data[end + 4 :]
-    assert (file.name, len(events)) == (tensorboard.FILE, 4)
+    assert (file.name, len(events)) == (tensorboard.FILE.format(job="first"), 4)
     assert events[2].hex() == "090000108074d2da4110012a0d0a0b0a046c6f737315abaaaa3e"  # as TensorBoard encodes step 1
 
 
@@ -130,3 +130,10 @@ def test_differences_are_found_however_the_arguments_are_spelt():
     both = [settings.of(first), settings.of(second)]
     assert settings.differences(both) == ["--amp", "seed"]
     assert settings.of(JobSpec("c", args=("model.depth=3",)))["model.depth="] == "3"
+
+
+def test_an_export_keeps_the_event_file_of_another_job(home, orch):
+    finished_job(home, "second", {"loss": [1.0]})
+    for name in ("first", "second"):
+        orch("export", name, "--format", "tensorboard", "-o", home / "board")
+    assert len([*(home / "board").iterdir()]) == 2
