@@ -7,7 +7,6 @@ the gradient of the whole batch. Any other loop reads all data on each worker. S
 
 import functools
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -25,7 +24,7 @@ import orch_adapters
 from orch_adapters import is_own_module, say
 from orch_core import Run
 from orch_core.contracts.errors import ConfigurationError
-from orch_integration_transformers import process_identity, unsupported_accelerate
+from orch_integration_transformers import process_identity, state_folders, unsupported_accelerate
 from orch_integration_transformers.accelerate_loop_steps import CustomLoops
 from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
@@ -137,6 +136,7 @@ class OnOrch(CountsRanks, Accelerator):
         self.run, self.ranks, self.loops = run, orch_adapters.ranks_of(run), CustomLoops(self, run)
         self._is_writing, self._began_late = False, run.step > 0
         self._warned: set[str] = set()
+        self.register_save_state_pre_hook(self._mark_folder)  # before the script's hooks, which may write files
 
     def warn(self, text: str) -> None:
         """Print a message on the main worker, once."""
@@ -250,14 +250,16 @@ class OnOrch(CountsRanks, Accelerator):
         number, folder = config.iteration, None
         if config.automatic_checkpoint_naming:
             folders = Path(self.project_dir, "checkpoints")
-            while self._began_late and is_for_main(sys._getframe(1)) and (folders / f"checkpoint_{number}").exists():
-                number += 1  # the worker that numbered the earlier checkpoints has died
+            while self._began_late and (taken := folders / f"checkpoint_{number}").exists():
+                if not (is_for_main(sys._getframe(1)) or state_folders.is_foreign(taken, self.run.name)):
+                    break
+                number += 1  # the worker that numbered the earlier checkpoints has died, or they are another job's
             config.iteration, folder = number, folders / f"checkpoint_{number}"
         is_older = folder is not None and folder.exists() and not self._began_late
 
         def write() -> str:
             if folder is not None and not is_older:  # by a worker that has died, or before the job was resumed
-                shutil.rmtree(folder, ignore_errors=True)
+                state_folders.delete_own(folder, self.run.name)
             return str(super(OnOrch, self).save_state(output_dir, *args, **options))
 
         self._once(write, sys._getframe(1))
@@ -266,6 +268,10 @@ class OnOrch(CountsRanks, Accelerator):
 
     def save_model(self, *args: Any, **options: Any) -> None:
         self._once(lambda: super(OnOrch, self).save_model(*args, **options), sys._getframe(1))
+
+    def _mark_folder(self, _models: Any, _weights: Any, folder: str) -> None:
+        if self.project_configuration.automatic_checkpoint_naming:
+            state_folders.mark(Path(folder), self.run.name)
 
     def _once(self, act: Callable[[], Any], frame: FrameType) -> None:
         """Have one worker write while the others wait, unless the script at `frame` saves on the main process only."""
