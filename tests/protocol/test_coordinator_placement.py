@@ -398,7 +398,9 @@ def test_a_scenario_keeps_every_promise(name):
 
 
 @pytest.mark.parametrize("schedule", [single_losses, anything, reboots])
-@pytest.mark.parametrize("seeds", [SEEDS, pytest.param(THOROUGH_SEEDS, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    "seeds", [SEEDS, pytest.param(THOROUGH_SEEDS, marks=[pytest.mark.thorough, pytest.mark.timeout(900)])]
+)
 def test_random_faults_keep_every_promise(schedule, seeds):
     for seed in range(seeds):
         try:

@@ -14,6 +14,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
+from orch_runtime.worker.checkpoint.part_writer import PartWriter
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 
 where, culprit = sys.argv[1], int(sys.argv[2])
@@ -27,15 +28,21 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 run.prepare(model, optimizer)
 
 
-def copy_late(*args, copy=CheckpointWriter._copy_and_queue):
-    while not any(Path().glob("home/*/failures/*.json")):
-        time.sleep(0.01)
-    time.sleep(1)  # longer than a process that waits for nobody takes to exit
-    copy(*args)
+def after_the_failure(method):
+    def late(*args):
+        while not any(Path().glob("home/*/failures/*.json")):
+            time.sleep(0.01)
+        time.sleep(1)  # longer than a process that waits for nobody takes to exit
+        method(*args)
+
+    return late
 
 
 if where == "epoch" and not is_culprit:
-    CheckpointWriter._copy_and_queue = copy_late
+    if culprit:  # rank 0 cannot copy late, because the others wait for it after a copy
+        PartWriter._write_queued = after_the_failure(PartWriter._write_queued)
+    else:
+        CheckpointWriter._copy_and_queue = after_the_failure(CheckpointWriter._copy_and_queue)
 
 for _ in run.epochs(3):
     for x, y in run.loader(data, batch_size=12, shuffle=True) if where == "loader" else ():

@@ -159,7 +159,7 @@ def test_the_members_of_a_cancelled_group_have_time_to_leave(hosts: Hosts, comma
         slurm.start_group(2, 8)
         until(lambda: running(slurm, command) == ["slurm-1-0", "slurm-1-1"])
         slurm_says("scancel", "1")
-        until(lambda: slurm.is_dead("slurm-1-1"))
+        until(lambda: slurm.is_dead("slurm-1-0") and slurm.is_dead("slurm-1-1"))
         assert ["left" in output(command, f"slurm-1-{index}") for index in range(2)] == [True, True]
 
     hosts["a"].call(scenario)

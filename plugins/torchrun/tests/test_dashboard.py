@@ -59,6 +59,7 @@ def test_a_slow_rank_raises_an_alert_and_a_restart_raises_none(tmp_path):
 
 @pytest.mark.thorough
 @pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+@pytest.mark.clock  # beside other jobs, a dashboard without viewers gets next to no processor time
 def test_a_job_that_waits_for_a_host_raises_an_alert(tmp_path):
     with Hosts("ab") as hosts, contextlib.ExitStack() as stack:
         first, second = (stack.enter_context(Command(host, tmp_path, os.environ | IN_NAMESPACES)) for host in hosts)
