@@ -275,6 +275,23 @@ def test_abort_wakes_who_waits(pair: list[PeerGroup]) -> None:
     assert not isinstance(outcome[0], LinkLost)
 
 
+def test_an_abort_ends_the_wait_for_a_device_even_if_its_wake_up_is_consumed(
+    pair: list[PeerGroup], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    group, callbacks = pair[0], pair[0].callbacks
+    pump = callbacks.pump
+
+    def abort_and_pump() -> None:
+        group.abort()  # as the control thread may, just after the loop has checked for an abort
+        pump()
+
+    monkeypatch.setattr(callbacks, "pump", abort_and_pump)
+    monkeypatch.setattr(callbacks, "check", lambda: pytest.fail("the group still waits after its abort"))
+    callbacks.expect()  # a job that never answers, because the abort makes the wait thread drop it
+    with pytest.raises(ViewBroken, match="is closed"):
+        group.run()
+
+
 def test_after_an_abort_nothing_runs_and_the_peer_sees_a_broken_link(pair: list[PeerGroup]) -> None:
     pair[0].abort()
     pair[0].abort()

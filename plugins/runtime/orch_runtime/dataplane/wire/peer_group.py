@@ -309,6 +309,7 @@ class PeerGroup:
         return [*stopped]
 
     def _wait(self, blocked: Sequence[End]) -> list[End]:
+        self._check()  # pumping the callback queue may have consumed the wake-up of an abort
         poll = select.poll()
         by_fd = {end.sock.fileno(): end for end in blocked}
         for fd, end in by_fd.items():  # unconnected ends share a descriptor, and pumping one of them connects all
