@@ -71,7 +71,7 @@ test-system: $(COMPILED) install-system-tools ## Run the rest of CI: mutants, an
 
 # The results are put aside when all tests have passed, so that the next run begins anew.
 test-all: $(COMPILED) install-all-tools ## Run every test, or continue an unfinished run (PART=2/4 for a part)
-	@$(call parallel_then_alone,--results $(RESULTS) $(if $(PART),--part $(PART)))
+	@$(call parallel_then_alone,--results=$(RESULTS) $(if $(PART),--part $(PART)))
 	@mv $(RESULTS) $(basename $(RESULTS))-passed.jsonl
 
 coverage: $(COMPILED) ## Run the quick tests, and write their coverage to build/coverage as HTML and JSON

@@ -32,7 +32,7 @@ MODULES = (
     "orch_runtime.worker.main",
     "orch_runtime.worker.fork_server_start",
 )
-STARTS_JOBS = ("run", "agent", "worker")  # subcommands
+STARTS_JOBS = ("run", "resume", "agent", "worker")  # subcommands
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
@@ -134,7 +134,7 @@ class Popen(subprocess.Popen[Any]):
         environment = os.environ if env is None else env
         plain = (executable, shell, gid, gids, uid, umask, group) == (None, False, None, None, None, -1, -1)
         known = plain and close_fds and preexec_fn in (None, end_with_parent) and is_ours(command)
-        if cold or not known or not _template.fits(environment):
+        if cold or not known or _is_on_other_host() or not _template.fits(environment):
             options = (executable, preexec_fn, close_fds, pass_fds, cwd, env)
             super()._execute_child(args, *options, *rest)  # type: ignore[misc]
             return
@@ -169,6 +169,11 @@ def _on_host(command: list[str]) -> tuple[str, list[str]]:
         case ["nsenter", network, "--", *program] if network.startswith("--net="):
             return network.removeprefix("--net="), program
     return "", command
+
+
+def _is_on_other_host() -> bool:
+    """Return whether this thread has entered another network namespace, which its children must inherit."""
+    return os.readlink("/proc/thread-self/ns/net") != os.readlink("/proc/self/ns/net")
 
 
 def _unwrapped(command: list[str]) -> tuple[list[str], bool]:

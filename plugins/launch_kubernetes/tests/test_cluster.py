@@ -68,6 +68,7 @@ def until(truth: Callable[[], object], describe: Callable[[], object]) -> None:
     wait_until(truth, describe, timeout_s=HANG_S, interval_s=POLL_S)
 
 
+@pytest.mark.proves("launch_kubernetes")
 def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, on: list[str]) -> None:
     job.start("--workers", "2", *on)
     begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
@@ -84,7 +85,7 @@ def test_a_job_on_a_cluster(hosts: Hosts, cluster: ControlPlane, job: Launched, 
     os.kill(job.agent_pid(), signal.SIGKILL)
     job.start("--workers", "2", *on)
     job.wait_for(lambda _: "job far continues, with the options" in job.output())
-    found = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])
+    found = job.wait_for(lambda status: status["views"] and len(members(status)) == 2 and status["step"])
     assert found["views"] == whole["views"], "the workers have trained on"
 
     job.orch("scale", "1")

@@ -54,6 +54,7 @@ def cluster() -> Iterator[tuple[Hosts, RayCluster]]:
         yield hosts, RayCluster(hosts, Path(folder))
 
 
+@pytest.mark.proves("launch_ray")
 def test_a_job_on_a_cluster(cluster: tuple[Hosts, RayCluster], tmp_path: Path) -> None:
     hosts, ray = cluster
     on = ("--on", "ray", "--on-opt", "num_gpus=1", "--on-opt", "num_cpus=2")  # a node has no more
@@ -73,7 +74,9 @@ def test_a_job_on_a_cluster(cluster: tuple[Hosts, RayCluster], tmp_path: Path) -
         os.kill(job.agent_pid(), signal.SIGKILL)
         job.start("--workers", "2", *on)
         job.wait_for(lambda _: "job far continues, with the options" in job.output())
-        found = job.wait_for(lambda status: len(members(status)) == 2 and status["step"] > whole["step"])
+        found = job.wait_for(
+            lambda status: status["views"] and len(members(status)) == 2 and status["step"] > whole["step"]
+        )
         assert found["views"] == whole["views"], "the workers have trained on"
 
         job.orch("scale", "1")

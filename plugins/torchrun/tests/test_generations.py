@@ -44,16 +44,28 @@ def disturb(job):
             job.command("scale", workers=str(2 * job.random.randint(1, 3)))
 
 
+def is_healthy(agent):
+    return agent.is_up and not (agent.is_leaving or agent.is_paused or agent.is_cut_off)
+
+
 def random_schedule(seed):
     job = started(
         "abcd", low=1 + seed % 2, high=2 + seed % 3 // 2, seed=seed, lag=0.3, restart_limit=999, last_call_s=2
     )
     job.notices = 0.5 if seed % 5 else 0.0
     job.agents["b"].raises = BAD if seed % 7 == 3 else None
+    healthy = []  # in each tick, the hosts that could take over from b
     for _ in range(160):
         if job.random.random() < 0.1 and not job.cluster.status.final:
             disturb(job)
+        healthy.append({name for name in "acd" if is_healthy(job.agents[name])})
         job.tick()
+        if job.cluster.failure is not None:  # the script keeps raising on b
+            assert "times in a row" in job.cluster.failure.message
+            assert len(set.intersection(*healthy[-12:])) < 1 + seed % 2, (
+                "the job has failed although it could do without b"
+            )
+            return
     for agent in list(job.agents.values()):
         agent.is_cut_off, agent.is_paused, agent.raises = False, False, None
         if agent.is_leaving or not agent.is_up:
