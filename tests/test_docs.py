@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from orch_core import __version__
-from orch_testing.live import LiveJob, members, run_plain
+from orch_testing.live import LiveJob, members, plain_weights, run_job, run_plain
 
 TREE = Path(__file__).parents[1]
 PAGE = TREE / "docs/guide/writing-a-sync-plugin.md"
@@ -104,7 +104,20 @@ def author(tmp_path_factory: pytest.TempPathFactory) -> Author:
     return one
 
 
-@pytest.mark.slow
+@pytest.mark.live
+@pytest.mark.smoke
+@pytest.mark.proves("a custom sync strategy", "testing", "orch plugins", "orch plugins new")
+def test_the_pages_strategy_is_listed_and_trains_through_a_kill(author: Author, tmp_path: Path) -> None:
+    assert "orch-sync-largest" in author.run("orch_core.cli.main", "plugins")
+    env, script = author.env | {"ORCH_FAILPOINTS": "applied:4:kill@w1.1"}, TREE / "tests/scripts/small.py"
+    ended = run_job(tmp_path, script, workers=2, options=["--sync=largest", "--coordinators=1"], env=env)
+    assert ended.code == 0, ended.output[-3000:]
+    assert (ended.summary["lost_steps"], len(ended.summary["recoveries"])) == (0, 1)
+    assert ended.summary["weights_sha256"] != plain_weights(script)
+
+
+@pytest.mark.live
+@pytest.mark.proves("orch plugins check")
 def test_the_pages_strategy_is_checked_with_the_words_of_the_page(author: Author) -> None:
     shown = author.run("orch_core.cli.main", "plugins", "check", "sync:largest", "--sync-opt", "ratio=0.01")
     assert f"$ orch plugins check sync:largest --sync-opt ratio=0.01\n{shown}```" in PAGE.read_text()
@@ -177,6 +190,12 @@ class Commands:
     def needs_job(self) -> bool:
         return not re.search(r"orch run|python|orch (alerts|plugins)", self.lines[0])
 
+    @property
+    def marks(self) -> list[pytest.MarkDecorator]:
+        """The marks for the features whose end-to-end test this block is."""
+        features = [("orch alerts",), ("orch doctor",), ("orch jobs", "jobs")]
+        return [pytest.mark.proves(*one) for one in features if any(line.startswith(one[0]) for line in self.lines)]
+
     def __str__(self) -> str:
         return f"{self.page.relative_to(TREE)}: {self.lines[0].partition('#')[0].strip()}"
 
@@ -224,7 +243,7 @@ class Reader:
 
 
 @pytest.mark.live
-@pytest.mark.parametrize("block", commands(), ids=str)
+@pytest.mark.parametrize("block", [pytest.param(one, marks=one.marks) for one in commands()], ids=str)
 def test_every_command_runs(block: Commands, tmp_path: Path) -> None:
     reader = Reader(tmp_path)
     with contextlib.ExitStack() as stack:

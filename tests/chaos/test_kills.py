@@ -66,6 +66,7 @@ def test_what_the_main_worker_does_after_the_loops_is_done_although_it_dies_in_t
 
 
 @pytest.mark.smoke
+@pytest.mark.proves("runtime", "sync_allreduce", "orch run", "no lost step", "failures do not change the result")
 def test_killed_workers_cost_no_step_and_no_bit(tmp_path: Path) -> None:
     rng = random.Random(1)
     kills = by_intensity(3, high=5)
@@ -194,6 +195,7 @@ def test_a_coordinator_killed_at(point: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.smoke
+@pytest.mark.proves("consensus_raft", "no single point of failure")
 def test_a_worker_and_the_leader_die_together(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=3) as job:
         job.wait_step(5)

@@ -227,6 +227,7 @@ def flapping(job: Far) -> None:
     job.heal(times * 6, before)
 
 
+@pytest.mark.proves("a split brain does no damage")
 def test_after_every_partition_everybody_is_back_and_the_weights_are_those_of_an_undisturbed_run(
     tmp_path: Path,
 ) -> None:

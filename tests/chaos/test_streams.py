@@ -33,6 +33,7 @@ def finished(job):
         pytest.param(5, "0", "counted", marks=pytest.mark.thorough),
     ],
 )
+@pytest.mark.proves("streams", "every sample once")
 def test_five_rounds_leave_each_sample_read_once_and_the_weights_equal(tmp_path, workers, loaders, kind, seed):
     chance, options = random.Random(10 * seed + workers), ["--coordinators", "1"]
     with LiveJob(tmp_path, SCRIPT, str(10**9), loaders, kind, workers=workers, shards=None, options=options) as job:

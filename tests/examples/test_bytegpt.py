@@ -44,8 +44,8 @@ def test_it_guesses_unseen_sources_far_better_than_chance(plain: tuple[Path, End
     assert model["head.weight"].equal(model["embed.weight"])
 
 
-@pytest.mark.thorough
 @pytest.mark.live
+@pytest.mark.proves("examples")
 def test_neither_three_workers_nor_a_death_change_it(tmp_path: Path, plain: tuple[Path, Ended]) -> None:
     with LiveJob(tmp_path, SCRIPT, *SHORT, env={"ORCH_FAILPOINTS": "contributed:9:kill@w1.1"}) as job:
         ended = job.finish()

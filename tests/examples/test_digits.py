@@ -52,7 +52,7 @@ def sha(ended: Ended) -> str:
 
 
 @pytest.mark.live
-@pytest.mark.thorough
+@pytest.mark.proves("examples")
 def test_a_death_does_not_change_it(tmp_path: Path) -> None:
     short = ("--epochs", "2")
     with LiveJob(tmp_path, SCRIPT, *short, env={"ORCH_FAILPOINTS": "contributed:9:kill@w1.1"}) as job:

@@ -31,8 +31,8 @@ def test_local_steps_save_exchanges(tmp_path: Path) -> None:
     assert accuracy(many) > accuracy(one)
 
 
-@pytest.mark.thorough
 @pytest.mark.live
+@pytest.mark.proves("examples")
 def test_a_death_does_not_change_it(tmp_path: Path) -> None:
     with LiveJob(tmp_path, SCRIPT, *SHORT, env={"ORCH_FAILPOINTS": "contributed:4:kill@w1.1"}) as job:
         ended = job.finish()

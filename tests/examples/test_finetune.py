@@ -23,8 +23,8 @@ def model(tmp_path):
     return str(tmp_path / "m")
 
 
-@pytest.mark.thorough
 @pytest.mark.live
+@pytest.mark.proves("examples")
 def test_two_workers_of_two_processes_learn_what_one_process_does(tmp_path, model):
     arguments = ("--model", model, "--steps", "8", "--lr", "0.01", "--tokens", "200", "--batch-size", "7")
     plain = run_plain(tmp_path, SCRIPT, *arguments, shards=1)

@@ -35,6 +35,7 @@ for epoch in run.epochs(5):
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.proves("orch history", "true reports")
 def test_deaths_have_their_own_causes_and_steps_in_every_report(tmp_path):
     (script := tmp_path / "dies.py").write_text(DIES)
     with LiveJob(tmp_path, script) as job:

@@ -68,7 +68,7 @@ class Scene:
         assert (summary["weights_sha256"], summary["lost_steps"]) == (weights, 0)
 
 
-@thorough
+@pytest.mark.proves("orch restore", "orch agent", "orch coordinator")
 def test_a_host_on_which_the_script_cannot_start_is_set_aside_until_it_is_restored(tmp_path, weights):
     with SeveralHosts(tmp_path, SCRIPT) as job:
         scene = Scene(job, {"FAULT": "full disk"}, restarts=1)

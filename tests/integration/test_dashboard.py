@@ -61,6 +61,8 @@ def page_of(job: LiveJob) -> str:
     return str(wait_for("a page", lambda: re.search(r"dashboard: (http\S+)", job.output()))[1])
 
 
+@pytest.mark.proves("dashboard_panel")
+@pytest.mark.smoke
 def test_a_job_is_shown_and_ordered_and_survives_its_dashboard(tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     options = ["--dashboard", "--dashboard-port", "0"]
@@ -80,6 +82,7 @@ def test_a_job_is_shown_and_ordered_and_survives_its_dashboard(tmp_path: Path) -
     assert not ended.leftovers
 
 
+@pytest.mark.proves("orch dashboard")
 def test_a_job_that_has_ended_is_shown_as_it_was(tmp_path: Path) -> None:
     with LiveJob(tmp_path, SMALL, workers=1) as job:
         assert job.finish().code == 0

@@ -33,6 +33,7 @@ transformers.Trainer(Model(4, 1), arguments, train_dataset=samples, callbacks=[E
 OPTIONS = {"workers": 1, "shards": 2, "options": ("--coordinators", "1", "--checkpoint-every", "5")}
 
 
+@pytest.mark.proves("edited code")
 def test_a_replacement_runs_the_code_with_which_the_job_started(tmp_path):
     script = write_project(tmp_path / "project")
     expected = run_plain(tmp_path, script, shards=2).summary["weights_sha256"]

@@ -26,6 +26,7 @@ def train(folder, loop, poison, *options, workers=3, **env):
     return job, ended, [event for event in events if event["kind"] in ("spike", "non-finite", "skipped")]
 
 
+@pytest.mark.proves("guard")
 def test_a_nan_sample_stops_the_job_and_the_printed_command_gets_past_it(tmp_path):
     job, ended, _ = train(tmp_path, "loader", "nan", workers=2)
     failure = ended.summary["failure"]

@@ -67,6 +67,7 @@ def test_the_summary_says_what_happened(of_two: Ended) -> None:
     assert "THE END" in of_two.output
 
 
+@pytest.mark.proves("orch status")
 def test_status_names_the_leader_the_view_and_every_process(tmp_path: Path) -> None:
     options = ["--deal", "equal"]  # the rows of two workers may be of different steps
     with LiveJob(tmp_path, SMALL, workers=2, options=options, env={"PAUSE": "0.02", "EPOCHS": "10"}) as job:

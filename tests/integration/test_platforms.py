@@ -74,12 +74,11 @@ def assert_same_weights_twice(folder: Path) -> None:
     assert found == [plain_weights(SMALL, shards=2, EPOCHS=ENV["EPOCHS"])] * 2
 
 
-@pytest.mark.thorough
 def test_a_kernel_without_the_newer_calls(tmp_path: Path) -> None:
     assert "forbids process_vm_readv" in train(tmp_path, refusing("ENOSYS", NEW_CALLS))
 
 
-@pytest.mark.thorough
+@pytest.mark.proves("runs in containers")
 def test_the_first_process_of_a_container_without_privileges_and_with_a_read_only_root(tmp_path: Path) -> None:
     train(tmp_path, container(tmp_path, READ_ONLY, NOBODY))
 

@@ -25,8 +25,8 @@ def train(folder, place, epochs, workers):
     return ended.summary
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("moved_by", ["mv", "copy"])
+@pytest.mark.proves("pooled checkpoints")
 def test_a_job_resumes_elsewhere_with_the_same_bits_and_stores_its_base_once(tmp_path, moved_by):
     here, there = tmp_path / "here", tmp_path / "there"
     train(tmp_path / "first", here, epochs=2, workers=2)

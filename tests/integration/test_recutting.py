@@ -50,7 +50,7 @@ def repeatable_cuts(job, **env):
     return re.sub(r"@\d+", "", summary["cuts"])
 
 
-@thorough
+@pytest.mark.proves("recutting")
 def test_batches_are_cut_anew_until_the_worker_is_back(tmp_path):
     with drained(tmp_path) as job:
         drain(job)

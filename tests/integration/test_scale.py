@@ -49,6 +49,7 @@ def unharmed(ended: Ended, env: dict[str, str] = SHORT) -> None:
     assert ended.summary["weights_sha256"] == plain_weights(SMALL, shards=SHARDS, EPOCHS=env["EPOCHS"])
 
 
+@pytest.mark.proves("orch scale")
 def test_scaled_up_and_down_while_it_trains(tmp_path: Path) -> None:
     with slow_job(tmp_path, workers=1, options=["--max-workers", "4"]) as job:
         job.wait_step(2)
@@ -97,6 +98,7 @@ def test_scaled_again_and_again_it_has_the_wanted_number_each_time(tmp_path: Pat
         unharmed(job.finish(), LONG)
 
 
+@pytest.mark.proves("orch drain")
 def test_a_worker_is_drained_and_another_replaced(tmp_path: Path) -> None:
     with slow_job(tmp_path, workers=3) as job:
         job.wait_step(2)

@@ -167,7 +167,7 @@ def test_a_coordinator_exits_with_0_only_when_its_job_is_over(tmp_path: Path) ->
         assert job.end("c0") == 0
 
 
-@pytest.mark.thorough
+@pytest.mark.proves("orch worker")
 def test_workers_that_are_started_one_by_one_are_a_job_on_ipv6_too(tmp_path: Path) -> None:
     with hosts(tmp_path) as job:
         join = job.start_coordinators("::1", 1)

@@ -39,7 +39,7 @@ def test_a_stuck_worker_is_replaced_and_the_weights_are_the_same(how: str, tmp_p
     assert str(event["text"]) in ended.output
 
 
-@pytest.mark.thorough
+@pytest.mark.proves("orch evict")
 def test_without_the_option_it_is_only_said_and_an_order_replaces_it(tmp_path: Path) -> None:
     env = {**CALM, "HANGS": "w1.1:5:deadlock"}
     with LiveJob(tmp_path, SMALL, workers=2, env=env) as job:

@@ -96,6 +96,7 @@ def assert_last_checkpoint_is_one_trace(receiver: Receiver) -> None:
 
 
 @pytest.mark.clock
+@pytest.mark.proves("telemetry_otlp")
 def test_a_receiver_gets_all_of_a_job_and_a_recovery_is_one_trace(tmp_path: Path) -> None:
     gate = tmp_path / "gate"
     with Receiver() as receiver:

@@ -45,6 +45,7 @@ def trains(job, after=2):
     return job.wait("training", lambda s: s["step"] > after and s["status"] == "running" and s["first_step_at"])["step"]
 
 
+@pytest.mark.proves("orch update")
 def test_an_update_gives_the_weights_of_a_stop_and_a_resume_also_after_a_failed_one(tmp_path):
     with started(tmp_path) as job:
         trains(job)

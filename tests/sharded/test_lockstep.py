@@ -103,6 +103,7 @@ def check_summary(summary, folder, *args, processes=2):
     assert summary["weights_sha256"] == alone.summary["weights_sha256"]
 
 
+@pytest.mark.proves("sharded workers")
 def test_a_worker_that_loses_a_process_is_replaced_without_losing_a_step_or_a_bit(tmp_path):
     with Job(tmp_path, workers=2) as job:
         job.arm(job.whole()[1], 1, "barrier-sent")

@@ -45,7 +45,6 @@ def events(job, kind):
     return [event for event in found if event["kind"] == kind]
 
 
-@pytest.mark.thorough
 def test_the_death_of_a_rank_replaces_its_worker_and_every_rank_has_a_log(tmp_path):
     with slow(tmp_path) as job:
         job.kill(pids(job, "w1.1")[1])

@@ -61,6 +61,7 @@ def test_a_script_that_does_not_train_does_not_pass(check, tmp_path):
 
 
 @pytest.mark.live
+@pytest.mark.proves("check", "orch check")
 def test_a_contrastive_loss_and_an_unkept_counter_are_found_and_only_the_first_can_be_accepted(check):
     report = check(ACCEPT, LOOP, "contrastive", "counter", "noise")
     assert result(report) == (1, ["kill", "shards"])

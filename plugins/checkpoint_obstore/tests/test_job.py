@@ -28,6 +28,7 @@ def said(*words):
     return done.output
 
 
+@pytest.mark.proves("checkpoint_obstore")
 def test_a_new_cluster_goes_on_from_the_bucket(tmp_path, serve, bucket, use, monkeypatch):
     use(serve(bucket))
     options = ["--checkpoint", PLACE, "--checkpoint-every", "0.5s", "--keep-last", "1"]

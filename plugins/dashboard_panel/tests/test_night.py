@@ -15,7 +15,6 @@ from orch_demo.scenario_context import Stage
 from orch_demo.scenarios.night import NAME, Start
 
 
-@pytest.mark.thorough
 @pytest.mark.live
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)

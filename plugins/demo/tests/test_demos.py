@@ -12,10 +12,11 @@ from orch_testing import netns
 pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
 TIMED = ("faults", "scaling", "storm")  # they claim that pauses are short
 TESTED = [name for name in NAMES if name != "night"]  # the dashboard's tests look at that one
-MARKS = dict.fromkeys(TIMED, pytest.mark.clock) | dict.fromkeys(("efficiency", "poison"), pytest.mark.thorough)
+MARKS = dict.fromkeys(TIMED, pytest.mark.clock)
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, ())) for name in TESTED])
+@pytest.mark.proves("demo", "orch demo")
 def test_a_demo_keeps_its_claims(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]):
     code = play(load()[name], Stage(tmp_path, short=True))
     said = capsys.readouterr().out

@@ -59,7 +59,7 @@ def logged(folder):
     return found
 
 
-@pytest.mark.thorough
+@pytest.mark.proves("integration_lightning")
 def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tmp_path):
     """Its losses are those of one process, and its weights those of an undisturbed job."""
     with job(tmp_path, ENDLESS) as first:

@@ -73,6 +73,7 @@ def plain(folder, kind, *more):
 
 
 @pytest.mark.parametrize("kind", [pytest.param(k, marks=() if k == "small" else pytest.mark.thorough) for k in KINDS])
+@pytest.mark.proves("integration_transformers", "adapters")
 def test_an_unchanged_script_survives_the_death_of_all_its_workers_and_a_stop(tmp_path, kind):
     """Its losses are those of one process, and its weights those of an undisturbed job."""
     with job(tmp_path, kind, "--max_steps", "1000000") as first:

@@ -50,6 +50,7 @@ LOOPS = {
 
 
 @pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.thorough)])
+@pytest.mark.proves("same result or a message")
 def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, half):
     expected = dict([*TRAINER.items()][half::2])
     scenarios.check(

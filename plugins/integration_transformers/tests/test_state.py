@@ -36,7 +36,6 @@ def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, script, arg
     assert "cannot be sent" not in ended.output
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("script", "args"),
     [pytest.param(LOOP, ["epochs"], id="loop"), pytest.param(TRAINER, [], id="trainer")],

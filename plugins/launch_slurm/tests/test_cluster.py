@@ -31,6 +31,7 @@ def job(tmp_path: Path) -> Iterator[Launched]:
             yield one
 
 
+@pytest.mark.proves("launch_slurm")
 def test_a_job_on_a_cluster(job: Launched) -> None:
     job.start("--on", "slurm", "--workers", "1")
     job.wait_for(lambda status: status["checkpoint"])

@@ -42,7 +42,7 @@ def on(hosts: Hosts, tmp_path: Path) -> list[str]:
     return ["--on", f"ssh:{','.join(host.address for host in others)}", *given, "--per-host", "1"]
 
 
-@pytest.mark.thorough
+@pytest.mark.proves("launch_ssh", "orch logs")
 def test_a_job_on_hosts_with_ssh(hosts: Hosts, on: list[str], tmp_path: Path) -> None:
     with Launched(hosts["a"], tmp_path) as job:
         job.start("--workers", "2", *on)

@@ -108,7 +108,7 @@ def test_a_job_is_not_disturbed_by_a_stopped_agent_or_a_host_that_cannot_reach_t
         assert (len(summary["views"]), summary["restarts"]) == (1, 0)
 
 
-@pytest.mark.thorough
+@pytest.mark.proves("orch attach")
 def test_a_job_is_found_without_a_shared_folder_after_its_coordinators_have_moved(tmp_path: Path) -> None:
     (home := tmp_path / ".orch").mkdir()
     with Hosts("abc") as hosts, Launched(hosts["a"], tmp_path) as job:

@@ -12,7 +12,6 @@ from tests.support.launched import JOB, ORCH, SCRIPT, Launched, members
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.thorough,
     pytest.mark.timeout(400),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)"),
@@ -22,6 +21,7 @@ BEGINNING = "import beside\nconfig = open('config.yaml').read()\n"
 END = "open(f'result-{beside.VERSION}-{run.is_main}', 'w').write(config)\n"
 
 
+@pytest.mark.proves("sent folder")
 def test_first_and_later_hosts_run_the_version_with_which_the_job_started(tmp_path: Path) -> None:
     source, project = tmp_path / "source", tmp_path / "project"  # only the submitting command sees source as project
     source.mkdir()

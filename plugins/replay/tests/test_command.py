@@ -117,6 +117,7 @@ def test_jobs_that_one_process_cannot_repeat_are_refused(tmp_path, monkeypatch, 
 
 
 @pytest.mark.live
+@pytest.mark.proves("replay", "orch replay")
 def test_the_nan_sample_that_has_stopped_a_job_is_named_with_its_module_and_operation(tmp_path):
     train(tmp_path, "samples=36000", "nan=4242", options=["--checkpoint-every", "25"], code=1)
     report = replay(tmp_path, step_of(tmp_path, 4242))

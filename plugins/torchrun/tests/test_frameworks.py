@@ -20,16 +20,15 @@ def under_torchrun(tmp_path_factory):
     return functools.cache(lambda script: reference(tmp_path_factory.mktemp("torchrun"), script, processes=2))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("name", "deaths"),
     [
-        pytest.param("fsdp2", KILLS, id="fsdp2-killed"),
-        pytest.param("fsdp2", "", id="fsdp2"),
+        pytest.param("fsdp2", KILLS, id="fsdp2-killed", marks=pytest.mark.thorough),
+        pytest.param("fsdp2", "", id="fsdp2", marks=pytest.mark.thorough),
         pytest.param("resuming_trainer", KILLS, id="trainer-killed"),
-        pytest.param("resuming_trainer", "", id="trainer"),
-        pytest.param("fabric_loop", KILLS, id="fabric-killed"),
-        pytest.param("fabric_loop", "", id="fabric"),
+        pytest.param("resuming_trainer", "", id="trainer", marks=pytest.mark.thorough),
+        pytest.param("fabric_loop", KILLS, id="fabric-killed", marks=pytest.mark.thorough),
+        pytest.param("fabric_loop", "", id="fabric", marks=pytest.mark.thorough),
     ],
 )
 def test_a_script_ends_with_the_weights_of_an_undisturbed_torchrun(tmp_path, under_torchrun, name, deaths):

@@ -18,6 +18,7 @@ def faults(*texts):
     return [f"--fault={text}" for text in texts]
 
 
+@pytest.mark.proves("torchrun", "orch torchrun")
 def test_ddp_ends_with_torchruns_weights_undisturbed_and_after_kills(tmp_path):
     words, kills = ["--nproc-per-node", "2", DDP], faults("kill:1:15:0", "kill:0:24:1", "raise:1:29:2")
     for name, program, more in (("theirs", THEIRS, []), ("calm", OURS, []), ("killed", OURS, kills)):

@@ -120,7 +120,6 @@ def test_with_on_a_host_with_a_broken_gpu_is_replaced(tmp_path):
         assert job.end() == 0, job.output()
 
 
-@THOROUGH
 def test_a_job_on_two_hosts_continues_when_the_first_one_is_replaced_by_one_with_an_empty_disk(tmp_path):
     with Hosts("ab") as hosts, contextlib.ExitStack() as stack:
 

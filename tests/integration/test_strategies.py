@@ -1,0 +1,36 @@
+"""Real jobs with each sync strategy other than the default."""
+
+from pathlib import Path
+
+import pytest
+
+from orch_testing.live import plain_weights, run_job
+
+SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
+
+pytestmark = pytest.mark.live
+
+
+def summary_of(folder, sync, workers, **env):
+    ended = run_job(folder, SMALL, workers=workers, options=["--coordinators", "1", "--sync", sync], env=env)
+    assert ended.code == 0, ended.output[-3000:]
+    return ended.summary
+
+
+@pytest.mark.smoke
+@pytest.mark.proves("sync_paramserver")
+def test_parameter_servers_give_the_weights_of_plain_python_through_a_kill(tmp_path):
+    summary = summary_of(tmp_path, "paramserver", 2, ORCH_FAILPOINTS="applied:4:kill@w1.1")
+    assert (summary["weights_sha256"], summary["lost_steps"], len(summary["recoveries"])) == (
+        plain_weights(SMALL),
+        0,
+        1,
+    )
+
+
+@pytest.mark.parametrize(
+    "sync", [pytest.param(name, marks=pytest.mark.proves(f"sync_{name}")) for name in ("topk", "powersgd", "quantized")]
+)
+def test_compression_changes_the_weights_and_the_number_of_workers_does_not(tmp_path, sync):
+    one, two = (summary_of(tmp_path / str(workers), sync, workers)["weights_sha256"] for workers in (1, 2))
+    assert one == two != plain_weights(SMALL)
