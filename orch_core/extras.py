@@ -16,7 +16,7 @@ CORE = "orch-core"
 PARTS = ("runtime", "streams", "testing")  # the extras whose plugins orch-core requires anyway
 _COMMANDS = (
     "run attach status scale drain evict restore update stop logs checkpoint dashboard alerts coordinator agent worker "
-    "history stacks doctor"
+    "history stacks doctor resume"
 )
 #: The extra that installs a plugin, by the plugin's kind and name.
 EXTRAS: Mapping[tuple[str, str], str] = {

@@ -186,7 +186,9 @@ class Failure:
     """An error that ends a job with exit code 1 or 2. Only a job's first failure is recorded."""
 
     worker: WorkerId
-    kind: str  # "script" | "guard" | "configuration" | "strategy" | "exit" | "poison" | "drift" | "device"
+    kind: (
+        str  # "script" | "guard" | "configuration" | "strategy" | "exit" | "poison" | "drift" | "device" | "checkpoint"
+    )
     message: str  # one sentence
     traceback: str = ""
     step: GlobalStep | None = None
@@ -198,6 +200,7 @@ class Failure:
     remedy: tuple[str, ...] = ()  # options of `orch run` with which a resumed job gets past it
     exception: str = ""  # the name of its type, if the script has raised one
     script_exit_code: int | None = None  # the number that the script has given to `sys.exit`
+    states_equal: bool | None = None  # whether all members had the same state then; None: not compared
 
 
 @dataclass(frozen=True, slots=True)

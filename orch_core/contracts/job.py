@@ -154,6 +154,9 @@ class JobSpec:
     interface: str = ""  # names of the network interface between workers; "": that of the route to the coordinators
     mixed_hardware: bool = False  # members may have different CPUs and accelerators, and the result is not bit-exact
     start_options: StartOptions | None = None  # None unless `orch run` has started the job
+    is_repeated: bool = False  # the command has `--auto-resume`, whether or not it has found a checkpoint
+    other_arguments: str = ""  # a sentence about how `args` differ from those of the resumed run
+    too_few_shards: int = 0  # with `recut_after_s`: an earlier run has run out of memory with this shard count
 
     @property
     def coordinators_move(self) -> bool:

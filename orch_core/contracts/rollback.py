@@ -16,6 +16,9 @@ class StateDifference:
     groups: tuple[tuple[WorkerId, ...], ...]  # members that agree with each other, the largest group first
     message: str  # for the failure, if the job cannot roll back
     is_narrow: bool = False  # only one tensor differs, or one parameter and its optimizer state
+    pieces: tuple[
+        int, ...
+    ] = ()  # digests of consecutive pieces of `entry` on the reporting worker, if it is a parameter
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +29,7 @@ class Comparisons:
     agreed_at: GlobalStep | None = None  # of the newest state that was equal on all members, or read from a checkpoint
     difference: StateDifference | None = None  # once set, the worker waits to be replaced
     saved: tuple[str, ...] = ()  # its newest complete checkpoints; the leader may miss one that another follows at once
+    open_step: tuple[int, int] | None = None  # after a script's failure: the open protocol step, and a digest
 
 
 @dataclass(frozen=True, slots=True)

@@ -73,3 +73,4 @@ class Summary:
     rollbacks: int = 0  # after the workers' states had differed; `lost_steps` includes the repeated steps
     update: UpdateReport | None = None  # the last `orch update` of this run
     history: HistoryCounts | None = None  # unlike the other fields, it includes the runs that this one has resumed
+    repeat_with: str = ""  # the options of `orch run` that affect the weights; "" unless training has ended

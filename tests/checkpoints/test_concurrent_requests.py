@@ -29,6 +29,7 @@ def test_no_part_is_deleted_while_a_manifest_lists_it():
             super().delete(key)
 
     store = Checked()
-    store.objects = {f"{name}/{file}": b"x" for name in range(40) for file in ("part-0", "part-1", manifests.MANIFEST)}
+    files = "part-0-of-2.json", "part-1-of-2.json", manifests.MANIFEST
+    store.objects = {f"{manifests.name_of(1, step, 1)}/{file}": b"x" for step in range(40) for file in files}
     manifests.delete_keys(store, [*store.objects])
     assert store.objects == {}

@@ -31,7 +31,7 @@ def store() -> MemoryStore:
 def test_a_checkpoint_is_chosen_by_name_by_step_or_as_the_best_one(store: MemoryStore) -> None:
     write_empty(store, FIRST, 20, **measured(1.0))
     names = [write_empty(store, SECOND, step, **measured(value)) for step, value in ((10, 0.5), (20, 0.75), (30, 0.7))]
-    assert [choose(store, wanted) for wanted in (None, names[0], "20", "best")] == [
+    assert [choose(store, wanted).name for wanted in (None, names[0], "20", "best")] == [
         names[2],
         names[0],
         names[1],
@@ -51,7 +51,7 @@ def test_nothing_is_the_best_if_nobody_has_said_what_that_means(store: MemorySto
 def test_what_training_has_spoilt_is_taken_only_if_somebody_names_it(store: MemoryStore) -> None:
     good, bad = (write_empty(store, FIRST, step) for step in (10, 20))
     write_empty(store, FIRST, 20, **spoilt(bad))
-    assert [choose(store, wanted) for wanted in (None, "20", bad)] == [good, bad, bad]
+    assert [choose(store, wanted).name for wanted in (None, "20", bad)] == [good, bad, bad]
     assert [(row["finite"], row["metrics"]) for row in listed(store, print)] == [(None, {}), (False, {})]
 
 

@@ -13,6 +13,7 @@ from orch_runtime.checkpoints import doubts, manifests
 from orch_runtime.cli.resume import auto_resume, missing_marks
 from orch_runtime.cli.resume.checkpoint_choice import choose, listed
 from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_runtime.protocol.checkpoint.records import Start
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup
 from orch_testing.checkpoint import write_empty
@@ -34,7 +35,7 @@ def test_a_checkpoint_in_doubt_is_used_only_if_it_is_named(store, tmp_path):
     assert find_in(str(tmp_path), "job", "train.py", bad).names == (bad,)
     with pytest.raises(ConfigurationError, match="has no checkpoint 4"):
         find_in(str(tmp_path), "job", "train.py", "4")
-    assert [choose(store, None), choose(store, bad)] == [good, bad]
+    assert [choose(store, None).name, choose(store, bad).name] == [good, bad]
     assert [row["in_doubt"] for row in listed(store, print)] == [False, True]
 
 
@@ -83,7 +84,7 @@ def test_a_resume_fails_if_the_store_still_refuses_the_mark(store, home, monkeyp
 
 def test_the_newest_agreed_checkpoint_stays_until_a_later_one_is_agreed(store):
     names, agreed_at = [write_empty(store, STARTED_AT, step) for step in (1, 2, 3, 4)], [2]
-    cleanup = CheckpointCleanup(store, Rule(last=1), RUN, tuple, lambda: agreed_at[-1])
+    cleanup = CheckpointCleanup(store, Rule(last=1), lambda: Start(RUN), lambda: agreed_at[-1])
     cleanup.tidy(names[-1])
     assert manifests.found(store) == [names[1], names[3]]
     agreed_at.append(4)
@@ -94,5 +95,5 @@ def test_the_newest_agreed_checkpoint_stays_until_a_later_one_is_agreed(store):
 def test_a_checkpoint_in_doubt_displaces_no_other(store):
     names = [write_empty(store, STARTED_AT, step) for step in (1, 2, 3)]
     doubts.mark(store, RUN, 1, 1)
-    CheckpointCleanup(store, Rule(last=1), RUN, tuple).tidy(names[-1])
+    CheckpointCleanup(store, Rule(last=1), lambda: Start(RUN)).tidy(names[-1])
     assert manifests.found(store) == [names[0], names[2]]

@@ -2,7 +2,9 @@
 
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import IncarnationState
+import pytest
+
+from orch_core.contracts.cluster_state import Failure, IncarnationState
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.rollback import Comparisons, StateDifference
 from orch_core.contracts.status import Phase
@@ -150,3 +152,20 @@ def test_members_that_a_new_leader_has_never_heard_do_not_hide_the_drift_of_a_re
         job.says(worker, applied=150, comparisons=Comparisons(began_at, 100, difference))
     state = job.decides().cluster_state
     assert (state.status, state.rollbacks) == (JobStatus.FAILED, ())
+
+
+@pytest.mark.parametrize(("other", "equal"), [((160, 1), True), ((160, 2), False), ((159, 2), None), (None, None)])
+def test_the_states_at_a_failure_are_compared_only_within_one_step(other, equal):
+    job, failure = saved(A, B), Failure(A, "script", "an error", at=1e12)
+    job.says(
+        A,
+        applied=159,
+        failure=failure,
+        is_saving=True,
+        saved=(AT_150, 3),
+        comparisons=Comparisons(0, 100, open_step=(160, 1)),
+    )
+    job.says(B, applied=159, comparisons=Comparisons(0, 100, open_step=other))
+    state = job.decides().decides().cluster_state
+    assert (state.failure, state.rollbacks) == (replace(failure, states_equal=equal), ())
+    assert state.checkpoints[-1] == (AT_100 if equal is False else AT_150)

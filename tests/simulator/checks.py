@@ -12,7 +12,7 @@ from orch_core.contracts.ids import BEFORE_FIRST_STEP, MAIN, Shard, Step, ViewNu
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.rollback import Rollback
 from orch_core.contracts.status import Phase
-from orch_runtime.protocol.leader.abandoned_checkpoints import is_beyond
+from orch_runtime.protocol.checkpoint.names import is_beyond
 from orch_runtime.protocol.leader.recutting import STRANDED
 from orch_runtime.protocol.sharding.shard_assignment import IN_A_ROW, Position, ShardAssignment
 from orch_runtime.protocol.worker.hello_exchange import Hello

@@ -84,7 +84,11 @@ trial-fails-the-job: the failure of code that was on trial does not end the job
 trial-is-charged: workers of a failed trial use up no restarts, and block no slot
     agent.worker_restarts._reconcile_slot: if p.generation == cluster_state.generation =>
 returns-past-the-agreement: after a difference the job returns to a checkpoint on which the members have agreed
-    leader.differences._checkpoint: if step_and_view(name)[0] <= agreed_at =>
+    checkpoint.ancestry.before_difference: if step_and_view(name)[0] <= agreed_at =>
+starts-over-without-checkpoints: a job whose listed checkpoints are gone fails
+    leader.views._start: cluster_state.named_checkpoints[-1:] => ()
+main-worker-drops-its-state: a leaving member hands its strategy state to the one that waits for its successor
+    leader.views._hands_over_until: staying or awaits_successor => staying
 rolls-back-without-its-log: a leader that has lost its log locates all members before it rolls back
     leader.differences.respond: if cluster_state.forgotten is not None: => if False:
 

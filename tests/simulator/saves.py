@@ -5,8 +5,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from orch_core.contracts.ids import Shard, Step, ViewNumber
+from orch_runtime.protocol.checkpoint.names import is_abandoned
 from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, left_to, why_given_up
-from orch_runtime.protocol.leader.abandoned_checkpoints import is_abandoned
 from tests.simulator.bits import Snapshot
 from tests.simulator.checks import hold
 

@@ -9,13 +9,14 @@ import re
 
 from obstore.exceptions import UnauthenticatedError
 
-from orch_core.contracts.errors import ConfigurationError, OrchError, Unreachable
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError, Unreachable
 
 NO_BUCKET = ("NoSuchBucket", "ContainerNotFound")
 BAD_CREDENTIALS = (
     *("InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken", "AuthenticationFailed"),
     *("TokenRefreshRequired", "InvalidSecurity"),
 )
+ARCHIVED = ("InvalidObjectState", "BlobArchived", "BlobBeingRehydrated")
 CLOCK = ("RequestTimeTooSkewed", "RequestExpired")
 REGION = ("PermanentRedirect", "AuthorizationHeaderMalformed", "IllegalLocationConstraintException")
 
@@ -31,7 +32,10 @@ def silent(url: str) -> Unreachable:
 
 
 def explained(url: str, error: Exception) -> OrchError:
-    """Convert an obstore error to ConfigurationError if the user must fix something, or else to Unreachable."""
+    """Convert an obstore error to ConfigurationError if the user must fix something, or else to Unreachable.
+
+    An archived object gives MalformedMessage, so that it counts as one damaged file in a store that works.
+    """
     text = str(error)
     status, code = _status(text), _code(text)
     if isinstance(error, UnauthenticatedError) and not status:
@@ -41,6 +45,10 @@ def explained(url: str, error: Exception) -> OrchError:
         return ConfigurationError(f"there is no token for {url} ({why}): correct the credentials in the environment")
     if code == "NoSuchUpload":
         return Unreachable(f"{url} has dropped an upload before it was complete: does a rule of the bucket abort it?")
+    if code in ARCHIVED:
+        return MalformedMessage(
+            f"a file in {url} is archived ({code}): restore it, and exempt it from the bucket's rules"
+        )
     if status == 404:
         return ConfigurationError(f"there is no bucket for {url}: make it, or correct the URL")
     if code in CLOCK:

@@ -76,7 +76,9 @@ class PowerSGD(GradientSync):
         A column of zeros would otherwise stay zero forever.
         """
         like = [matrix.new_empty(matrix.shape[1], self.rank) for matrix in matrices]
-        last = cut(comm.state("right", like=joined(like), scope="job"), like)
+        flat = joined(like)
+        kept = comm.state("right", like=flat, scope="job")
+        last = cut(kept if kept.shape == flat.shape else torch.zeros_like(flat), like)  # a resume may change the rank
         generator = comm.rng("step")
         rights = [torch.where(right.any(0), right, torch.randn(right.shape, generator=generator)) for right in last]
         return [right / right.abs().amax(0) for right in rights]  # or tiny gradients would vanish in the product

@@ -65,7 +65,13 @@ class MemoryStore(CheckpointStore):
 
 
 def write_empty(
-    store: CheckpointStore, started_at: float, step: int, header: Mapping[str, Any] | None = None, **facts: Any
+    store: CheckpointStore,
+    started_at: float,
+    step: int,
+    header: Mapping[str, Any] | None = None,
+    *,
+    view: int = 1,
+    **facts: Any,
 ) -> str:
     """Write a checkpoint without tensors, for tests of code that reads only manifests.
 
@@ -74,12 +80,13 @@ def write_empty(
         started_at: The Unix time in seconds at which the checkpoint's run started.
         step: The checkpoint's global step.
         header: Entries that override or extend the manifest's default header.
+        view: The view in which it is written.
         **facts: Entries that override or extend the manifest itself.
 
     Returns:
         The name of the checkpoint.
     """
-    name = manifests.name_of(started_at, step, 1)
+    name = manifests.name_of(started_at, step, view)
     part = {"key": f"{name}/part-0-of-1.safetensors", "bytes": 0, "crc32": 0}
     training = astuple(Training(epochs=3, samples=20, batch_size=10))
     manifest = {

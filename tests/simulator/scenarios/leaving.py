@@ -193,3 +193,11 @@ def who_follows_calls_run_stop_long_after_the_members(play: Play) -> None:
     play.when(play.applies("w1.1", 3), play.kill("w1.1"))
     play.when(lambda: play.applied("w1.2") > 3, stops_soon)
     play.when(lambda: play.living("w1.2") and play.worker("w1.2").script.stops is not None, play.reached)
+
+
+@scenario(workers=2, shards=4, steps=80, pass_s=0.02, outer_s=0.01, start_up_s=0.1)
+def the_main_worker_of_two_hands_strategy_state_over(play: Play) -> None:
+    """Both members leave when A is drained: A is replaced, and B gives up its slot once A's successor has come."""
+    play.when(play.applies("w0.1", 4), play.order("drain", worker="w0.1", replace="no"))
+    play.when(play.are_in_view("w0.2"), play.reached)
+    play.expect("no strategy state is lost", lambda: not any(plan.lost for plan in play.plans()))

@@ -4,7 +4,7 @@ from functools import partial
 
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.rollback import Comparisons, StateDifference
-from orch_runtime.protocol.leader.abandoned_checkpoints import step_and_view
+from orch_runtime.protocol.checkpoint.names import step_and_view
 from tests.simulator.play import Action, Condition, Play, scenario
 
 _saves_often = partial(
@@ -111,3 +111,17 @@ def an_agent_that_has_missed_a_rollback_starts_workers(play: Play) -> None:
 
     play.when(_has_listed(play, 3), cut, play.roll_back(by=2))
     play.when(lambda: play.living("w0.2") and play.worker("w0.2").member.generation == 0, play.reached)
+
+
+@_saves_often(coordinators=1)
+def the_checkpoints_are_gone_at_a_rollback(play: Play) -> None:
+    """The store answers, but is empty, like a folder whose disk is not mounted."""
+
+    def empty_the_stores() -> None:
+        for store in play.simulation.stores.values():
+            store.whole.clear()
+
+    play.simulation.may_fail = True
+    play.when(_has_listed(play, 3), play.roll_back())
+    play.when(lambda: play.living("w0.2") or play.living("w1.2"), empty_the_stores, play.reached)
+    play.expect("the job fails instead of starting over", lambda: play.cluster_state.failure is not None)

@@ -26,14 +26,14 @@ def test_an_evaluation_is_worth_a_checkpoint_if_the_best_one_is_chosen_by_it():
     assert not measures.waits
 
 
-def test_a_value_waits_for_the_next_checkpoint_and_others_are_forgotten_with_the_next_step():
+def test_a_value_is_never_attached_to_the_weights_of_a_later_step():
     measures, other = after(3), after(3)
     measures.evaluate({"accuracy": 0.75})
     other.evaluate({"precision": 0.5})
     for each in (measures, other):
         each.step(3, {"loss": 1.0})
-    assert measures.take()["measured"] == {"accuracy": 0.75}
-    assert other.take()["measured"] == {}
+    assert (measures.best.step, measures.best.value, other.best) == (3, 0.75, None)
+    assert measures.take()["measured"] == other.take()["measured"] == {}
 
 
 def test_what_the_outer_body_says_in_each_step_goes_along_and_orders_nothing():

@@ -13,8 +13,8 @@ from torch import nn
 
 from orch_checkpoint_local.store import LocalStore
 from orch_core.cli.main import main
-from orch_core.contracts.errors import ConfigurationError, MalformedMessage
-from orch_runtime.checkpoints import manifests, runs, tensor_pool, tensors
+from orch_core.contracts.errors import MalformedMessage
+from orch_runtime.checkpoints import manifests, tensor_pool, tensors
 from orch_runtime.checkpoints.tensor_pool import POOL, REFERENCES
 from orch_runtime.cli.resume import auto_resume
 from orch_runtime.cli.resume.find_checkpoints import find_in
@@ -343,8 +343,12 @@ def test_a_deleted_tensor_is_reported_and_stored_anew(job):
     running = job(1)
     running.save()
     running.store.delete(pool(running.store)[0])
-    assert "is missing" in runs.read(running.store).damaged
-    assert running.save() == LAYER
+    [first] = manifests.found(running.store)
+    with pytest.raises(MalformedMessage, match="is missing"):
+        load(running.store, first)
+    running.save()
+    running.members[0].checkpoints.close()
+    assert [load(running.store, name).name for name in manifests.found(running.store)][-2] == first
     assert "has been deleted" in running.members[0].warnings[-1]
 
 
@@ -431,8 +435,9 @@ def test_rm_deletes_the_tensors_that_no_checkpoint_needs_any_more(folder, orch):
 
 def test_a_resume_without_the_pool_says_what_is_missing(folder, tmp_path):
     shutil.rmtree(tmp_path / "place" / "test" / POOL)
-    with pytest.raises(ConfigurationError, match="needs the folder `tensors` beside it"):
-        find_in(str(tmp_path / "place"), "test", "train.py")
+    resumed = find_in(str(tmp_path / "place"), "test", "train.py")  # the script may have those tensors
+    with pytest.raises(MalformedMessage, match="needs the folder `tensors` beside it"):
+        load(folder.store, resumed.names[-1])
 
 
 def test_auto_resume_does_not_start_anew_if_the_pool_is_missing(folder, tmp_path):
@@ -440,8 +445,8 @@ def test_auto_resume_does_not_start_anew_if_the_pool_is_missing(folder, tmp_path
         manifest = {**manifests.read(folder.store, name), "script": "train.py", "args": manifests.digest(())}
         folder.store.put(f"{name}/{manifests.MANIFEST}", json.dumps(manifest).encode())
     shutil.rmtree(tmp_path / "place" / "test" / POOL)
-    with pytest.raises(ConfigurationError, match="no checkpoint can be used"):
-        auto_resume.find(tmp_path / "home", str(tmp_path / "place"), None, "train.py", ())
+    resumed = auto_resume.find(tmp_path / "home", str(tmp_path / "place"), None, "train.py", ())
+    assert resumed.names[-1] == manifests.found(folder.store)[-1]
 
 
 @pytest.mark.parametrize("during", ["safetensors", manifests.MANIFEST])

@@ -238,7 +238,7 @@ def test_a_full_disk_for_one_rank_is_reported_and_old_checkpoints_are_deleted(jo
     assert not manifests.found(store)
     store.refuses, processes[0].saved = None, [None]
     names = [save(processes, step, step - 3) for step in (5, 6, 7)]
-    assert {key.partition("/")[0] for key in store.list("")} == {*names[1:]}
+    assert {key.partition("/")[0] for key in store.list("") if "/" in key} == {*names[1:]}
 
 
 @pytest.mark.parametrize("dead", [0, 1])

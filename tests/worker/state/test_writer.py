@@ -17,7 +17,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step, ViewNumber, WorkerId
 from orch_core.contracts.job import NEWEST, UNHEARD
 from orch_core.contracts.rollback import Rollback
-from orch_runtime.checkpoints import doubts, manifests
+from orch_runtime.checkpoints import doubts, manifests, starts
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.protocol.checkpoint import part_writers
 from orch_runtime.protocol.checkpoint.part_writers import News, alone
@@ -53,12 +53,18 @@ def snapshot(step):
     )  # fmt: skip
 
 
+def files(store):
+    """Return the keys in a store, without the records of runs."""
+    return [key for key in store.list("") if not starts.is_record(key)]
+
+
 class Member:
     """A worker's `CheckpointWriter`, with a record of what it reports to the leader."""
 
     def __init__(self, place, workers, store, **options):
         self.saved, self.unsaved, self.warnings, self.news = [], [], (), News(0, workers)
         job = RetentionPolicy(FACTS, Rule(options.pop("keep", 2), best=options.pop("best", None)), **options)
+        self.reopened = []
         self.polls, self.on_poll = 0, lambda: None
         self.checkpoints = CheckpointWriter(lambda: store, job, self.tell, self.poll, worker=workers[place])
         self.number = self.checkpoints.open()
@@ -70,7 +76,8 @@ class Member:
         self.on_poll()
         return self.news
 
-    def tell(self, *, saved=None, unsaved=None, warnings=()):
+    def tell(self, *, saved=None, unsaved=None, warnings=(), reopened_store=0):
+        self.reopened += [reopened_store] * bool(reopened_store)
         self.saved += [saved] if saved else []
         self.unsaved += [unsaved] if unsaved else []
         self.warnings = warnings or self.warnings
@@ -204,20 +211,20 @@ def test_members_with_stores_of_their_own_write_a_whole_state_each(job):
 def test_if_a_member_is_gone_its_part_is_not_waited_for(job):
     (first, _), store = job()
     first.save(12, 1)
-    wait_until(lambda: len(store.objects) == 2)
+    wait_until(lambda: len(files(store)) == 2)
     first.hear(living=WORKERS[:1])
     wait_until(lambda: first.checkpoints.willing(2) == 2)
     assert (first.saved, manifests.found(store)) == ([], [])
     first.enter(2, WORKERS[:1])
     first.save(13, 2, number=2)
     wait_until(lambda: first.saved)
-    assert {key.partition("/")[0] for key in store.objects} == {first.saved[0][0]}, "the rest of the first is gone"
+    assert {key.partition("/")[0] for key in files(store)} == {first.saved[0][0]}, "the rest of the first is gone"
 
 
 def test_a_newer_order_says_that_nobody_waits_for_the_older_one(job):
     (first, _), store = job()
     first.save(12, 1)
-    wait_until(lambda: len(store.objects) == 2)
+    wait_until(lambda: len(files(store)) == 2)
     assert first.checkpoints.willing(1) == 1
     first.hear(order=2)
     wait_until(lambda: first.checkpoints.willing(2) == 2)
@@ -255,7 +262,7 @@ def test_the_living_write_the_last_state_without_the_dead(job, dead, how):
     living = [member for place, member in enumerate(members) if place != dead]
     for member in living:
         getattr(member.checkpoints, how)(ViewNumber(1), lambda: snapshot(15))
-    wait_until(lambda: len(store.objects) == 4)  # two parts
+    wait_until(lambda: len(files(store)) == 4)  # two parts
     for member in living:
         assert member.checkpoints.needs_state()
         member.hear(living=[WORKERS[place] for place in range(3) if place != dead])
@@ -446,7 +453,7 @@ def test_a_member_that_wakes_late_does_not_replace_the_final_checkpoint(job):
     (first, second), store = job()
     frozen, wakes = threading.Event(), threading.Event()
     first.save(4, 1)
-    wait_until(lambda: len(store.objects) == 2)
+    wait_until(lambda: len(files(store)) == 2)
     first.on_poll = lambda: (frozen.set(), wakes.wait(HANG_S))
     assert frozen.wait(HANG_S)
     second.save(4, 1)
@@ -461,7 +468,7 @@ def test_a_member_that_wakes_late_does_not_replace_the_final_checkpoint(job):
 def test_nobody_writes_a_state_that_the_script_has_changed(job):
     (first, _), store = job()
     first.checkpoints.stop(ViewNumber(1), lambda: snapshot(15))
-    wait_until(lambda: len(store.objects) == 2)
+    wait_until(lambda: len(files(store)) == 2)
     first.checkpoints.let_go()
     first.hear(living=WORKERS[:1])
     wait_until(lambda: first.unsaved)
@@ -493,7 +500,8 @@ def test_a_job_that_has_gone_back_keeps_what_it_writes_from_then_on(job):
     wait_until(lambda: manifests.found(store) == [manifests.name_of(FACTS["started_at"], 12, 3)])
 
 
-def test_what_a_run_has_left_that_never_completed_one_goes_unless_it_still_writes(job):
+def test_what_a_run_has_left_that_never_completed_one_goes_unless_it_still_writes(job, monkeypatch):
+    monkeypatch.setattr("orch_runtime.worker.checkpoint.cleanup.ABANDONED_S", 0.0)
     dead, living = (manifests.name_of(started_at, 3, 1) for started_at in (0.5, 0.7))
     store = MemoryStore()
     for name in (dead, living):
@@ -511,22 +519,18 @@ def test_what_a_run_has_left_that_never_completed_one_goes_unless_it_still_write
 
 def test_a_job_that_resumes_another_one_tidies_up_for_both(job):
     [member], store = job(1, keep=1)
-    first, second, other = (manifests.name_of(at, 3, 1) for at in (0.5, 0.7, 0.9))
-    for name in (first, second, other):
-        store.put(f"{name}/{manifests.MANIFEST}", b"{}")
+    first, second, other = (write_empty(store, at, 3) for at in (0.5, 0.7, 0.9))
     store.put(f"{manifests.name_of(0.5, 2, 1)}/part-0-of-2.json", b"{}")
     member.checkpoints.learn(0, (first, second))
     member.save(12, 1)
     wait_until(lambda: member.saved)
-    wait_until(lambda: {key.partition("/")[0] for key in store.objects} == {other, member.saved[0][0]})
+    wait_until(lambda: {key.partition("/")[0] for key in files(store)} == {other, member.saved[0][0]})
 
 
 def test_what_a_run_writes_after_another_one_has_taken_over_stays_until_that_has_come_further(job):
     """For example, the first run is partitioned from the network, and the platform restarts the job elsewhere."""
     [member], store = job(1, keep=1)
-    taken, later = (manifests.name_of(0.5, step, 1) for step in (3, 5))
-    for name in (taken, later):
-        store.put(f"{name}/{manifests.MANIFEST}", b"{}")
+    taken, later = (write_empty(store, 0.5, step) for step in (3, 5))
     member.checkpoints.learn(0, (taken,))
     member.save(4, 1)
     wait_until(lambda: member.saved)
@@ -542,7 +546,12 @@ def test_what_was_spoilt_before_a_job_went_back_makes_room_unless_it_was_always_
     [member], store = job(1, keep=9)
     first, second = (write_empty(store, 0.5, step) for step in (3, 5))
     for name in (first, second)[ever:]:
-        write_empty(store, 0.5, manifests.step_of(name), parts=[{"key": "", "bytes": 0, "spoilt": "weight"}])
+        write_empty(
+            store,
+            0.5,
+            manifests.step_of(name),
+            parts=[{"key": f"{name}/part-0-of-1.safetensors", "bytes": 0, "spoilt": "weight"}],
+        )
     member.checkpoints.learn(0, (first,))
     member.save(4, 1)
     wait_until(lambda: member.saved and len(manifests.found(store)) == 2)
@@ -684,7 +693,7 @@ def test_a_checkpoint_for_which_there_is_no_room_is_not_begun(job):
     member.save(12, 1)
     wait_until(lambda: member.unsaved)
     assert "No older checkpoint can make way for it: free some space" in member.unsaved[0][1]
-    assert not store.objects
+    assert not files(store)
 
 
 class Disk(MemoryStore):
@@ -867,6 +876,7 @@ def test_a_store_that_is_back_later_than_the_workers_is_waited_for_unless_others
         return store
 
     monkeypatch.setattr("orch_runtime.worker.checkpoint.reader.AGAIN_S", 0.001)
+    monkeypatch.setattr(store_connection, "SETTLED_S", HANG_S)  # only the reader tries again
     late = CheckpointWriter(slow, RetentionPolicy(FACTS, Rule()), news=lambda: News(0, others))
     assert late.open() == 0
     found = late.reader.read([name], {"weight": TENSORS[0], "bias": TENSORS[1]})

@@ -77,6 +77,12 @@ def run_numbers(path: Path) -> list[int]:
     return numbers
 
 
+def run_folders(path: Path) -> list[Path]:
+    """Return the folders that may hold a run of the job in `path`, oldest first. The last is `path` itself."""
+    numbers = run_numbers(path) if path.is_dir() else []
+    return [*(path / f"{PREVIOUS}-{number}" for number in numbers), path / PREVIOUS, path]
+
+
 def keeps_checkpoints(path: Path) -> bool:
     """Return whether ``previous/`` contains checkpoints, which older releases moved there."""
     return not (path / PREVIOUS).is_symlink() and any(map(_has_checkpoints, (path / PREVIOUS).glob("*")))

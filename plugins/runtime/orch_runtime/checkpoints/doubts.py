@@ -12,9 +12,10 @@ import re
 from collections.abc import Iterable
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_runtime.protocol.leader.abandoned_checkpoints import is_beyond
+from orch_runtime.protocol.checkpoint.ancestry import WHY_IN_DOUBT
+from orch_runtime.protocol.checkpoint.names import is_beyond
 
-WHY = "the workers' states differed when it was written, or soon afterwards"
+WHY = WHY_IN_DOUBT
 _MARK = re.compile(r"([0-9a-f]+)-in-doubt-after-(\d+)-(\d+)")
 
 

@@ -17,7 +17,7 @@ from typing import IO, Any, Final
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
-from orch_runtime.checkpoints import manifests, tensors
+from orch_runtime.checkpoints import doubts, manifests, runs, tensors
 from orch_runtime.checkpoints.tensors import Layout, Stored
 from orch_runtime.checkpoints.verified_reads import OnProgress
 
@@ -40,7 +40,9 @@ def write_file(
         for name, key in model.items():
             names.setdefault(key, []).append(f"{index}:{name}" if len(models) > 1 else name)
     parts = tensors.parts(store, manifest)
-    layout = Layout.of((tensor for tensor in tensors.contents(parts).values() if tensor.key in names), names)
+    layout = Layout.of(
+        (tensor for tensor in tensors.contents(parts).values() if tensor.key in names), names, manifest.get("trust", "")
+    )
 
     def write(file: IO[bytes]) -> None:
         tensors.write([(file, layout)], tensors.read(store, parts, names.__contains__, on_progress))
@@ -81,7 +83,10 @@ def write_folder(
         files = files if len(shards) > 1 else [WEIGHTS_FILE]
         with ExitStack() as stack:  # all at once, because the local shards of a tensor are in different parts
             opened = [stack.enter_context((scratch / file).open("wb")) for file in files]
-            layouts = [(one, Layout.of(shard, names)) for one, shard in zip(opened, shards, strict=True)]
+            layouts = [
+                (one, Layout.of(shard, names, manifest.get("trust", "")))
+                for one, shard in zip(opened, shards, strict=True)
+            ]
             tensors.write(layouts, tensors.read(store, parts, names.__contains__, on_progress))
             for one in opened:
                 one.flush()
@@ -107,6 +112,9 @@ def copy(source: CheckpointStore, name: str, target: CheckpointStore, on_progres
     if manifests.exists(target, name):
         raise ConfigurationError(f"checkpoint {name} is there already: name another place")
     manifest, rows = manifests.read(source, name), []
+    trust = runs.read(source).entries[name].trust
+    for mark in [key for key in source.list(manifests.run_of(name)) if doubts.among([name], [key])]:
+        target.put(mark, b"")  # earlier releases know only these
     for row in manifest["parts"]:
         target.put(row["key"], tensors.pieces(source, row, on_progress))
         rows.append({entry: value for entry, value in row.items() if entry != "references"})
@@ -115,7 +123,8 @@ def copy(source: CheckpointStore, name: str, target: CheckpointStore, on_progres
             written = _put(target, key, _joined(source, pooled, on_progress))
             rows.append(written | {"shards": [], "apart": [], "spoilt": "", "offsets": row.get("offsets", {})})
     plain = manifests.SHARDED_FORMAT if manifests.is_sharded(manifest) else manifests.FORMAT
-    target.put(f"{name}/{manifests.MANIFEST}", json.dumps({**manifest, "format": plain, "parts": rows}).encode())
+    copied = {**manifest, "format": plain, "parts": rows, "copy": True, "trust": trust}
+    target.put(f"{name}/{manifests.MANIFEST}", json.dumps(copied).encode())
 
 
 def _shards(found: Iterable[Stored], limit: int) -> Iterator[list[Stored]]:

@@ -1,4 +1,4 @@
-"""Functions for checkpoint names and manifests, which inspect a store without reading any tensor.
+"""Functions for manifests, which inspect a store without reading any tensor.
 
 :mod:`orch_runtime.worker.checkpoint.storage_format` describes the layout of a checkpoint.
 """
@@ -17,6 +17,11 @@ from orch_core.contracts.guard import format_steps
 from orch_core.contracts.ids import GlobalStep, Step
 from orch_runtime.checkpoints import doubts
 from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.protocol.checkpoint.names import age_of as age_of
+from orch_runtime.protocol.checkpoint.names import is_continued as is_continued
+from orch_runtime.protocol.checkpoint.names import name_of as name_of
+from orch_runtime.protocol.checkpoint.names import run_of as run_of
+from orch_runtime.protocol.checkpoint.names import step_of as step_of
 from orch_runtime.protocol.keep_best import Metric
 
 FORMAT = 1
@@ -97,35 +102,6 @@ def jobs(store: CheckpointStore) -> list[str]:
     return sorted(newest, key=newest.__getitem__, reverse=True)
 
 
-def name_of(started_at: float, step: int, view: int) -> str:
-    """Return the name of a run's checkpoint at global step `step` in view `view`.
-
-    `started_at` is the run's start time in Unix seconds, so the names of a resumed run sort after those of earlier
-    runs.
-    """
-    return f"{int(1000 * started_at):011x}-step-{step:09d}-{view}"
-
-
-def step_of(name: str) -> int | None:
-    """Return the global step in a checkpoint name, or None if the name was not made by :func:`name_of`."""
-    found = re.search(r"-step-(\d+)-", name)
-    return None if found is None else int(found[1])
-
-
-def age_of(name: str) -> tuple[str, int, int]:
-    """Return the key (run, view, step), which sorts checkpoint names in the order in which they were written.
-
-    The step alone is not enough: a run whose newest checkpoints were unreadable repeats steps in a later view.
-    """
-    found = re.search(r"-step-(\d+)-(\d+)", name)
-    return (run_of(name), int(found[2]), int(found[1])) if found is not None else (run_of(name), 0, 0)
-
-
-def run_of(name: str) -> str:
-    """Return the run id in a checkpoint name or key. It is the same for all checkpoints from one start of a job."""
-    return name.partition("-")[0]
-
-
 def origins(manifest: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the checkpoints from which this manifest's run and its predecessors were resumed, oldest first."""
     found = manifest["header"].get("origins")
@@ -139,14 +115,6 @@ def digest(data: bytes | Sequence[str]) -> str:
     Manifests store only the hash, as both may contain passwords.
     """
     return hashlib.sha256(data if isinstance(data, bytes) else json.dumps(list(data)).encode()).hexdigest()[:16]
-
-
-def is_continued(name: str, origins: Iterable[str]) -> bool:
-    """Return whether a run resumed from `origins` includes the training up to `name`, a checkpoint of another run.
-
-    Checkpoints that the other run wrote after the origin are not included: that run may still be alive elsewhere.
-    """
-    return any(run_of(name) == run_of(origin) and age_of(name) <= age_of(origin) for origin in origins)
 
 
 def read(store: CheckpointStore, name: str) -> Mapping[str, Any]:

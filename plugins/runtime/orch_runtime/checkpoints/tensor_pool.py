@@ -39,6 +39,7 @@ from orch_runtime.checkpoints.concurrent_requests import for_each
 POOL = "tensors/"
 MARK = ".deleting"
 REFERENCES = ".references"
+PIECE = 8 << 20  # bytes that are copied at a time
 _KEY = re.compile(rf"{POOL}([0-9a-f]{{64}})-(\d+)-[0-9a-f]{{12}}")
 
 
@@ -140,6 +141,19 @@ class Sweeper:
         for_each(lambda key: self._store.put(f"{key}{MARK}", b""), sorted(unused))
         # The mark of a tensor that is in use after all must stay: another sweeper may rely on it.
         for_each(self._delete, sorted(unused - self._in_use()))
+
+    def restore(self, keys: Iterable[str]) -> None:
+        """Copy a tensor that was stored anew to the missing keys under which complete checkpoints refer to it.
+
+        `keys` is a listing of the store. Readers verify the checksums.
+        """
+        there = {*keys}
+        users = self.users(there)
+        wanted = set[str]().union(*(named for name, named in users.items() if f"{name}/manifest.json" in there))
+        sources = {sha256_of(key): key for key in wanted & there}
+        for key in sorted(wanted - there):
+            if source := sources.get(sha256_of(key)):
+                self._store.put(key, (self._store.get(source, at, at + PIECE) for at in range(0, size_of(key), PIECE)))
 
     def users(self, keys: Iterable[str]) -> dict[str, set[str]]:
         """Return the pooled tensors that each checkpoint refers to, given all `keys` of the store."""

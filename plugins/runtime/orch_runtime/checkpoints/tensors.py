@@ -225,13 +225,15 @@ class Layout:
     missing: dict[str, str]  # exported name -> dtype, for tensors whose dtype the format lacks
 
     @classmethod
-    def of(cls, tensors: Iterable[Stored], names: Mapping[str, Sequence[str]]) -> "Layout":
+    def of(cls, tensors: Iterable[Stored], names: Mapping[str, Sequence[str]], trust: str = "") -> "Layout":
         """Lay out `tensors` in a file. `names` maps each key to its exported names; a shared tensor may have several.
 
         Tensors with larger items come first, as in the safetensors library, so each tensor is aligned to its item size.
         """
         missing: dict[str, str] = {}
         header: dict[str, Any] = {METADATA: {"format": "pt"}}  # transformers requires this entry
+        if trust:
+            header[METADATA]["trust"] = trust
         end, positions = 0, dict[str, list[int]]()
         for tensor in sorted(tensors, key=lambda tensor: -tensor.item_bits):
             for name in names[tensor.key]:

@@ -11,6 +11,7 @@ from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.resume import find_checkpoints
 from orch_runtime.local import code_archive, code_versions
 from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.protocol.checkpoint.names import run_id
 
 RUNS_KEPT = 3  # the newest runs keep their code even without a checkpoint
 
@@ -62,5 +63,5 @@ def _tidy(spec: JobSpec, job_folder: Path, current: CodeVersion) -> None:
         places = [*find_checkpoints.locations(job_folder), *([spec] if spec.checkpoint else [])]
         stores = (find_checkpoints.store_of(job_folder, one) for one in {p.checkpoint: p for p in places}.values())
         saved = {manifests.run_of(name) for store in stores for name in manifests.found(store)}
-        old -= {at for at in old if manifests.run_of(manifests.name_of(at, 0, 0)) in saved}
+        old -= {at for at in old if run_id(at) in saved}
     code_versions.keep_only(job_folder, [one for one in programs if one.started_at not in old], current.digest)

@@ -8,19 +8,23 @@ use the same location.
 import time
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import OrchError
+from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder
-from orch_runtime.checkpoints import manifests, runs, tensor_pool
-from orch_runtime.checkpoints.runs import Run
+from orch_runtime.checkpoints import doubts, manifests, runs, starts, tensor_pool
 from orch_runtime.cli.options.run_options import RunOptions
 from orch_runtime.cli.output.read_progress import sized
 from orch_runtime.cli.resume import find_checkpoints
 from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
+from orch_runtime.protocol.checkpoint.ancestry import Run
+from orch_runtime.protocol.checkpoint.names import run_id
+from orch_runtime.protocol.checkpoint.records import Trust
 
 
 def startup_messages(options: RunOptions) -> list[str]:
@@ -30,15 +34,17 @@ def startup_messages(options: RunOptions) -> list[str]:
     if options.auto_resume:
         return ["training begins: there is nothing to continue from yet"]
     try:
-        waiting = {run.id: (run, stored.job) for stored in _stored_runs(options) for run in stored.runs.unfinished}
+        found = [*_stored_runs(options)]
     except (OrchError, OSError):
         return []  # a store may be slow or broken; the job reports that itself
+    waiting = {run.id: (run, stored.job) for stored in found for run in stored.runs.unfinished}
     if not waiting:
         return []
     best, job = max(waiting.values(), key=lambda row: row[0].step)
     words = [f"an earlier run of job {job} {_came(best)}, not to its end: --resume-from {best.id} continues it"]
+    waiting |= {run.id: (run, stored.job) for stored in found for run in stored.runs.discarded}
     if options.job is not None and len(waiting) > 1:
-        size = sized(sum(run.size for run, _ in waiting.values()))
+        size = sized(sum(_size(run) for run, _ in waiting.values()))
         words.append(
             f"{len(waiting)} such runs keep {size}: orch checkpoint ls lists what is there, and orch checkpoint rm RUN"
             f" deletes what one has left"
@@ -47,24 +53,39 @@ def startup_messages(options: RunOptions) -> list[str]:
 
 
 def tidy(path: Path, resumed: Resumed | None) -> None:
-    """Delete the checkpoints of all finished runs except the newest from a job folder that the caller has locked.
+    """Delete the checkpoints of replaced runs from a job folder, unless the user has named one to resume from.
 
-    Checkpoints that a remaining run or `resumed` refers to are kept.
+    The caller has locked the folder, so no run is writing there, and incomplete checkpoints are deleted, too.
     """
-    if (path / folder.CHECKPOINTS).exists():
+    if (path / folder.CHECKPOINTS).exists() and not (resumed and resumed.is_named):
         with suppress(OrchError, OSError):  # cleanup is best effort
-            _tidy(plugins.installed().make_checkpoint_store(str(path / folder.CHECKPOINTS)), resumed)
+            store = plugins.installed().make_checkpoint_store(str(path / folder.CHECKPOINTS))
+            found = runs.read(store)
+            recorded = {start.run for start in found.starts}
+            incomplete = [name for name in manifests.halves(store.list("")) if manifests.run_of(name) in recorded]
+            for name in (*found.of_replaced_runs(starts.place_of(path.name, folder.CHECKPOINTS)), *incomplete):
+                manifests.delete(store, name)
+            tensor_pool.Sweeper(store).sweep()
 
 
-def _tidy(store: CheckpointStore, resumed: Resumed | None) -> None:
-    found = runs.read(store)
-    replaced = [run for run in found.all if run.has_finished][:-1]
-    kept = [run for run in found.all if run not in replaced]
-    for name in (*manifests.found(store), *manifests.halves(store.list(""))):
-        is_wanted = any(run.contains(name) for run in kept) or (resumed is not None and name in resumed.names)
-        if not is_wanted and any(run.contains(name) for run in replaced):
-            manifests.delete(store, name)
-    tensor_pool.Sweeper(store).sweep()
+def record_start(store: CheckpointStore, spec: JobSpec, started_at: float, resumed: Resumed) -> None:
+    """Record from which checkpoint a run starts. Raises ConfigurationError if that fails for a run that goes back.
+
+    The workers record any other run later.
+    """
+    start = starts.start_of(run_id(started_at), starts.facts_of(spec, started_at), resumed.origins)
+    try:
+        starts.write(store, replace(start, goes_back=resumed.goes_back))
+    except (OrchError, OSError) as error:
+        if resumed.is_named:
+            raise ConfigurationError(
+                f"the store cannot record that the job goes back to step {resumed.step} ({error}): make it writable, "
+                "and repeat the command"
+            ) from error
+
+
+def _size(run: Run) -> int:
+    return sum(entry.summary.size for entry in run.own) + manifests.pooled_bytes(run.manifest)
 
 
 def _stored_runs(options: RunOptions) -> Iterator[StoredRuns]:
@@ -92,6 +113,8 @@ def _stored_runs(options: RunOptions) -> Iterator[StoredRuns]:
 
 def _about(resumed: Resumed) -> list[str]:
     words = [f"continues from checkpoint {resumed.names[-1]}, step {resumed.step}"]
+    if resumed.trust is Trust.IN_DOUBT:
+        words.append(f"that checkpoint is in doubt: {doubts.WHY}")
     if resumed.spoilt:
         words.append(f"{resumed.spoilt} is not finite in the newest checkpoint; --resume-from NAME chooses another one")
     if resumed.has_finished:

@@ -1,6 +1,7 @@
 """Construction of a job's summary and exit code, shared by ``orch run`` and scripts run with plain Python."""
 
 import json
+import shlex
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure
@@ -9,6 +10,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
 from orch_runtime.protocol.leader.differences import healed
+from orch_runtime.protocol.result_options import result_options
 
 MIXED_HARDWARE = "the job runs with --mixed-hardware"
 OTHER_HARDWARE = "more than one kind of CPU or accelerator has worked on the weights, also counting earlier runs"
@@ -38,6 +40,7 @@ def summarize(
     trained_s = last_at - first_at if first_at is not None else 0.0
     has_drifted = failure is not None and failure.kind == "drift"
     inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""
+    cuts = shown(finished.cuts) if finished and finished.cuts else str(spec.shards)
     return Summary(
         job=spec.name,
         status=status,
@@ -46,7 +49,7 @@ def summarize(
         samples=cursor.samples,
         fill=0,
         shards=spec.shards,
-        cuts=shown(finished.cuts) if finished and finished.cuts else str(spec.shards),
+        cuts=cuts,
         seed=spec.seed,
         procs_per_worker=spec.procs_per_worker,
         bit_exact=finished.bit_exact if finished else not (spec.mode or inexact or cluster_state.hardware),
@@ -73,6 +76,9 @@ def summarize(
         mode=spec.mode,
         update=None if cluster_state.update is None else cluster_state.update.report,
         skipped_steps=finished.skipped_steps if finished else None,
+        repeat_with=shlex.join(result_options(spec, cuts, finished.skipped_steps))
+        if finished and not spec.mode
+        else "",
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,
     )

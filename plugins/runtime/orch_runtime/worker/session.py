@@ -10,12 +10,11 @@ from typing import Any
 import torch
 
 from orch_core import plugins
-from orch_core.contracts import codec
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import BadStep, OrchError, PluginError
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import JobStatus
-from orch_runtime.checkpoints import manifests
+from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.dataplane.device.transport import TransportOptions
 from orch_runtime.dataplane.step.gradient_reducer import GradientReducer
 from orch_runtime.dataplane.tensors.bucket_layout import Layout
@@ -43,6 +42,7 @@ from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.step_driver import StepDriver
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
+RETRY_SHARE = 0.75  # of the grace period; the rest is for the last attempt and the exit
 FAILING_S = 10.0  # time limit for the checkpoint that is written when the script fails
 
 
@@ -55,22 +55,7 @@ class Session:
         self.seed = setting.spec.seed
         self.prepared = Prepared()
         spec = setting.spec
-        self._facts = {
-            "job": spec.name,
-            "started_at": setting.started_at,
-            "seed": spec.seed,
-            "script": spec.script,
-            "args": manifests.digest(spec.args),
-            **({} if spec.code is None else {"code": spec.code.digest, "commit": spec.code.commit}),
-            **({} if spec.code is None else {"code_since": spec.code.since}),
-            "torch": torch.__version__,
-            "keep_best": spec.keep_best,
-            "per_worker_batches": spec.per_worker_batches,
-            "guard": spec.guard,
-            "guard_options": dict(spec.guard_options),
-            "skip_steps": spec.skip_steps,
-            **({} if spec.start_options is None else {"start_options": codec.to_json(spec.start_options)}),
-        }
+        self._facts = starts.facts_of(spec, setting.started_at) | {"torch": torch.__version__}
         curves = CurveRecorder(setting, bridge)
         self._checkpoints = CheckpointWriter(
             self._open_checkpoints if spec.checkpoint else None,
@@ -81,6 +66,7 @@ class Session:
                 of_command=spec.auto_resume if setting.alone else None,
                 every_steps=spec.checkpoint_every_steps,
                 every_s=spec.checkpoint_every_s if setting.alone else 0.0,
+                retry_s=RETRY_SHARE * spec.grace_s,
             ),
             bridge.tell_now,
             lambda: bridge.news,

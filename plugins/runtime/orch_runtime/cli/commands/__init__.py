@@ -2,6 +2,7 @@
 
 COMMANDS = {
     "run": "Train a script on several workers, here or on other hosts.",
+    "resume": "Continue a job with its script, arguments and options.",
     "attach": "Show a job on other hosts again, after --detach or a reboot.",
     "status": "Show how a job is doing.",
     "history": "List what has happened to a job, and where its time went.",

@@ -14,17 +14,24 @@ from orch_core.contracts.cursor import Cursor, shown
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder
-from orch_runtime.checkpoints import exports, manifests, tensor_pool, tensors
+from orch_runtime.checkpoints import doubts, exports, manifests, runs, starts, tensor_pool, tensors
 from orch_runtime.checkpoints.tensors import Stored
 from orch_runtime.cli.job_client import running, send_command
 from orch_runtime.cli.options.shared import job_option, json_option, location_of, location_option
 from orch_runtime.cli.output.read_progress import read_progress, sized
+from orch_runtime.cli.resume import missing_marks
 from orch_runtime.cli.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
 from orch_runtime.cli.resume.find_checkpoints import locations, store_in, store_of
+from orch_runtime.protocol.checkpoint.records import Trust
 
 Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]
 Callback = TypeVar("Callback", bound=Callable[..., Any])
 
+EXPLANATIONS = {
+    Trust.COMPARED: "all workers had the same state",
+    Trust.NOT_COMPARED: "no second worker is known to have had the same state",
+    Trust.IN_DOUBT: doubts.WHY,
+}
 METRICS_SHOWN = 3
 FORMATS = ("safetensors", "pt", "hf", "dcp")
 ENDINGS = {".safetensors": "safetensors", ".pt": "pt", ".pth": "pt"}
@@ -51,7 +58,7 @@ def command() -> None:
 @json_option
 @store_options
 def ls(as_json: bool, job: str | None, location: str | None) -> None:
-    """List the complete checkpoints, newest last.
+    """List the complete checkpoints, newest last, with their trust and the reason why each is kept.
 
     Each name begins with the ID of the run that wrote the checkpoint. --resume continues the run that is listed last.
     """
@@ -65,8 +72,8 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
         size = _size(row["bytes"], row["parts"], row["pooled_bytes"])
         text = f"{row['name']}  step {row['step']}  {size}  {at}"
         worth = "not finite" if row["finite"] is False else "best" if row["best"] else ""
-        doubt = "in doubt: the workers' states differed" if row["in_doubt"] else ""
-        click.echo("  ".join(filter(None, (text, _shown(row["metrics"]), worth, doubt))))
+        trust = "in doubt: the workers' states differed" if row["in_doubt"] else row["trust"]
+        click.echo("  ".join(filter(None, (text, trust, f"(kept: {row['kept']})", _shown(row["metrics"]), worth))))
     if not rows:
         click.echo(NONE_YET)
 
@@ -78,14 +85,14 @@ def ls(as_json: bool, job: str | None, location: str | None) -> None:
 def show(name: str | None, as_json: bool, job: str | None, location: str | None) -> None:
     """Show a checkpoint's contents. With --json, print its manifest and the tensors in its parts."""
     store = _store(job, location)
-    chosen = choose(store, name)
+    chosen, trust = _choose(store, name)
     manifest = manifests.read(store, chosen)
     inside = tensors.contents(tensors.parts(store, manifest))
     if as_json:
         found = {t.key: {"dtype": t.dtype, "shape": t.shape, "bytes": t.size} for t in inside.values()}
-        click.echo(json.dumps({"name": chosen, **manifest, "contents": found}, indent=2))
+        click.echo(json.dumps({"name": chosen, **manifest, "trust": trust, "contents": found}, indent=2))
         return
-    for label, text in _described(manifest, inside):
+    for label, text in (*_described(manifest, inside), ("trust", trust)):
         click.echo(f"{label:<12} {text}".rstrip())
 
 
@@ -93,9 +100,9 @@ def show(name: str | None, as_json: bool, job: str | None, location: str | None)
 @name_argument
 @store_options
 def verify(name: str | None, job: str | None, location: str | None) -> int:
-    """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged."""
+    """Read a whole checkpoint and verify its checksums. Exit with code 1 if it is damaged or in doubt."""
     store = _store(job, location)
-    chosen = choose(store, name)
+    chosen, trust = _choose(store, name)
     try:
         manifest = manifests.read(store, chosen)
         with read_progress(chosen, manifests.total_bytes(manifest)) as progress:
@@ -103,6 +110,10 @@ def verify(name: str | None, job: str | None, location: str | None) -> int:
     except MalformedMessage as error:
         click.echo(f"{chosen}: {error}")
         return 1
+    if trust is Trust.IN_DOUBT:
+        click.echo(f"{chosen} has the right checksums, but is in doubt: {doubts.WHY}")
+        return 1
+    _report_trust(trust)
     click.echo(f"{chosen} is good")
     return 0
 
@@ -123,13 +134,14 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     """Export a checkpoint to FILE for other programs: .safetensors, .pt, .pth, or a folder."""
     write, what = _exporter(form or ENDINGS.get(path.suffix.lower(), ""), path)
     store = _store(job, location)
-    chosen = choose(store, name)
+    chosen, trust = _choose(store, name)
     manifest = manifests.read(store, chosen)
     with read_progress(f"{chosen} to {path}", manifests.total_bytes(manifest)) as progress:
         try:
-            missing = write(store, manifest, path, progress)
+            missing = write(store, {**manifest, "trust": trust.value}, path, progress)
         except (OSError, RuntimeError) as error:  # torch wraps file errors in RuntimeError
             raise ConfigurationError(f"{path} cannot be written: {_why(error)}") from error
+    _report_trust(trust)
     click.echo(f"{what} of {chosen} are in {path}")
     for tensor, dtype in (missing or {}).items():
         click.echo(f"{tensor} has an extra dimension, because the format lacks {dtype}; export to .pt to avoid that")
@@ -167,7 +179,7 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
     `orch run --resume --checkpoint FOLDER|URL` continues from the copy.
     """
     store = _store(job, location)
-    chosen = choose(store, name)
+    chosen, trust = _choose(store, name)
     manifest = manifests.read(store, chosen)
     target = store_of(Path(), JobSpec(manifest["job"], checkpoint=location_of(destination)))
     with read_progress(f"{chosen} to {destination}", manifests.total_bytes(manifest)) as progress:
@@ -175,6 +187,7 @@ def copy(destination: str, name: str | None, job: str | None, location: str | No
             exports.copy(store, chosen, target, progress)
         except OSError as error:
             raise ConfigurationError(f"{chosen} cannot be copied to {destination}: {_why(error)}") from error
+    _report_trust(trust)
     click.echo(f"{chosen} is copied to {destination.rstrip('/')}/{manifest['job']}/{chosen}")
 
 
@@ -188,10 +201,19 @@ def rm(name: str, job: str | None, location: str | None) -> None:
     store = _store(job, location)
     incomplete = manifests.halves(store.list(""))  # their references keep tensors in the pool, too
     matching = [each for each in (*manifests.found(store), *incomplete) if name in (each, manifests.run_of(each))]
+    records = [key for key in store.list(f"{name}-") if starts.is_record(key)]
     try:
-        for chosen in matching or [choose(store, name)]:
+        for chosen in matching if matching or records else [choose(store, name).name]:
             manifests.delete(store, chosen)
             click.echo(f"{chosen} is deleted")
+        for key in records:
+            store.delete(key)
+        left = runs.read(store)
+        for start in left.starts:  # the user knows that these runs have lost their lines
+            if any(map((run := left.run(start)).contains, matching)) and not any(map(run.contains, left.entries)):
+                store.delete(starts.key_of(start))
+        if not matching:
+            click.echo(f"the record of run {name} is deleted")
     finally:  # also if an earlier command was interrupted after it had deleted the checkpoint
         tensor_pool.Sweeper(store).sweep()
 
@@ -203,6 +225,15 @@ def now(job: str | None) -> None:
     click.echo(f"job {send_command(running(job), 'checkpoint', {})} writes a checkpoint")
 
 
+def _choose(store: CheckpointStore, wanted: str | None) -> tuple[str, Trust]:
+    entry = choose(store, wanted)
+    return entry.name, entry.trust
+
+
+def _report_trust(trust: Trust) -> None:
+    click.echo(f"trust: {trust} ({EXPLANATIONS[trust]})")
+
+
 def _store(job: str | None, location: str | None) -> CheckpointStore:
     """Return the checkpoint store that `--job` and `--checkpoint` select.
 
@@ -211,6 +242,10 @@ def _store(job: str | None, location: str | None) -> CheckpointStore:
     if location is not None:
         return store_in(location_of(location), job)
     path = folder.find(folder.home(), job, living=False)
+    try:
+        missing_marks.write(path.parent, None, path.name, "")
+    except ConfigurationError as error:
+        click.echo(f"orch: {error}", err=True)
     stores = [store_of(path, spec) for spec in locations(path)]
     if not stores:
         return store_of(path, folder.read_description(path).spec)

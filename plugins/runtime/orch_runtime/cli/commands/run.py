@@ -7,6 +7,7 @@ signal kills the job. With `--on`, the agent runs in the background instead: see
 """
 
 import os
+import time
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -40,6 +41,7 @@ def execute(options: RunOptions) -> int:
     from orch_runtime.cli import code_pinning, old_checkpoints
     from orch_runtime.cli.options import flags_after_script
     from orch_runtime.cli.output import resume_command
+    from orch_runtime.cli.resume.find_checkpoints import store_of
     from orch_runtime.local import resource_limits
     from orch_runtime.local.malloc_arenas import use_one_arena
 
@@ -61,7 +63,10 @@ def execute(options: RunOptions) -> int:
         continued = resume_command.resumed("run", options, name)
         spec = options.spec(name)
         spec, pinned = code_pinning.pin(spec, folder.path) if options.pins_code else (spec, [])
-        job = folder.describe(spec, options.coordinators, continued, os.getcwd())
+        started_at = time.time()
+        if options.resumed is not None:  # first, so that the folder never has options for a start that the store lacks
+            old_checkpoints.record_start(store_of(folder.path, spec), spec, started_at, options.resumed)
+        job = folder.describe(spec, options.coordinators, continued, os.getcwd(), started_at=started_at)
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
             hint = partial(flags_after_script.refused, options)
             return run_agent(folder, job, options.summary, words=[*messages, *pinned, *shown.words], hint=hint)

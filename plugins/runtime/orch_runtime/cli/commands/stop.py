@@ -16,7 +16,7 @@ from orch_runtime.cli.options.shared import job_option
 @click.command("stop")
 @job_option
 def command(job: str | None) -> None:
-    """End a job after its current step. `orch run` then exits with code 0 and the status "stopped"."""
+    """End a job after its current step. `orch run` then exits with code 0, or with 1 if the last save fails."""
     path = running(job)
     try:
         name = send_command(path, "stop", {})

@@ -103,7 +103,7 @@ def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
         messages.append(differences)
     if script_args is not None:
         messages.append(f"the script's arguments are now: {shlex.join(script_args) or 'none'}")
-        messages += [REPEATED_COMMAND] if job.spec.auto_resume else []
+        messages += [REPEATED_COMMAND] if job.spec.auto_resume or job.spec.is_repeated else []
     for message in messages:
         _say(message)
     asyncio.run(upload_code(job, path, code.digest))

@@ -1,14 +1,18 @@
-"""The options of an earlier run, read from its job folder or else from its checkpoint.
+"""The options and arguments of an earlier run, read from its job folder or else from its checkpoint.
 
 The folder is private, and has the whole command line. A checkpoint may be shared, so it neither stores nor supplies
 options that can hold a secret, run a command or open a port to other hosts.
 """
 
 import json
-from collections.abc import Iterator
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
@@ -16,18 +20,20 @@ from orch_core import cgroups
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile, JobStatus, StartOptions
 from orch_runtime.agent import folder, scaled_workers
-from orch_runtime.agent.previous_runs import PREVIOUS, SUMMARY
+from orch_runtime.agent.previous_runs import SUMMARY, run_folders
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.options import option_words, run_checks
 from orch_runtime.cli.options.option_words import SECRET, Options, without
 from orch_runtime.cli.options.run_flags import COORDINATORS, DEFAULTS
-from orch_runtime.cli.resume.find_checkpoints import Resumed
+from orch_runtime.cli.resume.find_checkpoints import Resumed, last_arguments
+from orch_runtime.protocol.checkpoint.names import run_id
 
 NEVER_KEPT = (
     "--resume", "--resume-from", "--auto-resume", "--job", "--summary", "--detach", "--dry-run", "--without",
     "--no-dashboard", "-m",
 )  # fmt: skip
 PRIVATE = ("--health-check", "--dashboard-host", "--dashboard-url", "--on", "--on-opt", "--host", "--insecure")
+_FLAG = re.compile(r"--?[A-Za-z]")
 OF_OLD_SPECS = {
     "--min-workers": "min_workers",
     "--sync": "sync",
@@ -57,17 +63,65 @@ def for_checkpoints(words: tuple[str, ...]) -> StartOptions:
     return StartOptions(without(options, private), private, run_checks.gpus(), int(cgroups.cpus()))
 
 
-def of_checkpoint(resumed: Resumed, *, is_named: bool) -> RecordedOptions | None:
-    """Return the options of the run that has written the checkpoint to resume from, or None if they are unknown.
+def run_of(resumed: Resumed, root: Path) -> tuple[Path, JobFile] | None:
+    """Return the folder and description of the run whose command `resumed` continues, or None if they are gone.
 
-    Unless the user has named the checkpoint, a later run that resumed from it counts instead, if it has not failed.
-    Other runs in the folder never count: they may be different experiments with the same job name.
+    That is the run that has written the checkpoint. Unless the user has named the checkpoint, a later run that resumed
+    from it counts instead, if it has not failed, or has gone back to it and trained. Other runs in the folder never
+    count: they may be different experiments with the same job name.
     """
     name = resumed.names[-1]
-    for path, job in sorted(_runs(folder.home() / resumed.job), key=lambda run: -run[1].started_at):
-        has_written = manifests.run_of(manifests.name_of(job.started_at, 0, 0)) == manifests.run_of(name)
-        if has_written or (not is_named and job.spec.resume[-1:] == (name,) and not _has_failed(path)):
-            return of_folder(path, job)
+    for path, job in sorted(_runs(root / resumed.job), key=lambda run: -run[1].started_at):
+        run, summary = run_id(job.started_at), _summary(path)
+        counts = summary.get("status") != JobStatus.FAILED or (run in resumed.returned and summary.get("first_step_s"))
+        if run == manifests.run_of(name) or (not resumed.goes_back and job.spec.resume[-1:] == (name,) and counts):
+            return path, job
+    return None
+
+
+def other_arguments(resumed: Resumed, args: tuple[str, ...]) -> str:
+    """Return a sentence about how `args` differ from the arguments of the resumed job, or "" if they do not."""
+    if (found := run_of(resumed, folder.home())) is not None:
+        return describe_arguments(last_arguments(folder.home() / resumed.job, found[1]), args)
+    if resumed.args in ("", manifests.digest(args)):
+        return ""
+    return f"the script's arguments differ from the checkpoint's, which only the job's folder has; now: {_shown(args)}"
+
+
+def describe_arguments(before: Sequence[str], now: Sequence[str]) -> str:
+    """Return a sentence that names the missing and the new arguments, or "" if there is no difference."""
+    if [*before] == [*now]:
+        return ""
+    old, new = _grouped(before), _grouped(now)
+    changes = {"missing": [one for one in old if one not in new], "new": [one for one in new if one not in old]}
+    changes = changes if any(changes.values()) else {"before": old, "now": new}
+    named = "; ".join(f"{label}: {_shown([*chain(*groups)])}" for label, groups in changes.items() if groups)
+    return f"the job resumes with other arguments of the script ({named})"
+
+
+def _grouped(args: Sequence[str]) -> list[list[str]]:
+    """Split arguments into flags with their values."""
+    groups: list[list[str]] = []
+    for word in args:
+        if groups and _FLAG.match(groups[-1][0]) and not _FLAG.match(word):
+            groups[-1].append(word)
+        else:
+            groups.append([word])
+    return groups
+
+
+def _shown(args: Sequence[str]) -> str:
+    """Return arguments for the job's history, without values that look like secrets."""
+    hidden = (
+        [re.split("[=:]", group[0])[0], "..."] if SECRET.search("=".join(group)) else group for group in _grouped(args)
+    )
+    return shlex.join(chain(*hidden)) or "none"
+
+
+def of_checkpoint(resumed: Resumed) -> RecordedOptions | None:
+    """Return the options of the run that :func:`run_of` finds, or else the store's, or None if they are unknown."""
+    if (found := run_of(resumed, folder.home())) is not None:
+        return of_folder(*found)
     try:
         start = msgspec.convert(resumed.start_options, StartOptions)
     except msgspec.ValidationError:
@@ -97,15 +151,15 @@ def _is_portable(flag: str, values: tuple[str, ...]) -> bool:
 
 
 def _runs(path: Path) -> Iterator[tuple[Path, JobFile]]:
-    for run in (*path.glob(f"{PREVIOUS}*"), path):
+    for run in run_folders(path):
         with suppress(ConfigurationError):
             yield run, folder.read_description(run)
 
 
-def _has_failed(path: Path) -> bool:
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        return bool(json.loads((path / SUMMARY).read_bytes())["status"] == JobStatus.FAILED)
-    return False
+def _summary(path: Path) -> Mapping[str, Any]:
+    with suppress(OSError, ValueError, TypeError):
+        return dict(json.loads((path / SUMMARY).read_bytes()))
+    return {}
 
 
 def _of_old_spec(path: Path, job: JobFile) -> Options:

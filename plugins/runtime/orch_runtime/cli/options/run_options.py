@@ -6,7 +6,6 @@ the chosen plugins validate their options. Each error is one sentence that quote
 """
 
 import os
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,7 +17,7 @@ from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import NEWEST, JobFile, JobSpec
+from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.extras import install_command
 from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
@@ -34,7 +33,6 @@ from orch_runtime.cli.options.shared import (
     DashboardOptions,
     location_of,
 )
-from orch_runtime.local import code_versions
 
 if TYPE_CHECKING:
     from orch_runtime.cli.options.kept_options import KeptOptions
@@ -173,7 +171,11 @@ class RunCommand(click.Command):
             if not kept.options:
                 raise
             checks.refuse(f"{error}; {kept.messages[0]}")
-        return replace(options, implied=implied, messages=(*kept.messages, *_other_shards(options)))
+        changed = _other_arguments(params, options.asked, resumed)
+        messages = (*kept.messages, *_other_shards(options), *filter(None, [changed]))
+        return replace(
+            options, asked=replace(options.asked, other_arguments=changed), implied=implied, messages=messages
+        )
 
     def invoke(self, ctx: click.Context) -> int:
         return self._execute(self.checked(ctx))
@@ -231,19 +233,27 @@ def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, i
 
     With `--auto-resume` (`is_auto`), other arguments mean another job.
     """
+    from orch_runtime.cli.resume.find_checkpoints import is_of
+
     for path in newest_first(home()):
         if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
             described = read_description(path)
-            is_of_script = described.on and described.spec.script == script
-            if job is not None or (is_of_script and (not is_auto or args in _arguments(described, path))):
-                return described.spec
+            if job is not None or (described.on and is_of(path, script, args if is_auto else None)):
+                return replace(described.spec, name=JobName(path.name))
     return None
 
 
-def _arguments(job: JobFile, path: Path) -> set[tuple[str, ...]]:
-    """Return the script's arguments at the start of the run in `path`, and after its last `orch update`."""
-    updated = code_versions.trained(path, job.started_at, sys.maxsize)
-    return {job.spec.args, (updated or job).spec.args}
+def _other_arguments(params: Mapping[str, Any], asked: JobSpec, resumed: "Resumed | None") -> str:
+    """Return a sentence about how the script's arguments differ from those of the resumed job, or ""."""
+    from orch_runtime.cli.options import recorded_options
+    from orch_runtime.cli.resume.find_checkpoints import last_arguments
+
+    if resumed is not None:
+        return recorded_options.other_arguments(resumed, asked.args)
+    if (earlier := earlier_submission(params["job"], asked.script, asked.args, is_auto=params["auto_resume"])) is None:
+        return ""
+    path = home() / earlier.name
+    return recorded_options.describe_arguments(last_arguments(path, read_description(path)), asked.args)
 
 
 def _kept_options(
@@ -257,7 +267,7 @@ def _kept_options(
     kept = KeptOptions(given, [*params["without"], *["--dashboard"] * params["no_dashboard"]])
     if resumed is not None:
         processes = resumed.procs_per_worker if is_default(ctx, "procs_per_worker") else params["procs_per_worker"]
-        recorded = recorded_options.of_checkpoint(resumed, is_named=bool(params["resume_from"]))
+        recorded = recorded_options.of_checkpoint(resumed)
         kept.take_over(recorded, resumed.job, program, processes)
     elif (earlier := earlier_submission(params["job"], script, split.args, is_auto=params["auto_resume"])) is None:
         kept.messages += [UNKNOWN] * params["resume"]
@@ -291,10 +301,13 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
     if earlier is not None and is_default(ctx, "procs_per_worker"):
         given = {**given, "procs_per_worker": earlier.procs_per_worker}
     values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)
-    asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args)
+    asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args, is_repeated=is_auto)
     if resumed is not None:
         seed = resumed.seed if is_default(ctx, "seed") else asked.seed
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)
+        if asked.recut_after_s is not None and not asked.fixed_shards and resumed.shards:
+            shards = asked.shards if asked.shards > resumed.too_few_shards else resumed.shards
+            asked = replace(asked, shards=shards, too_few_shards=resumed.too_few_shards)
     keeps_batches = earlier is not None and earlier.per_worker_batches and given["per_worker_batches"]
     asked = _with_batches(asked, given, earlier if keeps_batches else resumed)
     checks.fits_sharding(asked)

@@ -49,7 +49,9 @@ MEANS_SHOWN = 3
 WAITS_SHOWN = 3  # in the status line of a large job
 LOG_TAIL, LAST_LINES = 8192, 10
 # These are in the summary or in the reason for a view, or are of no interest.
-QUIET_EVENTS = frozenset({"formed", "ended", "exited", "failed", "finished", "first-step", "removed", "resumed"})
+QUIET_EVENTS = frozenset(
+    {"arguments-changed", "formed", "ended", "exited", "failed", "finished", "first-step", "removed", "resumed"}
+)
 
 
 class Display:
@@ -416,9 +418,8 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     if summary.weights_sha256:
         exact = "" if summary.bit_exact else f" (not bit-exact: {summary.inexact})"
         rows.append(("weights", f"sha256 {summary.weights_sha256}{exact}"))
-        processes = f" --procs-per-worker {summary.procs_per_worker}" if summary.procs_per_worker > 1 else ""
-        skipped = f" --skip-steps {summary.skipped_steps}" if summary.skipped_steps else ""
-        rows.append(("repeat with", f"--seed {summary.seed} --shards {summary.cuts}{processes}{skipped}"))
+    if summary.repeat_with:
+        rows.append(("repeat with", summary.repeat_with))
     rows.append(("folder", str(folder)))
     return render(rows, width)
 

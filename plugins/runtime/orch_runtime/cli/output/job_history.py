@@ -17,13 +17,14 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
-from orch_runtime.agent.previous_runs import DESCRIPTION, EVENTS, PREVIOUS, REMOTE_EVENTS
+from orch_runtime.agent.previous_runs import DESCRIPTION, EVENTS, PREVIOUS, REMOTE_EVENTS, run_folders
 from orch_runtime.agent.report import leaderless_report
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.output import job_outcome
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.job import History
 from orch_runtime.history.run import Run
+from orch_runtime.protocol.checkpoint.names import run_id
 
 FOLDERS_READ = 16  # of other hosts on a shared file system, which all have a copy of the leader's events
 
@@ -95,9 +96,8 @@ def continued(path: Path) -> list[Path]:
     own = folder.read_description(path)
     if not (own.spec.resume or own.spec.auto_resume or own.spec.mode):
         return []
-    numbers = sorted(int(one.name.partition("-")[2]) for one in path.glob(f"{PREVIOUS}-*"))
     runs: dict[str, tuple[Path, JobSpec]] = {}  # by id, as a host may have joined the same run several times
-    for one in (*(path / f"{PREVIOUS}-{number}" for number in numbers), path / PREVIOUS):
+    for one in run_folders(path)[:-1]:
         with suppress(ConfigurationError):  # it is damaged or deleted
             job = folder.read_description(one)
             runs[_run_id(job)] = one, job.spec
@@ -123,7 +123,7 @@ def _is_restart(spec: JobSpec, path: Path, earlier: JobSpec) -> bool:
 
 
 def _run_id(job: JobFile) -> str:
-    return manifests.run_of(manifests.name_of(job.started_at, 0, 0))
+    return run_id(job.started_at)
 
 
 def other_folders(path: Path, job: JobFile) -> list[Path]:

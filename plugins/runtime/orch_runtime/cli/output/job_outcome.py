@@ -7,6 +7,7 @@ process: the workers' crash notes, the event log and the checkpoints.
 import json
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.run import KILLED
 from orch_runtime.history.wording import lasted
 from orch_runtime.local.crash_note import last_step
+from orch_runtime.protocol.checkpoint.names import run_id
 
 LEFT = "left"  # only this host has left the job
 COORDINATOR, LAUNCHER = "coordinator", "launcher"
@@ -92,6 +94,9 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed, good=by_guard)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     current = resume_command.updated(described, path)
+    if saved is not None and saved.earlier and not ended.part and not remedy:
+        with suppress(ConfigurationError):  # the resume then names the other arguments
+            current = resume_command.continued(path)
     command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(current, resumes=resumes, more=remedy)
     if ended.how == KILLED and described.on:
         command = resume_command.attaching(described)
@@ -196,15 +201,15 @@ def _saved(path: Path, described: JobFile, *, has_failed: bool, good: bool = Fal
         names = _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:
-        stored = next((stored for stored in find_checkpoints.of_folder(path) if stored.resumed() is not None), None)
+        stored = next((one for one in find_checkpoints.of_folder(path) if one.runs.next or one.is_broken), None)
     except (OrchError, OSError):
         return None  # the plugin or the disk is unavailable
     if stored is None or (found := stored.resumed()) is None:
         return None
     name = found.names[-1]
-    if good and stored.runs.next is not None and name in stored.runs.next.newer:
+    if good and stored.runs.entries[name].spoilt:
         return None
-    run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
+    run = run_id(described.started_at)
     is_ours = manifests.run_of(name) == run or name in described.spec.resume
     if found.has_finished and not (is_ours and has_failed):
         return None

@@ -10,9 +10,14 @@ from pathlib import Path
 
 import click
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import scaled_workers
+from orch_runtime.agent.folder import job_of, read_description
+from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.options import recorded_options
 from orch_runtime.cli.options.run_options import RunOptions, script_words, split_own
+from orch_runtime.cli.resume import find_checkpoints
 from orch_runtime.local import code_versions
 
 RESUME = "--resume"
@@ -35,13 +40,36 @@ def as_typed() -> tuple[str, ...]:
     return tuple(click.get_current_context().find_root().obj or ())
 
 
+def words_of(job: JobFile) -> tuple[str, ...]:
+    """Return the arguments after `orch` that resume a job. Early releases have not stored them."""
+    spec = job.spec
+    return job.again or ("run", RESUME, "--job", spec.name, *script_words(spec.script, spec.args, module=spec.module))
+
+
+def continued(path: Path) -> JobFile:
+    """Return the updated description of the run whose checkpoint the job in the folder `path` resumes from.
+
+    That need not be the latest run, which may have been a mistake. Raises ConfigurationError and the store's errors.
+    """
+    latest = read_description(path)
+    is_local = words_of(latest)[0] == "run" and not latest.on
+    found = find_checkpoints.first(find_checkpoints.of_folder(path)) if is_local else None
+    run = found and recorded_options.run_of(found, path.parent)
+    if found and not run and found.args not in ("", manifests.digest(latest.spec.args)):
+        raise ConfigurationError(
+            f"the arguments of the run that has written {found.names[-1]} are not recorded here: give them to "
+            f"`orch run --resume --job {path.name} SCRIPT`"
+        )
+    run_folder, job = run or (path, latest)
+    return updated(job, path, run_folder)
+
+
 def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> str:
     """Return a shell command that resumes a job, for the user to copy. If `resumes` is false, omit `--resume`.
 
     `more` has further options of `orch run`. They come last, so that they override the job's own.
     """
-    spec = job.spec
-    words = job.again or ("run", RESUME, "--job", spec.name, *script_words(spec.script, spec.args, module=spec.module))
+    words = words_of(job)
     if more and words[0] == "run":
         own = split_own(words[1:])
         words = (words[0], *own, *more, *words[1 + len(own) :])
@@ -54,9 +82,14 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> st
     return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
 
 
-def updated(job: JobFile, folder: Path) -> JobFile:
-    """Return the description of the job in `folder` with what `orch scale` and `orch update` have last set."""
-    if job.again[:1] == ("run",) and (workers := scaled_workers.read(folder)) is not None:
+def updated(job: JobFile, folder: Path, run_folder: Path | None = None) -> JobFile:
+    """Return the description of the job in `folder` with what `orch scale` and `orch update` have last set.
+
+    `run_folder` has the files of the run, if that is not the latest one.
+    """
+    if job.job != job_of(folder) and words_of(job)[:3] == ("run", RESUME, "--job"):  # the folder is a copy
+        job = replace(job, again=("run", RESUME, "--job", job_of(folder), *words_of(job)[4:]))
+    if job.again[:1] == ("run",) and (workers := scaled_workers.read(run_folder or folder)) is not None:
         own = split_own(job.again[1:])
         scaled = (*_kept(own, {"--workers": 1}), "--workers", str(workers))
         job = replace(job, again=("run", *scaled, *job.again[1 + len(own) :]))

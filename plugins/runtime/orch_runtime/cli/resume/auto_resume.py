@@ -6,7 +6,6 @@ look like an empty store. Here they make the command fail, and the next start tr
 """
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -14,7 +13,6 @@ from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_aft
 
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.agent import folder
-from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.resume import find_checkpoints, missing_marks
 from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
@@ -46,16 +44,18 @@ def _find(root: Path, location: str | None, job: str | None, script: str, args: 
     if living := next(filter(folder.is_living, paths), None):
         raise ConfigurationError(f"job {living.name} is running already: orch status --job {living.name} shows it")
     missing_marks.write(root, location, job, script)
+    if location is None:
+        find_checkpoints.refuse_if_lost(paths)
     choose = find_checkpoints.first if job is not None else find_checkpoints.best
     if resumed := choose(_everything(location, job, script, args, paths)):
         return _in_its_location(resumed, location)
     found = [stored.runs for stored in _everything(location, job, script, args, paths)]
     if damaged := next((runs.damaged for runs in found if runs.damaged), ""):
         raise ConfigurationError(f"no checkpoint can be used: {damaged}; to begin anew, leave out --auto-resume")
-    if not any(runs.all for runs in found) and (lost := next(filter(_has_saved, paths), None)):
-        raise ConfigurationError(
-            f"job {lost.name} has written checkpoints, and now there are none: mount their disk if it is not mounted,"
-            f" or remove {lost} to begin anew"
+    if not any(runs.all for runs in found):
+        same = (path for path in folder.newest_first(root) if find_checkpoints.is_of(path, script, args))
+        find_checkpoints.refuse_if_lost(
+            paths or (one for one in same if folder.read_description(one).spec.checkpoint == location)
         )
     return None
 
@@ -68,7 +68,7 @@ def _everything(
         above, jobs = find_checkpoints.jobs_in(location)
         if above != location:
             job = job or jobs[0]
-        for name in jobs if job is None else {job} & {*jobs}:
+        for name in jobs if job is None else [job] if above == location else {job} & {*jobs}:
             stored = find_checkpoints.in_location(above, name)
             if job is not None or _is_of(stored, script, args):
                 yield stored
@@ -77,8 +77,7 @@ def _everything(
 
 
 def _is_of(stored: StoredRuns, script: str, args: tuple[str, ...]) -> bool:
-    manifest = stored.runs.meant.manifest if stored.runs.meant else stored.runs.newest_manifest
-    return (manifest.get("script"), manifest.get("args")) == (script, manifests.digest(args))
+    return any((recipe.script, recipe.args) == (script, manifests.digest(args)) for recipe in stored.recipes)
 
 
 def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
@@ -89,15 +88,6 @@ def _in_its_location(resumed: Resumed, location: str | None) -> Resumed:
             f" without --checkpoint, or choose another --job"
         )
     return resumed
-
-
-def _has_saved(path: Path) -> bool:
-    """Return whether the event logs in a job folder show that any run completed a checkpoint."""
-    for events in (path / EVENTS, *path.glob(f"{PREVIOUS}*/{EVENTS}")):
-        with suppress(OSError), events.open(encoding="utf-8") as lines:
-            if any('"kind": "checkpoint"' in line for line in lines):
-                return True
-    return False
 
 
 def _report_retry(state: RetryCallState) -> None:

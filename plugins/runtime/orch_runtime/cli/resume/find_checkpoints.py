@@ -4,9 +4,10 @@ Checkpoints are found through the job folder. If the folder is lost, as in a new
 that ``--checkpoint`` names: a manifest contains everything that a job needs to resume.
 """
 
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
@@ -14,15 +15,18 @@ from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore, scheme_of
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import JobSpec
+from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.agent import folder
-from orch_runtime.agent.previous_runs import PREVIOUS
+from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS, run_folders
 from orch_runtime.checkpoints import manifests, runs
-from orch_runtime.checkpoints.runs import Run, Runs
-from orch_runtime.cli.resume.checkpoint_choice import find_one, is_unique
+from orch_runtime.cli.resume.checkpoint_choice import is_unique
+from orch_runtime.local import code_versions
+from orch_runtime.protocol.checkpoint.ancestry import Run, Runs
+from orch_runtime.protocol.checkpoint.records import Recipe, Trust
 
 MOST = 100  # maximum number of checkpoints that a resumed job tries in turn
 JOBS_COMPARED = 10
+OTHER_WAYS = "--resume-from NAME takes one that `orch checkpoint ls` lists, and a start without resuming begins anew"
 BEGINS = "--auto-resume begins a job that has none"
 
 
@@ -46,6 +50,13 @@ class Resumed:
     procs_per_worker: int = 1
     shards: int | None = None  # at `step`
     start_options: object = None  # the manifest's entry, not yet validated
+    origins: tuple[str, ...] = ()  # of a run that starts from the preferred checkpoint
+    is_named: bool = False  # the user has named the checkpoint or its run
+    goes_back: bool = False  # likewise, unless that run has only been interrupted
+    returned: frozenset[str] = frozenset()  # the earlier runs that have gone back to that checkpoint
+    args: str = ""  # the digest of the script's arguments in that checkpoint
+    trust: Trust = Trust.NOT_COMPARED
+    too_few_shards: int = 0  # see `JobSpec`
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +68,18 @@ class StoredRuns:
     runs: Runs
     store: CheckpointStore
 
+    @property
+    def recipes(self) -> list[Recipe]:
+        """The scripts and arguments by which the job is known: those of its present run, or of its last manifest."""
+        if (run := self.runs.meant or self.runs.head) is not None:
+            return self.runs.recipes(run)
+        return [entry.start.recipe for entry in self.runs.entries.values() if entry.start is not None][-1:]
+
+    @property
+    def is_broken(self) -> bool:
+        """Whether the job's present run had checkpoints, and none of them can be used."""
+        return self.runs.head is not None and self.runs.meant is None
+
     def resumed(self, which: str | None = None) -> Resumed | None:
         """Return what to resume among these runs, or None if nothing matches.
 
@@ -64,18 +87,34 @@ class StoredRuns:
         takes.
         """
         run = self.runs.next if which is None else self.runs.named(which)
-        if run is None and which is not None and (name := find_one(self.store, self.runs, which)) is not None:
-            run = self.runs.named(name)
         if run is None:
             return None
-        names, seed = run.names[-MOST:], int(run.manifest["seed"])
-        further = self.runs.further_than(run) if which is None else None
-        step = manifests.step_of(names[-1]) or run.step
-        has_finished = run.has_finished and names[-1] == run.latest
-        batches, processes = int(run.manifest.get("per_worker_batches", 0)), run.manifest.get("procs_per_worker", 1)
-        shards = next((count for at, count in reversed(run.manifest["header"].get("cuts", ())) if at <= step), None)
-        settings = batches, processes, shards, run.manifest.get("start_options")
-        return Resumed(self.job, seed, self.checkpoint, names, step, has_finished, run.spoilt, further, *settings)
+        entry = self.runs.entries[run.names[-1]]
+        manifest, cuts = entry.manifest, entry.manifest["header"].get("cuts", ())
+        returns = [start for start in self.runs.starts if start.goes_back and start.origins[-1:] == (entry.name,)]
+        goes_back = which is not None and which not in [one.id for one in self.runs.unfinished]
+        has_returned = returns and not (goes_back or run.own)
+        return Resumed(
+            self.job,
+            int(manifest["seed"]),
+            self.checkpoint,
+            run.names[-MOST:],
+            run.step,
+            has_finished=entry.is_end,
+            spoilt=run.line[-1].spoilt,
+            further=self.runs.further_than(run) if which is None else None,
+            per_worker_batches=int(manifest.get("per_worker_batches", 0)),
+            procs_per_worker=manifest.get("procs_per_worker", 1),
+            shards=next((count for at, count in reversed(cuts) if at <= run.step), None),
+            start_options=returns[-1].start_options if has_returned else manifest.get("start_options"),
+            origins=(*manifests.origins(manifest), entry.name),
+            is_named=which is not None,
+            goes_back=goes_back,
+            returned=frozenset(start.run for start in returns),
+            args=manifest.get("args", ""),
+            trust=entry.trust,
+            too_few_shards=manifest.get("too_few_shards", 0),
+        )
 
 
 def find(root: Path, job: str | None, script: str, which: str | None = None) -> Resumed:
@@ -91,12 +130,16 @@ def find(root: Path, job: str | None, script: str, which: str | None = None) -> 
             raise ConfigurationError(f"{error}; {BEGINS}") from error
         if folder.is_living(path):
             raise ConfigurationError(f"job {job} is running: there is nothing to resume")
+        refuse_if_lost([path] if which is None else [])
         stored = [*of_folder(path)]
         if resumed := first(iter(stored), which):
             return resumed
         raise ConfigurationError(_stuck(stored, which) or f"job {job} has no {_called(which)} in {path}; {BEGINS}")
-    paths = (path for path in folder.newest_first(root) if is_unique(which) or is_of(path, script))
-    found = chain.from_iterable(of_folder(path) for path in paths if not folder.is_living(path))
+    ended = (path for path in folder.newest_first(root) if not folder.is_living(path) and not is_copy(path))
+    paths = [path for path in ended if is_unique(which) or is_of(path, script)]
+    if which is None:
+        refuse_if_lost(paths)
+    found = chain.from_iterable(of_folder(path) for path in paths)
     if resumed := best(found) if which is None else first(found, which):
         return resumed
     whose = "no job" if is_unique(which) else f"no job of {script}"
@@ -113,7 +156,7 @@ def find_in(location: str, job: str | None, script: str, which: str | None = Non
         job = job or jobs[0]
     found = (in_location(above, name) for name in (jobs if job is None else {job} & {*jobs}))
     if job is None and not is_unique(which):
-        found = (stored for stored in found if stored.runs.next and stored.runs.next.manifest["script"] == script)
+        found = (stored for stored in found if any(recipe.script == script for recipe in stored.recipes))
     if resumed := best(found) if job is None and which is None else first(found, which):
         return resumed
     if job is not None:
@@ -132,13 +175,41 @@ def best(found: Iterator[StoredRuns]) -> Resumed | None:
     """
     compared: list[StoredRuns] = []
     for stored in found:
-        if (run := stored.runs.next) is not None:
+        if (run := stored.runs.next) is not None or stored.is_broken:
             compared.append(stored)
-            if run.has_finished or len(compared) == JOBS_COMPARED:
+            if (run is not None and run.has_finished) or len(compared) == JOBS_COMPARED:
                 break
-    everything = (run for stored in compared for run in stored.runs.all)
-    chosen = Runs(tuple(sorted(everything, key=lambda run: run.id))).next
-    return next((stored.resumed() for stored in compared if chosen in stored.runs), None)
+    entries = (entry for stored in compared for entry in stored.runs.entries.values())
+    together = Runs(entries, (start for stored in compared for start in stored.runs.starts))
+    if (chosen := together.next) is None:
+        return first(stored for stored in compared if stored.is_broken)
+    resumed = first(stored for stored in compared if any(run.id == chosen.id for run in stored.runs.all))
+    return resumed and replace(resumed, further=together.further_than(chosen))
+
+
+def refuse_if_lost(paths: Iterable[Path]) -> None:
+    """Raise ConfigurationError if the last run that has saved in these job folders has nothing left in its location."""
+    path, run = next(
+        ((path, run) for path in paths for run in reversed(run_folders(path)) if _has_saved(run)), (None, None)
+    )
+    if path is None or run is None:
+        return
+    places = {stored.checkpoint: stored.runs.entries for stored in of_folder(path)}
+    with suppress(ConfigurationError):
+        if location := folder.read_description(run).spec.checkpoint:
+            places = {location: places.get(location) or _read(path, folder.job_of(path), location).runs.entries}
+    if not any(places.values()):
+        raise ConfigurationError(
+            f"job {path.name} has written checkpoints, and now there are none: mount their disk if it is not mounted,"
+            f" name their new place with --checkpoint, or remove {path} to give up this job"
+        )
+
+
+def _has_saved(run: Path) -> bool:
+    """Return whether the event log in a run's folder shows a complete checkpoint."""
+    with suppress(OSError), (run / EVENTS).open(encoding="utf-8", errors="replace") as lines:
+        return any('"kind": "checkpoint"' in line for line in lines)
+    return False
 
 
 def of_folder(path: Path) -> Iterator[StoredRuns]:
@@ -160,7 +231,7 @@ def locations(path: Path) -> Iterator[JobSpec]:
     for each in (path, path / PREVIOUS):
         with suppress(ConfigurationError):
             specs.append(folder.read_description(each).spec)
-    name = specs[0].name if specs else JobName(path.name)
+    name = folder.job_of(path)  # the description of a copied folder names the original
     found = [spec.checkpoint for spec in specs if spec.checkpoint]
     if (path.parent / name / folder.CHECKPOINTS).exists():
         found.append(folder.CHECKPOINTS)
@@ -196,7 +267,9 @@ def store_of(path: Path, spec: JobSpec) -> CheckpointStore:
     """
     if not spec.checkpoint:
         raise ConfigurationError(f"job {spec.name} has no checkpoints: it ran with --checkpoint off")
-    return plugins.installed().make_checkpoint_store(spec.checkpoint_url(str(path.parent)))
+    return plugins.installed().make_checkpoint_store(
+        replace(spec, name=folder.job_of(path) or spec.name).checkpoint_url(str(path.parent))
+    )
 
 
 def jobs_in(location: str) -> tuple[str, list[str]]:
@@ -209,7 +282,7 @@ def jobs_in(location: str) -> tuple[str, list[str]]:
     with readable(location):
         if jobs := manifests.jobs(store):
             return location, jobs
-        is_one_jobs = any(key.count("/") == 1 for key in store.list("") if key.endswith(f"/{manifests.MANIFEST}"))
+        is_one_jobs = any(manifests.whole(store.list("")))
     above, name = _parted(location)
     return (above, [name]) if is_one_jobs and above else (location, [])
 
@@ -233,16 +306,40 @@ def store_in(location: str, job: str | None) -> CheckpointStore:
 
 
 def is_of(path: Path, script: str, args: Sequence[str] | None = None) -> bool:
-    """Return whether the job in the folder `path` ran `script`, and with exactly `args` unless that is None."""
+    """Return whether the job in the folder `path` ran `script`, and with `args` at its start or since its last update.
+
+    None matches all arguments. A copy of a job's folder matches nothing, so that it is used only if it is named.
+    """
     try:
-        spec = folder.read_description(path).spec
+        job = folder.read_description(path)
     except ConfigurationError:
         return False
-    return spec.script == script and args in (None, spec.args)
+    if job.spec.script != script or is_copy(path):
+        return False
+    return args in (None, job.spec.args) or args == last_arguments(path, job)
 
 
-def first(found: Iterator[StoredRuns], which: str | None = None) -> Resumed | None:
-    return next(filter(None, (stored.resumed(which) for stored in found)), None)
+def last_arguments(path: Path, job: JobFile) -> tuple[str, ...]:
+    """Return the script's arguments after the last `orch update` of the run `job`, whose job has the folder `path`."""
+    return (code_versions.trained(path, job.started_at, sys.maxsize) or job).spec.args
+
+
+def is_copy(path: Path) -> bool:
+    """Return whether the description in a job folder is that of another job, whose folder still exists."""
+    with suppress(ConfigurationError):
+        original = folder.read_description(path).job
+        return original != folder.job_of(path) and path.with_name(original).exists()
+    return False
+
+
+def first(found: Iterable[StoredRuns], which: str | None = None) -> Resumed | None:
+    """Return the first match. Raises ConfigurationError instead of passing over a job that has lost its line."""
+    for stored in found:
+        if resumed := stored.resumed(which):
+            return resumed
+        if which is None and stored.is_broken:
+            raise ConfigurationError(f"{_stuck([stored], None)}; {OTHER_WAYS}")
+    return None
 
 
 def _lacking(location: str, job: str | None, jobs: Sequence[str], which: str | None = None) -> ConfigurationError:
@@ -254,7 +351,7 @@ def _stuck(found: Sequence[StoredRuns], which: str | None) -> str:
     """Explain why a job cannot resume although it has checkpoints, or return "" if that is not the case."""
     if which is not None or any(stored.runs.next for stored in found):
         return ""
-    if unusable := [stored for stored in found if stored.runs.damaged and not stored.runs.all]:
+    if unusable := [stored for stored in found if stored.runs.damaged and not stored.runs.meant]:
         return f"job {unusable[0].job} has no complete checkpoint that can be used: {unusable[0].runs.damaged}"
     return next(
         (

@@ -12,9 +12,10 @@ from pathlib import Path
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
-from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS
+from orch_runtime.agent.previous_runs import EVENTS, run_folders
 from orch_runtime.checkpoints import doubts, manifests
 from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.protocol.checkpoint.names import run_id
 
 KIND = "difference"
 
@@ -26,7 +27,7 @@ def write(root: Path, location: str | None, job: str | None, script: str) -> Non
     """
     of_script = (path for path in folder.newest_first(root) if find_checkpoints.is_of(path, script))
     for path in islice(of_script, find_checkpoints.JOBS_COMPARED) if job is None else [root / job]:
-        for run in (path, *path.glob(f"{PREVIOUS}*")):
+        for run in run_folders(path):
             for step, view in _differences(run / EVENTS):
                 described = folder.read_description(run)
                 url = described.spec.checkpoint_url(str(root)) if described.spec.checkpoint else ""
@@ -45,7 +46,7 @@ def _differences(events: Path) -> Iterator[tuple[int, int]]:
 
 
 def _mark(path: Path, described: JobFile, step: int, view: int) -> None:
-    run = manifests.run_of(manifests.name_of(described.started_at, 0, 0))
+    run = run_id(described.started_at)
     with find_checkpoints.readable(described.spec.checkpoint):
         store = find_checkpoints.store_of(path, described.spec)
         unmarked = doubts.among(manifests.found(store), [doubts.key_of(run, step, view)]) - manifests.in_doubt(store)

@@ -55,6 +55,8 @@ class BarrierPart(msgspec.Struct, frozen=True, array_like=True):
     measured: Mapping[Shard, Mapping[str, float]] = field(default_factory=dict)  # for the guard
     slow_exchange: tuple[float, ...] = ()  # its times in the previous step: see `slow_exchange.py`
     stamp: Stamp = Stamp()  # its hardware, and the lineage of its state
+    missed_save: bool = False  # it asks for a checkpoint as soon as no member is writing one
+    is_scored: bool = False  # it would save the state with which the step began, which has a score for `--keep-best`
 
 
 EMPTY_PART = BarrierPart()
@@ -117,6 +119,8 @@ def encode(part: BarrierPart) -> dict[str, Any]:
         **({"measured": [[shard, dict(values)] for shard, values in part.measured.items()]} if part.measured else {}),
         **({"forms": part.forms} if part.forms else {}),
         **({"compares": True} if part.compares else {}),
+        **({"missed_save": True} if part.missed_save else {}),
+        **({"scored": True} if part.is_scored else {}),
         **({"misled": True} if part.misled else {}),
         **({"frozen": part.frozen} if part.frozen else {}),
         **({"leftovers": part.leftovers} if part.leftovers else {}),
@@ -145,6 +149,8 @@ def decode(raw: Any) -> BarrierPart:
             data_checksum=int(raw["taste"]),
             gradient_checksum=int(raw.get("learnt", 0)),  # older checkpoints have none of these
             inexact=str(raw.get("inexact", "")),
+            missed_save=bool(raw.get("missed_save")),
+            is_scored=bool(raw.get("scored")),
             compares=bool(raw.get("compares")),
             misled=bool(raw.get("misled")),
             frozen=str(raw.get("frozen", "")),

@@ -373,13 +373,7 @@ class GradientReducer:
                 part = structs.replace(report, member=me, forms=forms, misled=misled, frozen=frozen)
                 return self._open.complete(part, self.state_shards)
 
-            def run_barrier(part: BarrierPart) -> tuple[BarrierPart, ...]:
-                try:
-                    summed()
-                    return self._run_barrier(part, group)
-                except UnexpectedFrame as error:
-                    raise self._explain(error) from error
-
+            run_barrier = partial(self._pass_barrier, summed)
             parts = run_barrier(run_rounds()) if lockstep is None else lockstep(self.step, run_rounds, run_barrier)
             self.transport.hear([one.forms for one in parts])
             if any(one.misled for one in parts):
@@ -392,6 +386,31 @@ class GradientReducer:
         if (extra := self._open_extra(decision)) is not None:
             decision = exchange(extra)
         return self._with_sums(decision)
+
+    def with_digests(
+        self,
+        decision: Decision,
+        me: int,
+        digests: tuple[int, ...],
+        summed: Callable[[], None],
+        lockstep: Lockstep | None,
+    ) -> Decision:
+        """Return the result of :meth:`finish` with every member's `digests`, which a further barrier exchanges.
+
+        All members must call this, or none. The other arguments and the errors are those of :meth:`finish`.
+        """
+        own = BarrierPart(me, decision.parts[me].shards, digests=digests)
+        run_barrier = partial(self._pass_barrier, summed)
+        sent = run_barrier(own) if lockstep is None else lockstep(self.step, lambda: own, run_barrier)
+        pairs = zip(decision.parts, sent, strict=True)
+        return replace(decision, parts=tuple(structs.replace(part, digests=new.digests) for part, new in pairs))
+
+    def _pass_barrier(self, summed: Callable[[], None], part: BarrierPart) -> tuple[BarrierPart, ...]:
+        try:
+            summed()
+            return self._run_barrier(part, self.transport.group)
+        except UnexpectedFrame as error:
+            raise self._explain(error) from error
 
     def _run_rounds(self, step: OpenStep, context: RoundContext) -> None:
         self._stand_in(step)

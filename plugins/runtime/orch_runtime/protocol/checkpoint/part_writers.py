@@ -76,6 +76,8 @@ class News:
     awaits: bool = False  # the job wants more members: a worker may be about to join
     rollbacks: Sequence[Rollback] = ()
     is_on_trial: bool = False  # the job may yet return to its old code, so nothing is saved
+    is_stopped: bool = False  # by the user, and not by the script
+    too_few: int = 0  # see `Recutting`
 
 
 @dataclass(slots=True)
@@ -148,7 +150,7 @@ class SaveAgreement:
         if news.living is None:
             return False
         if not (writers := {**self._writers}):
-            return next(iter(news.living), None) == me
+            return next(iter(news.living), me) == me  # the last member may die before the heir is admitted
         newest = writers[max(writers)]
         return {*newest.workers[: newest.index]}.isdisjoint(news.living)
 
@@ -179,11 +181,14 @@ def why_given_up(order: int, missing: Sequence[WorkerId], news: News, *, last: b
 
 
 def writers_in(plan: Plan) -> Writers | None:
-    """Return the members of the plan's view that share this member's checkpoint store, or None if it has none."""
+    """Return the members of the plan's view that share this member's checkpoint store, or None if it has none.
+
+    If no member could open its store, all try together, so that checkpoints begin as soon as a shared store works.
+    """
     view = plan.view
     stores = dict(zip(view.workers, plan.stores, strict=True)) if plan.stores else dict.fromkeys(view.workers, 1)
     mine = stores[plan.me]
-    if not mine:
+    if not mine and any(stores.values()):
         return None
     workers = tuple(worker for worker in view.workers if stores[worker] == mine)
     return Writers(workers.index(plan.me), workers, view.number)

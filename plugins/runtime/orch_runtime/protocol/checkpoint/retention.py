@@ -4,8 +4,8 @@
 * Some older ones are kept, because training can go wrong long before anyone notices. Their spacing grows with age, so
   rolling back costs a small multiple of the problem's duration, not the whole run. They are optional, so they are kept
   only while the free space is at least the size of the kept checkpoints.
-* The newest one on which the members have agreed is kept, because a difference between their states may yet put all
-  later ones in doubt.
+* The newest and the best one on which the members have agreed are kept, because a difference between their states may
+  yet put all later ones in doubt.
 * The one before each step that the guard has lately reported is kept, so that `orch replay` soon reaches that step.
 * The best one is kept, if the user has chosen a metric.
 * A checkpoint with non-finite weights never displaces another. It is kept only while it is the newest, because it
@@ -19,7 +19,6 @@ Unless stated otherwise, functions take checkpoints in the order in which they w
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import islice
 
 from orch_core.contracts.checkpoint import Checkpoint
 from orch_runtime.protocol.keep_best import Metric
@@ -61,7 +60,8 @@ def keep(found: Sequence[Checkpoint], rule: Rule, free: int | None = None, agree
         one for one in (next(resume_candidates(reversed(found)), None), best(found, rule.best)) if one is not None
     ]
     if agreed_at is not None:
-        needed += islice(resume_candidates(one for one in reversed(found) if one.step <= agreed_at), 1)
+        agreed = [one for one in found if one.step <= agreed_at]
+        needed += filter(None, (next(resume_candidates(reversed(agreed)), None), best(agreed, rule.best)))
     spare = (*non_finite, *older, *_before_reported(found), *newest)
     return Kept(_unique(needed), _unique(one for one in spare if one not in needed))
 

@@ -13,10 +13,11 @@ checkpoints themselves.
 from dataclasses import replace
 from itertools import pairwise
 
-from orch_core.contracts.cluster_state import ClusterState, IncarnationState
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.contracts.ids import ViewNumber, WorkerId
+from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import UNHEARD
+from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader.failure_detector import Observed
 
 NAMES_KEPT = 8
@@ -27,6 +28,8 @@ QUIET_S = 3600.0  # the same failure is reported once in this time
 
 def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
     """Record the checkpoints that workers have completed, and add events for failed writes and warnings."""
+    if cluster_state.failure is not None and cluster_state.failure.states_equal is False:
+        return cluster_state  # the statuses still name the checkpoints that are in doubt now
     generation = cluster_state.generation
     statuses = [heard.status for heard in observed.workers.values() if heard.status.generation == generation]
     for name, number in sorted((s.saved for s in statuses if s.saved is not None), key=lambda saved: saved[1]):
@@ -81,6 +84,16 @@ def order(cluster_state: ClusterState, wall: float) -> tuple[ClusterState, float
     if wall < due:
         return cluster_state, due
     return _with_new_request(cluster_state, wall), wall + job.checkpoint_every_s
+
+
+def unsaved_end(cluster_state: ClusterState, wall: float) -> Failure | None:
+    """Return the failure of a job that has ended with steps which its store has failed to save, or None."""
+    assert cluster_state.finished is not None
+    steps, saved = cluster_state.finished.steps, step_and_view(("", *cluster_state.named_checkpoints)[-1])[0]
+    if cluster_state.unsaved <= cluster_state.saved or (saved := saved or cluster_state.resumed_at) >= steps:
+        return None
+    message = f"the job has stopped, but its store has failed to save the steps after {saved}: repair it, and resume"
+    return Failure(cluster_state.ended[0], "checkpoint", message, step=GlobalStep(steps), at=wall)
 
 
 def order_now(cluster_state: ClusterState, wall: float) -> ClusterState:

@@ -8,7 +8,8 @@ computes different states does so again, and fails the job when the same differe
 A rollback could hide a third case. If the script has state that orch does not keep, such as a counter, a replacement
 drifts away from older members. After a rollback all workers would lack that state alike, and agree on wrong weights.
 So if the members differ exactly by when they have started, the job rolls back only if the difference is as narrow as
-that of a flipped bit, and then it does not claim to be bit-exact.
+that of a flipped bit, and then it does not claim to be bit-exact. Nor does it if a parameter differs throughout and no
+majority agrees: a change that the script makes once per process would not recur either.
 """
 
 from collections import defaultdict
@@ -19,13 +20,19 @@ from itertools import chain
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.rollback import Comparisons, Damage, StateDifference
-from orch_runtime.protocol.leader.abandoned_checkpoints import step_and_view
+from orch_runtime.protocol.checkpoint import ancestry
+from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader.failure_detector import Observed, silent_at
 from orch_runtime.protocol.leader.rollback import roll_back
 
 IN_A_ROW = 3  # the rollback with this number is not tried
 REPORTS_S = 15.0  # slightly longer than a member waits for its checkpoint before it reports a difference
 NAMES_SHOWN = 4
+FAULT_PIECES = 2  # a fault of the memory changes a few adjacent numbers
+MAY_BE_SCRIPT = (
+    "the job has rolled back after a difference throughout a parameter, which a script that uses a local loss or a "
+    "counter of its own can cause as well as faulty hardware"
+)
 MAY_LACK_STATE = (
     "the job has rolled back after a difference between older and newer workers, which state that the script does not "
     "give to run.keep can cause as well as faulty hardware"
@@ -55,7 +62,31 @@ def respond(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     is_early = now < min(heard.moved_at for heard in finders) + REPORTS_S
     if may_write and is_early and not _checkpoint(cluster_state, agreed_at, observed):
         return cluster_state
+    if may_write and is_early and len(_pieces(difference, observed)) == 1 and not _minority(difference, observed):
+        return cluster_state  # a member of another group has yet to report its pieces
     return _heal(cluster_state, difference, agreed_at, observed, wall)
+
+
+def compare_at_failure(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState:
+    """Add to a job's failure whether the members have the same state in the failed step, once that is known.
+
+    The failed worker waits for this before it saves. A difference causes no rollback, because the error must be shown.
+    """
+    failure, view = cluster_state.failure, cluster_state.view
+    if failure is None or failure.states_equal is not None or view is None:
+        return cluster_state
+    if (own := _comparisons(failure.worker, observed).open_step) is None:
+        return cluster_state
+    reports = [_comparisons(worker, observed) for worker in cluster_state.living_members]
+    digests = [one.open_step[1] for one in reports if one.open_step is not None and one.open_step[0] == own[0]]
+    if len({*digests}) <= 1:
+        is_known = len(digests) == len(reports) > 1
+        return replace(cluster_state, failure=replace(failure, states_equal=True)) if is_known else cluster_state
+    agreed_at = max(one.agreed_at or GlobalStep(0) for one in reports)
+    text = f"the workers' states differed when {failure.worker} failed; they agreed at step {agreed_at}"
+    good = tuple(name for name in cluster_state.checkpoints if step_and_view(name)[0] <= agreed_at)
+    new = replace(cluster_state, failure=replace(failure, states_equal=False), checkpoints=good)
+    return new.told(wall, "difference", text, view=view.number, step=agreed_at)
 
 
 def respond_at_end(
@@ -109,9 +140,9 @@ def _heal(
     if not checkpoint or cluster_state.stop or (is_by_age and not difference.is_narrow):
         return _fail(cluster_state, difference, agreed_at, wall)
     suspects = _minority(difference, observed)
-    damage = Damage(
-        step, difference.entry, healed(cluster_state) + 1, suspects, in_a_row, MAY_LACK_STATE if is_by_age else ""
-    )
+    spread = sum(len({*column}) > 1 for column in zip(*_pieces(difference, observed), strict=False))
+    inexact = MAY_LACK_STATE if is_by_age else MAY_BE_SCRIPT if spread > FAULT_PIECES and not suspects else ""
+    damage = Damage(step, difference.entry, healed(cluster_state) + 1, suspects, in_a_row, inexact)
     back_to = step_and_view(checkpoint)[0]
     text = f"all workers return to checkpoint {checkpoint}, and repeat the steps from {back_to} on"
     if suspects:
@@ -132,13 +163,18 @@ def _checkpoint(cluster_state: ClusterState, agreed_at: GlobalStep, observed: Ob
     """Return the newest checkpoint on which a difference after `agreed_at` casts no doubt, or "" if there is none."""
     ours = (heard.status for heard in observed.workers.values() if heard.status.generation == cluster_state.generation)
     names = [*(name for status in ours for name in status.comparisons.saved), *cluster_state.named_checkpoints]
-    good = [name for name in reversed(names) if step_and_view(name)[0] <= agreed_at]
-    return max(good, key=lambda name: step_and_view(name)[0], default="")
+    return ancestry.before_difference(names, agreed_at)
 
 
 def _comparisons(worker: WorkerId, observed: Observed) -> Comparisons:
     status = observed.status(worker)
     return Comparisons() if status is None else status.comparisons
+
+
+def _pieces(difference: StateDifference, observed: Observed) -> set[tuple[int, ...]]:
+    """Return the distinct digests that members have reported for the pieces of the parameter that differs."""
+    reports = (_comparisons(worker, observed).difference for worker in chain(*difference.groups))
+    return {one.pieces for one in reports if one is not None and one.entry == difference.entry and one.pieces}
 
 
 def _is_by_age(difference: StateDifference, observed: Observed) -> bool:

@@ -102,12 +102,13 @@ class NextClusterState:
 
 def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
     """Return the cluster state of a job that has just started."""
-    record = None if spec.recut_after_s is None else Recutting(spec.workers, spec.shards)
+    record = None if spec.recut_after_s is None else Recutting(spec.workers, spec.shards, too_few=spec.too_few_shards)
     # the checkpoint may have another shard count
     resharding = Resharding(1, spec.shards) if spec.resume and (spec.fixed_shards or record) else None
-    return ClusterState(
+    new = ClusterState(
         job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding, recutting=record
     )
+    return new.told(wall, "arguments-changed", spec.other_arguments) if spec.other_arguments else new
 
 
 def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
@@ -199,7 +200,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     new = code_updates.advance(new, observed, now, wall)
     again: float | None = None
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
-        again = now + until - wall
+        new, again = differences.compare_at_failure(new, observed, wall), now + until - wall
     elif new.failure is not None:
         new = replace(new, status=JobStatus.FAILED).told(
             wall, "failed", new.failure.message, new.failure.worker, step=new.failure.step, cause=new.failure.kind
@@ -340,6 +341,9 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(
         cluster_state.stop, JobStatus.FINISHED
     )
+    if how is JobStatus.STOPPED and (failure := checkpoint_schedule.unsaved_end(cluster_state, wall)) is not None:
+        failed = replace(cluster_state, failure=failure, status=JobStatus.FAILED)
+        return failed.told(wall, "failed", failure.message, failure.worker, step=failure.step, cause=failure.kind)
     has_main = any(slot_and_incarnation(worker)[0] == MAIN for worker in cluster_state.ended)
     if how is JobStatus.FINISHED and MAIN in cluster_state.wanted_slot_set and not has_main:
         text = (

@@ -7,14 +7,14 @@ partitioned or not known yet. Four rules keep their state out of the new generat
 1. A worker belongs to the generation in which its agent has started it, and exits when it sees another (`Member`).
 2. The leader admits no worker of another generation (`admission`), and lists none of their checkpoints.
 3. A new worker does not catch up from a member that the rollback has removed (`ClusterState.feeders`).
-4. No worker reads a checkpoint that the rollback has abandoned (`abandoned_checkpoints`).
+4. No worker reads a checkpoint that the rollback has abandoned (`ancestry.after_failure`).
 """
 
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Ending, IncarnationState
 from orch_core.contracts.rollback import Damage, Rollback
-from orch_runtime.protocol.leader.abandoned_checkpoints import step_and_view
+from orch_runtime.protocol.checkpoint.names import step_and_view
 
 ROLLBACKS_KEPT = 16  # by then the checkpoints that the oldest has abandoned are deleted, or newer ones come first
 

@@ -219,6 +219,7 @@ def _start(
             return (cluster_state, tell_at) if now < tell_at else (_waiting_for_all(cluster_state, wall), None)
         statuses = [observed.workers[m.worker].status for m in ready]
         unread = next((status.unread for status in statuses if status.unread), "")
+        unread = unread or "".join(f"{name} is gone" for name in cluster_state.named_checkpoints[-1:])
         if unread or (cluster_state.job.resume and not cluster_state.job.auto_resume):
             failure = _nothing_to_resume(ready[0].worker, unread, wall)
             return replace(cluster_state, failure=failure, status=JobStatus.FAILED), None
@@ -351,18 +352,25 @@ def _hands_over_until(
     """Return the time until which a leaving member stays to hand over its shards' strategy state.
 
     Returns None if it has no such state, no other member stays, no member is training, or the time is up. The state is
-    not worth being killed for, so the limit after SIGTERM is short.
+    not worth being killed for, so the limit after SIGTERM is short. If all members leave, one without a successor stays
+    until this worker's successor has come, and takes the state meanwhile.
     """
     heard = observed.workers[worker]
     if not heard.status.has_shard_state:
         return None
     statuses = (status for member in present if (status := observed.status(member)))
     trains = any(status.phase is Phase.TRAINING and not status.paused for status in statuses)
-    stays = any(member != worker and not leaves(member, cluster_state, observed) for member in present)
-    if not trains or not stays:
+    staying = [member for member in present if member != worker and not leaves(member, cluster_state, observed)]
+    awaits_successor = _has_successor(worker, cluster_state) and not all(
+        _has_successor(w, cluster_state) for w in present
+    )
+    if not trains or not (staying or awaits_successor):
         return None
-    patience_s = HAND_OVER_S if cluster_state.sends_away(worker) else cluster_state.job.grace_s / 4
-    until = (now if heard.leaving_since is None else heard.leaving_since) + patience_s
+    since = now if heard.leaving_since is None else heard.leaving_since
+    until = since + cluster_state.job.grace_s / 4
+    if cluster_state.sends_away(worker):  # it may have waited long for a member that stays
+        arrivals = (observed.workers[member].phase_since for member in staying if member in observed.workers)
+        until = max(since, min(arrivals, default=since)) + HAND_OVER_S
     return until if now < until else None
 
 

@@ -38,7 +38,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, TypeAlias
 
-from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
@@ -270,13 +270,24 @@ class Instructions:
     full_shards: int = 0  # with `--recut-after`, the shard count while no worker is missing
     rollbacks: tuple[Rollback, ...] = ()
     hold: Hold | None = None  # see `update_holds`
+    too_few: int = 0  # see `Recutting`
+    failure: Failure | None = None
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
-        restore = () if cluster_state.living_members else cluster_state.checkpoints
-        full = 0 if cluster_state.recutting is None else cluster_state.recutting.shards
-        stop, rollbacks, hold = bool(cluster_state.stop), cluster_state.rollbacks, cluster_state.hold
-        return cls(stop, cluster_state.end_at, cluster_state.cut, cluster_state.save, restore, full, rollbacks, hold)
+        recutting = cluster_state.recutting
+        return cls(
+            stop=bool(cluster_state.stop),
+            end_at=cluster_state.end_at,
+            cut=cluster_state.cut,
+            save=cluster_state.save,
+            restore=() if cluster_state.living_members else cluster_state.checkpoints,
+            full_shards=0 if recutting is None else recutting.shards,
+            rollbacks=cluster_state.rollbacks,
+            hold=cluster_state.hold,
+            too_few=0 if recutting is None else recutting.too_few,
+            failure=cluster_state.failure,
+        )
 
 
 @dataclass(frozen=True, slots=True)

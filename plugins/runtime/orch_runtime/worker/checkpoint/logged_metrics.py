@@ -3,17 +3,29 @@
 A value from an evaluation or from post-backward code measures the current weights, so it triggers a checkpoint that
 records it, unless the previous step's post-backward code logged it, too. A value logged in a pass is different: the
 loss of one batch is mostly noise. Its mean over recent steps goes into the next checkpoint, and is used only if there
-is no better measurement.
+is no better measurement. A measurement is dropped when the weights change, whether or not they were saved.
 """
 
 import math
 from collections import deque
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from orch_runtime.protocol.keep_best import Metric
 
 STEPS = 100
+
+
+class Score(NamedTuple):
+    """The value of the ``--keep-best`` metric for the weights after `step` global steps."""
+
+    metric: Metric
+    step: int
+    value: float
+
+    def is_better_than(self, values: Mapping[str, float]) -> bool:
+        own, other = self.metric.score({self.metric.name: self.value}), self.metric.score(values)
+        return own is not None and (other is None or own > other)
 
 
 class LoggedMetrics:
@@ -23,6 +35,8 @@ class LoggedMetrics:
     """
 
     def __init__(self, metric: Metric | None = None) -> None:
+        self._metric = metric
+        self.best: Score | None = None  # of the values that have triggered a checkpoint in this process
         self._name = None if metric is None else metric.name
         self._logged: deque[Mapping[str, float]] = deque(maxlen=STEPS)  # means logged by the passes of recent steps
         self._steps = 0  # global steps done
@@ -37,15 +51,29 @@ class LoggedMetrics:
         """Return whether `values` contains the ``--keep-best`` metric."""
         return self._name in values
 
+    @property
+    def new_best(self) -> Score | None:
+        """The value that waits for a checkpoint, if it is better than `best`."""
+        if not self.waits or self._metric is None:
+            return None
+        score = Score(self._metric, self._steps, self._measured[self._metric.name])
+        return (
+            score if score.is_better_than({} if self.best is None else {self._metric.name: self.best.value}) else None
+        )
+
+    def _stop_waiting(self) -> None:
+        self.best, self.waits = self.new_best or self.best, False
+
     def step(self, number: int, means: Mapping[str, float]) -> None:
         """Record the means that the passes of global step `number` logged, before its post-backward code runs."""
+        self._steps = number
+        self._stop_waiting()  # the weights change now
         self._logged.append(means)
         self._steps = number + 1
         self._not_finite_since = {
             name: self._not_finite_since.get(name, number) for name, value in means.items() if not math.isfinite(value)
         }
-        if not self.waits:
-            self._measured = {}
+        self._measured = {}
         self._before, self._names = self._names, ()
 
     def say(self, values: Mapping[str, float], *, after_loop: bool = False) -> None:
@@ -66,7 +94,7 @@ class LoggedMetrics:
 
     def take(self) -> dict[str, Any]:
         """Return the manifest entries with the metrics of the current weights, and mark the metric as saved."""
-        self.waits = False
+        self._stop_waiting()
         found: dict[str, list[float]] = {}
         if len(self._logged) >= min(self._steps, STEPS):  # otherwise this worker joined late and saw too few steps
             for means in self._logged:

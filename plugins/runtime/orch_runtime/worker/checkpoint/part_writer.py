@@ -3,18 +3,25 @@
 In a worker with several processes, each runs this for its own files. They meet only in the store, like members.
 """
 
+import errno
 import itertools
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
+from tenacity import Retrying, retry_if_exception, stop_before_delay, wait_exponential
+
 from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import Unreachable
 from orch_core.contracts.ids import WorkerId
 from orch_runtime.checkpoints import manifests, tensor_pool
 from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.checkpoint.part_writers import News, left_to, why_given_up
+from orch_runtime.protocol.checkpoint.records import Start
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup, NoRoom
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter, TensorChanged
@@ -23,10 +30,11 @@ from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
 from orch_runtime.worker.checkpoint.storage_format import Part, complete, decline, missing, write
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
-from orch_runtime.worker.checkpoint.write_queue import JOINED_PER_S, Amendment, QueuedPart, WriteQueue
+from orch_runtime.worker.checkpoint.write_queue import JOINED_PER_S, QueuedPart, WriteQueue
 
 PATIENCE_S = 60.0  # the wait for other members' parts, or ten times as long as this member's part took if that is more
 ROOM_S = 10.0  # the wait for the first member to delete older checkpoints from a full disk
+BLIP_S = 2.0  # how long a write is repeated after errors, unless it is that of the final checkpoint
 POLL_S = 0.1
 LIST_EVERY = 30  # polls. NFS remembers that a file is missing until its folder is listed
 POLLS_PER_S = 500  # of all members together that wait for another one to complete the final checkpoint
@@ -43,7 +51,7 @@ class Abandoned(Exception):
 class PartWriter:
     """The owner of the writer thread, which opens the checkpoint store and then works through a :class:`WriteQueue`.
 
-    `origins` returns the checkpoints that this job was resumed from. `agreed_at` is as for `CheckpointCleanup`.
+    `start` and `agreed_at` are as for `CheckpointCleanup`.
     """
 
     def __init__(
@@ -54,13 +62,13 @@ class PartWriter:
         reporter: CheckpointReporter,
         policy: RetentionPolicy,
         news: Callable[[], News],
-        origins: Callable[[], Sequence[str]],
+        start: Callable[[], Start],
         pool: PoolWriter,
         before_part: Callable[[], None],
         agreed_at: Callable[[], int | None],
     ) -> None:
         self._connection, self._queue, self._schedule, self._reporter = connection, queue, schedule, reporter
-        self._policy, self._news, self._origins, self._pool = policy, news, origins, pool
+        self._policy, self._news, self._start, self._pool = policy, news, start, pool
         self._before_part, self._agreed_at = before_part, agreed_at
         self._thread: threading.Thread | None = None
         self._cleanup: CheckpointCleanup | None = None
@@ -78,6 +86,7 @@ class PartWriter:
         if self._thread is None:
             return
         self._queue.close()
+        self._connection.close()
         began = time.monotonic()
         while self._thread.is_alive():
             left_s = min(self._queue.stalls_at(began), began + at_most_s) - time.monotonic()
@@ -94,8 +103,8 @@ class PartWriter:
         carry_data()
         self._connection.open()
         while (task := self._queue.next()) is not None:
-            if isinstance(task, Amendment):
-                self._amend(task)
+            if not isinstance(task, QueuedPart):
+                task()
             else:
                 self._before_part()
                 self._write_queued(task)
@@ -106,29 +115,42 @@ class PartWriter:
         """Write a queued part, and complete the checkpoint if that is this member's task. Errors are reported."""
         (part, size, costs), self._is_written = queued, False
         try:
-            self._write(part, size, costs)
+            self.retry(partial(self._write, part, size, costs), math.inf if part.last and not part.alone else BLIP_S)
         except Abandoned as why_not:
             logger.warning("event=checkpoint-given-up name=%s why=%r", part.name, str(why_not))
             if part.last:
                 self._reporter.failed(part, str(why_not), is_written=self._is_written)
+            self._schedule.missed()
             costs.failed(cost_metrics.GIVEN_UP)
         except Exception as error:  # noqa: BLE001 - training continues whatever a store plugin raises
             self._reporter.failed(part, str(error) or type(error).__name__, is_written=self._is_written)
+            self._schedule.missed()
             costs.failed(cost_metrics.reason_of(error))
         costs.end()
 
-    def _amend(self, amendment: Amendment) -> None:
-        """Add metric values to the manifest of an existing checkpoint. Errors are only logged."""
-        assert self._cleanup is not None
-        name, values = amendment
+    def retry(self, act: Callable[[], None], patience_s: float = BLIP_S) -> None:
+        """Call `act`, and repeat it after errors that may pass, until `patience_s` after the first of them."""
         try:
-            self._cleanup.amend(name, values)
-        except Exception as error:  # noqa: BLE001 - a store error, or the checkpoint was never completed
-            logger.warning("event=checkpoint-not-amended name=%s why=%r", name, str(error) or type(error).__name__)
+            act()
+        except Exception as error:
+            if not (self._policy.retry_s and _may_pass(error)):
+                raise
+            Retrying(
+                retry=retry_if_exception(_may_pass),
+                wait=wait_exponential(multiplier=0.2, max=1.0),
+                stop=stop_before_delay(min(patience_s, self._policy.retry_s)),
+                before_sleep=lambda _: self._queue.made_progress(),
+                reraise=True,
+            )(act)
+
+    def opened(self) -> tuple[CheckpointStore, CheckpointCleanup]:
+        """Return the store and its cleanup, in the writer thread. Raises Unreachable."""
+        store = self._connection.for_writing()
+        self._cleanup = self._cleanup or CheckpointCleanup(store, self._policy.keep, self._start, self._agreed_at)
+        return store, self._cleanup
 
     def _write(self, part: Part, state_size: int, costs: cost_metrics.CostMetrics) -> None:
-        store, queue, began = self._connection.store, self._queue, time.monotonic()
-        assert store is not None
+        (store, cleanup), queue, began = self.opened(), self._queue, time.monotonic()
         if queue.alone is not None and (existing := manifests.at_least_as_new(store, part.name, last=queue.has_ended)):
             self._completed(existing, part)  # members that had to exit at the same time have saved the state
             costs.is_spare = True
@@ -136,13 +158,10 @@ class PartWriter:
         if queue.heir_of is not None and not self._inherits(store, part, *queue.heir_of):
             costs.is_spare = True
             return
-        cleanup = self._cleanup = self._cleanup or CheckpointCleanup(
-            store, self._policy.keep, self._policy.run_id, self._origins, self._agreed_at
-        )
         if part.is_first:
             cleanup.tidy(part.name, begins=True)
         replaced = self._replaced_by(part)
-        if part.writers.has_part:
+        if part.writers.has_part and not self._is_written:  # an earlier attempt may have come further
             self._find_room(cleanup, part, state_size)
             self._retry_if_full(lambda: self._write_own(store, cleanup, part), cleanup, part, state_size)
             costs.written()
@@ -162,8 +181,7 @@ class PartWriter:
             self._completed(part.name, part)
             for text in warnings(cleanup.there, manifest, self._policy.keep.best):
                 self._reporter.warn(text)
-            _delete(store, part.name, replaced)
-            cleanup.tidy(part.name, is_compared=part.state_digest is not None)
+            _tidy(store, cleanup, part.name, replaced)
 
     def _write_own(self, store: CheckpointStore, cleanup: CheckpointCleanup, part: Part) -> None:
         def check() -> None:
@@ -185,7 +203,8 @@ class PartWriter:
         """
         if not part.is_first or part.alone:
             return []
-        earlier = [key for key in self._keys if key.startswith(f"{part.name}/")]
+        own = {*part.all_keys}  # an earlier attempt at this save has recorded them
+        earlier = [key for key in self._keys if key.startswith(f"{part.name}/") and key not in own]
         self._keys = [*earlier, *part.all_keys]
         return earlier
 
@@ -327,13 +346,20 @@ class PartWriter:
         check()
 
 
-def _delete(store: CheckpointStore, name: str, keys: Sequence[str]) -> None:
-    """Delete files of the checkpoint `name` that its manifest does not name any more, with their reference files.
+def _may_pass(error: BaseException) -> bool:
+    """Return whether a store's error may be gone in a moment. A full disk and a late member have their own waits."""
+    is_of_store = isinstance(error, OSError | Unreachable) and not isinstance(error, TimeoutError)
+    return is_of_store and getattr(error, "errno", None) not in (errno.ENOSPC, errno.EDQUOT)
+
+
+def _tidy(store: CheckpointStore, cleanup: CheckpointCleanup, name: str, keys: Sequence[str]) -> None:
+    """Delete older checkpoints, and the `keys` of earlier saves under `name` with their reference files.
 
     An error is only logged, because the checkpoint is complete.
     """
     try:
         files = [key for key in store.list(f"{name}/") if key.endswith(tensor_pool.REFERENCES)] if keys else []
         manifests.delete_keys(store, [*keys, *(key for key in files if f"{key.rsplit('.', 2)[0]}.json" in keys)])
+        cleanup.tidy(name)
     except Exception as error:  # noqa: BLE001 - whatever a store plugin raises
-        logger.warning("event=replaced-files-kept why=%r", str(error) or type(error).__name__)
+        logger.warning("event=superseded-files-kept why=%r", str(error) or type(error).__name__)

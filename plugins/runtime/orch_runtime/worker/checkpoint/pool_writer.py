@@ -119,7 +119,7 @@ class PoolWriter:
             if _is_damaged(store, row, check):
                 _check_exists(store, part, referred.file["key"])  # otherwise a sweeper may have deleted the tensor
                 upload(sha256)  # under the same key, which repairs the earlier checkpoints, too
-                self._warn(f"the stored copy of {holders[sha256]} was damaged, and is repaired: check the disk")
+                self._warn(f"the stored copy of {holders[sha256]} was damaged, and is repaired: check the store")
 
         referred = tensor_pool.refer(store, part.stem, sizes, entries)
         if added := sum(sizes[sha256] for sha256 in referred.new):
@@ -186,7 +186,7 @@ class PoolWriter:
         again = [key for key in self._intact if tensor_pool.sha256_of(key) in new]
         if again and (lost := {*again} - {*store.list(tensor_pool.POOL)}) and self._previous_file in store.list(""):
             name = holders[tensor_pool.sha256_of(min(lost))]
-            self._warn(f"the stored copy of {name} has been deleted: it is stored anew, but older checkpoints lack it")
+            self._warn(f"the stored copy of {name} has been deleted: it is stored anew")
 
 
 def _private_pieces(tensor: Tensor, check: Check) -> Iterator[Tensor]:

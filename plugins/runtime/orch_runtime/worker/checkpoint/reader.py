@@ -11,10 +11,11 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
-from orch_runtime.checkpoints import doubts, manifests, runs
+from orch_runtime.checkpoints import doubts, manifests, runs, starts
 from orch_runtime.local.local_ranks import LocalRanks
+from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.part_writers import News
-from orch_runtime.protocol.leader.abandoned_checkpoints import is_abandoned
+from orch_runtime.protocol.checkpoint.records import Trust
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.storage_format import OtherModel, Stored, described, load
@@ -68,6 +69,8 @@ class CheckpointReader:
                 seed = stored.facts["seed"]
                 how = f"give --seed {seed}, or ORCH_SEED={seed} to plain Python"
                 raise ConfigurationError(f"checkpoint {name} was written with seed {seed}: {how}")
+            if stored.facts.get("trust") == Trust.IN_DOUBT:  # a copy that was moved without its mark
+                self.in_doubt.add(name)
             return stored
         return None
 
@@ -130,15 +133,16 @@ class CheckpointReader:
         because failures must not change the result. A user who resumes a job wants finite weights.
         """
         if NEWEST not in names:
-            return reversed(self._of_this_job(present, names))
+            run, rollbacks = self._policy.run_id, self._news().rollbacks
+            return reversed(ancestry.after_failure(run, names, present, self.in_doubt, rollbacks))
         try:
             found = runs.read(store)
         except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
             self.error = str(error) or type(error).__name__
             return ()
-        self.error = found.damaged
         if self._policy.of_command is not None:
-            found = found.of(self._policy.facts, strictly=self._policy.of_command)
+            found = found.of(starts.start_of("", self._policy.facts, ()).recipe, strictly=self._policy.of_command)
+        self.error = found.damaged
         return () if found.next is None else reversed(found.next.names)
 
     def _list(self) -> tuple[CheckpointStore | None, Sequence[str]]:
@@ -161,17 +165,6 @@ class CheckpointReader:
                 if isinstance(error, ConfigurationError) or self._news().living or time.monotonic() > until:
                     return None, ()
             time.sleep(AGAIN_S)
-
-    def _of_this_job(self, present: Sequence[str], names: Sequence[str]) -> list[str]:
-        """Return the checkpoints in `names` that earlier runs wrote, followed by all of this run's, oldest first.
-
-        This run's checkpoints are taken from the store, because the newest may never have been reported to a leader.
-        Those that a rollback has abandoned, or that are in doubt, are left out.
-        """
-        run_id, rollbacks = self._policy.run_id, self._news().rollbacks
-        inherited = [name for name in names if name in present and manifests.run_of(name) != run_id]
-        own = [name for name in present if manifests.run_of(name) == run_id and not is_abandoned(name, rollbacks)]
-        return inherited + sorted({*own} - self.in_doubt, key=manifests.age_of)
 
 
 def _check_model(stored: Stored, model: Mapping[str, Tensor]) -> None:

@@ -34,6 +34,7 @@ class UpdateStatus(Protocol):
         unsaved: tuple[int, str] | None = None,
         warnings: tuple[str, ...] = (),
         unwritten: tuple[str, str] | None = None,
+        reopened_store: int = 0,
     ) -> None: ...
 
 

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from orch_runtime.checkpoints import manifests
+from orch_runtime.protocol.checkpoint.names import run_id
 from orch_runtime.protocol.checkpoint.retention import Rule
 
 
@@ -20,6 +20,7 @@ class RetentionPolicy:
     of_command: bool | None = None
     every_steps: int = 0  # steps between two checkpoints, whatever they cost; 0: checkpoints are scheduled by time
     every_s: float = 0.0  # seconds between two checkpoints in a job without a leader; 0: the leader requests them
+    retry_s: float = 0.0  # how long the final checkpoint is tried again after errors of the store
 
     @property
     def started_at(self) -> float:
@@ -29,4 +30,4 @@ class RetentionPolicy:
     @property
     def run_id(self) -> str:
         """The prefix that the names of all checkpoints of this run share."""
-        return manifests.run_of(manifests.name_of(self.started_at, 0, 0))
+        return run_id(self.started_at)

@@ -1,5 +1,6 @@
 """A member's decision whether a checkpoint is due, and whether it can afford one now."""
 
+import math
 import time
 
 from orch_core.contracts.ids import ViewNumber
@@ -7,6 +8,7 @@ from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 
 COPY_SHARE = 0.01  # the fraction of training time that copying may take
 EPOCH_SHARE = 0.02  # the fraction of the time that background writing may take for checkpoints between epochs
+MAKE_UP_S = 60.0  # how long after a missed checkpoint the next one is due at the latest
 LEAD_STEPS, LEAD_S = 2, 10.0  # how long before a checkpoint its memory is prepared
 
 
@@ -21,6 +23,16 @@ class SaveSchedule:
         self._due_at = time.monotonic() + policy.every_s
         self._next_copy_at = 0.0  # an earlier copy would exceed COPY_SHARE
         self._next_epoch_at = 0.0  # an earlier checkpoint between epochs would exceed EPOCH_SHARE
+        self._make_up_at = math.inf
+
+    @property
+    def has_missed(self) -> bool:
+        """Whether this member asks the others to make up for a checkpoint that it could not write or complete."""
+        return time.monotonic() >= self._make_up_at
+
+    def missed(self) -> None:
+        """Record that a checkpoint has failed or was given up."""
+        self._make_up_at = time.monotonic() + MAKE_UP_S
 
     def is_due(self, steps: int, *, ends_epoch: bool, awaits_epoch: bool) -> bool:
         """Return whether this member wants a checkpoint after `steps` global steps without a request from the leader.
@@ -46,6 +58,7 @@ class SaveSchedule:
 
     def accepted(self, steps: int, view: ViewNumber) -> None:
         """Record that the members of `view` have agreed on a checkpoint after `steps` global steps."""
+        self._make_up_at = math.inf
         self.saved_steps, self._due_at, self._pending_view = steps, time.monotonic() + self._policy.every_s, view
 
     def clear_pending(self) -> None:

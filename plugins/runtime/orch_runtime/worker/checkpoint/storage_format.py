@@ -5,6 +5,7 @@
     NAME/part-0-of-3.safetensors    some of the state's tensors
     NAME/part-0-of-3.json           the part's size and checksum; shows that the part is durable
     NAME/manifest.json              everything else, written last
+    NAME/compared                   empty; the members have found their states equal
 
 A checkpoint counts only once it has a manifest. The first member writes the manifest when all parts are present.
 
@@ -41,6 +42,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import Shard, Step
 from orch_runtime.checkpoints import doubts, manifests, tensor_pool
 from orch_runtime.checkpoints.concurrent_requests import for_each
+from orch_runtime.checkpoints.starts import ORIGINS_KEPT
 from orch_runtime.checkpoints.tensors import contents, parts, read
 from orch_runtime.checkpoints.tensors import pieces as pieces_of
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
@@ -57,7 +59,6 @@ from orch_runtime.worker.state.tensorfile import meant, parse, pieces
 
 PIECE = 4 << 20  # bytes passed to the store at a time, and covered by one checksum in the file of a local rank
 READ_AT_ONCE = 8  # parts, each of which has a few pieces in transit
-ORIGINS_KEPT = 100  # the limit for a job that is resumed many times; older runs' checkpoints are deleted by then
 
 #: Given a manifest and the whole shape of each key, returns the sharded parameter like which a key's tensor is wanted.
 Sharder = Callable[[Mapping[str, Any], Mapping[str, Sequence[int]]], Mapping[str, Tensor]]

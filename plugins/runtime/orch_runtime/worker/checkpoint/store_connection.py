@@ -6,12 +6,15 @@ import threading
 import time
 from collections.abc import Callable
 
+from tenacity import Retrying, retry_if_not_result, sleep_using_event, wait_exponential
+
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.worker.checkpoint import cost_metrics
 
-OPENING_S = 10.0  # a store that takes longer to open is not written to
+OPENING_S = 10.0  # training begins without a store that takes longer to open
+REOPENING_S = 30.0  # the longest pause between two attempts
 SETTLED_S = 1.0  # concurrent writes to one key are assumed to finish within this time
 IDENTITY = "store"  # the key of a random number by which members find out whether they see the same store
 
@@ -32,21 +35,55 @@ class StoreConnection:
         self.store: CheckpointStore | None = None
         self.store_id: int | None = None  # equal for members that see the same store; 0: unusable; None: not known yet
         self.error = ""  # why `store_id` is 0
+        self.on_reopened: Callable[[int], None] = lambda store_id: None
+        self._closed = threading.Event()
 
     @property
     def is_configured(self) -> bool:
         """Whether the job has a checkpoint store."""
         return self._open_store is not None
 
+    @property
+    def is_started(self) -> bool:
+        """Whether the first attempt to open the store is over, successful or not."""
+        return self.store_id is not None
+
     def open(self) -> None:
-        """Open the store and publish its id, unless :meth:`await_id` has timed out. Call from the writer thread."""
+        """Open the store, and keep trying in the background if that fails. Call from the writer thread."""
+        if not self._attempt():
+            threading.Thread(target=self._keep_trying, name="orch-reopens-store", daemon=True).start()
+
+    def close(self) -> None:
+        """End the attempts in the background."""
+        self._closed.set()
+
+    def for_writing(self) -> CheckpointStore:
+        """Return the store, after another attempt if it is not open yet. Raises Unreachable."""
+        if not (self.store_id or self._attempt()):
+            raise Unreachable(self.error)
+        assert self.store is not None
+        return self.store
+
+    def _keep_trying(self) -> None:
+        self._closed.wait(SETTLED_S)
+        Retrying(
+            retry=retry_if_not_result(bool),
+            wait=wait_exponential(max=REOPENING_S),
+            sleep=sleep_using_event(self._closed),
+        )(lambda: self._closed.is_set() or self.store_id or self._attempt())
+
+    def _attempt(self) -> bool:
         self._is_opening = True
         store_id, error = self._try_open()
         self._is_opening = False
         with self._changed:
-            if self.store_id is None:
+            is_late = self.store_id == 0
+            if not self.store_id:
                 self.store_id, self.error = store_id, error
             self._changed.notify_all()
+        if store_id and is_late:
+            self.on_reopened(store_id)
+        return bool(store_id)
 
     def await_id(self) -> int:
         """Wait up to `OPENING_S` for :meth:`open`, and return the store's id, or 0 if the store is unusable."""
@@ -57,10 +94,8 @@ class StoreConnection:
 
     def agreed_id(self, ranks: LocalRanks) -> int:
         """Return :meth:`await_id`, or 0 if the store is unusable for any process of this worker. All must call this."""
-        for store_id, error in ranks.gather("opening the checkpoint store", (self.await_id(), self.error)):
-            if not store_id:
-                self.store_id, self.error = 0, error
-        return self.store_id or 0
+        ids = ranks.gather("opening the checkpoint store", self.await_id())
+        return ids[0] if all(ids) else 0
 
     def for_reading(self) -> CheckpointStore:
         """Return the store, opening it in the calling thread if it is not open yet.
@@ -87,8 +122,9 @@ class StoreConnection:
             store_id = 1 if self._one_host else _identity(store)
         except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
             why = str(error) or type(error).__name__
-            logger.warning("event=no-checkpoints why=%r", why)
-            cost_metrics.failed(cost_metrics.reason_of(error))
+            if why != self.error:
+                logger.warning("event=no-checkpoints why=%r", why)
+                cost_metrics.failed(cost_metrics.reason_of(error))
             return 0, why
         self.store = store
         return store_id, ""
@@ -96,13 +132,13 @@ class StoreConnection:
 
 def _identity(store: CheckpointStore) -> int:
     """Return the random non-zero number that identifies `store`, writing one if the store has none yet."""
-    mine = secrets.token_hex(6).encode()
     try:
-        store.put_if_absent(IDENTITY, mine)
-    except ConfigurationError:  # the store has no conditional writes
+        store.get(IDENTITY)
+    except KeyError:
+        mine = secrets.token_hex(6).encode()
         try:
-            store.get(IDENTITY)
-        except KeyError:
+            store.put_if_absent(IDENTITY, mine)
+        except ConfigurationError:  # the store has no conditional writes
             store.put(IDENTITY, mine)
             time.sleep(SETTLED_S)
     return int(store.get(IDENTITY), 16) or 1

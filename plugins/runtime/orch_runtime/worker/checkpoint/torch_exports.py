@@ -85,6 +85,7 @@ def state_of(manifest: Mapping[str, Any], found: Mapping[str, Tensor], *, by_nam
     ]
     return {
         "step": manifest["step"],
+        **({"trust": manifest["trust"]} if "trust" in manifest else {}),
         **_one_or_all("model", models),
         **_one_or_all("optimizer", optimizers),
         "others": {name: value for name, value in others.items() if _is_plain(value)},

@@ -3,13 +3,14 @@
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
 from orch_runtime.worker.checkpoint.storage_format import Part
 
+POLL_S = 0.1
 HANGS_S = 300.0  # a store that makes no progress on a part for this long counts as hung
 STALLED_S = 20.0  # how long an exiting process waits for a store that makes no progress
 JOINED_PER_S = 100e6  # the assumed minimum bytes per second at which a store silently assembles an uploaded object
@@ -23,11 +24,7 @@ class QueuedPart(NamedTuple):
     costs: CostMetrics
 
 
-class Amendment(NamedTuple):
-    """Metric values to add to the manifest of a checkpoint that was copied before they were logged."""
-
-    name: str
-    values: Mapping[str, Any]
+Chore = Callable[[], None]  # a small task for the writer thread, such as adding a score to a manifest
 
 
 class WriteQueue:
@@ -39,7 +36,7 @@ class WriteQueue:
     def __init__(self, changed: threading.Condition) -> None:
         self._changed = changed
         self._parts: deque[QueuedPart] = deque()
-        self._amendments: deque[Amendment] = deque()
+        self._chores: deque[Chore] = deque()
         self._closed = self._abandoned = False
         self._outdated: list[Part] = []  # uncopied parts whose tensors the script has changed since
         self._progress_at = 0.0  # time.monotonic() when the store last accepted data or answered
@@ -91,10 +88,10 @@ class WriteQueue:
             self._parts.append(queued)
             self._changed.notify_all()
 
-    def amend(self, amendment: Amendment) -> None:
-        """Queue a change to a manifest, which the writer thread makes when no part is queued."""
+    def add_chore(self, chore: Chore) -> None:
+        """Queue a task that the writer thread runs when no part is queued."""
         with self._changed:
-            self._amendments.append(amendment)
+            self._chores.append(chore)
             self._changed.notify_all()
 
     def write_and_wait(self, queued: QueuedPart) -> str:
@@ -113,6 +110,12 @@ class WriteQueue:
                 self._changed.wait(left_s)
             self.alone = None
             return self._saved_as
+
+    def wait_until_empty(self, is_worthwhile: Callable[[], bool]) -> None:
+        """Wait until all parts are written or given up, unless the store stalls or `is_worthwhile` returns False."""
+        with self._changed:
+            while self._parts and time.monotonic() < self.stalls_at(0.0) and is_worthwhile():
+                self._changed.wait(POLL_S)
 
     def needs_state(self) -> bool:
         """Return whether this member may yet have to write for others in the final checkpoint, and the store works."""
@@ -140,13 +143,13 @@ class WriteQueue:
 
     # ---------------------------------------------------------------- the writer thread
 
-    def next(self) -> QueuedPart | Amendment | None:
+    def next(self) -> QueuedPart | Chore | None:
         """Wait for the next task, parts first. Return None once the queue is closed and empty."""
         with self._changed:
-            self._changed.wait_for(lambda: self._parts or self._amendments or self._closed)
+            self._changed.wait_for(lambda: self._parts or self._chores or self._closed)
             if self._parts:
                 return self._parts[0]
-            return self._amendments.popleft() if self._amendments else None
+            return self._chores.popleft() if self._chores else None
 
     def final_part(self) -> Part | None:
         """Return this member's part of the final checkpoint, if that is in the queue."""

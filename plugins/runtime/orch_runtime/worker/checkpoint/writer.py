@@ -10,7 +10,8 @@ errors are reported to the leader, and training continues without the checkpoint
 save request.
 
 The collaborators are `SaveSchedule` (when to save), `WriteQueue` (what the two threads share), `PartWriter` (the writer
-thread), `CheckpointReader` (reading, as the attribute `reader`), `StoreConnection` and `CheckpointReporter`.
+thread), `CheckpointReader` (reading, as the attribute `reader`), `Annotations`, `StoreConnection` and
+`CheckpointReporter`.
 
 In a worker with several processes, all of them make the same calls. They meet in `open`, `start` and `reader.read`.
 """
@@ -26,16 +27,18 @@ from typing import Any
 
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
-from orch_runtime.checkpoints import manifests
+from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.local import local_ranks
-from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone
+from orch_runtime.protocol.checkpoint.part_writers import News, SaveAgreement, Writers, alone, writers_in
+from orch_runtime.protocol.checkpoint.records import Start, Trust
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint import doubt_marks
+from orch_runtime.worker.checkpoint.annotations import Annotations
 from orch_runtime.worker.checkpoint.copy_memory import CopyMemory
 from orch_runtime.worker.checkpoint.cost_metrics import CostMetrics
-from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics
+from orch_runtime.worker.checkpoint.logged_metrics import LoggedMetrics, Score
 from orch_runtime.worker.checkpoint.part_writer import POLL_S, PartWriter
 from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
 from orch_runtime.worker.checkpoint.reader import CheckpointReader
@@ -44,7 +47,7 @@ from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_schedule import SaveSchedule
 from orch_runtime.worker.checkpoint.storage_format import Part, part_of
 from orch_runtime.worker.checkpoint.store_connection import StoreConnection
-from orch_runtime.worker.checkpoint.write_queue import Amendment, QueuedPart, WriteQueue
+from orch_runtime.worker.checkpoint.write_queue import QueuedPart, WriteQueue
 from orch_runtime.worker.sharded.local_layout import LocalLayout
 from orch_runtime.worker.state.capture import Captured
 from orch_runtime.worker.state.prepared import Prepared
@@ -106,11 +109,19 @@ class CheckpointWriter:
             self._reporter,
             policy,
             news,
-            lambda: self.origins,
+            self._start_record,
             self._pool,
             before_part,
             lambda: self.agreed_at if self._has_peers else None,
         )
+        self._annotations = Annotations(self._writer, self._queue, self._reporter.warn)
+        self._connection.on_reopened = lambda store_id: tell(reopened_store=store_id)
+        self._is_first = False  # this is the first process that writes to its store in the present view
+        self._members: frozenset[WorkerId] = frozenset()
+        self._has_recorded = False
+        self._expected: Score | None = None  # the newest score whose checkpoint this process has looked for
+        self._uncompared = ""  # a checkpoint that this process completes, and that no comparison has followed yet
+        self.compared_at: int | None = None  # the global step at which several members last had the same state
         self._names: Sequence[str] = ()
         self._script: Mapping[str, Any] = {}
         self._has_observed = False
@@ -164,6 +175,11 @@ class CheckpointWriter:
         """The number of the newest save request that the members have accepted."""
         return self._agreement.followed
 
+    @property
+    def has_missed(self) -> bool:
+        """Whether this member asks all to make up for a missed checkpoint."""
+        return self._schedule.has_missed
+
     def learn(self, followed: int, origins: tuple[str, ...] = (), steps: int = 0) -> None:
         """Adopt the accepted save request and the origins from a state that was received at global step `steps`."""
         self._agreement.followed, self.origins, self._schedule.saved_steps = followed, origins, steps
@@ -175,8 +191,12 @@ class CheckpointWriter:
         """
         self._is_mean, self._has_peers = is_mean, len(plan.view.members) > 1
         self._schedule.view = plan.view.number
-        if self._connection.store_id:
+        before, self._members = self._members, plan.view.worker_set
+        if not before <= self._members:
+            self._uncompared = ""  # a part may be from a member that no comparison will cover
+        if self._connection.is_started:
             self._agreement.enter(plan)
+            self._is_first = (writers := writers_in(plan)) is not None and not (writers.index or self._ranks.rank)
 
     def willing(
         self,
@@ -186,6 +206,7 @@ class CheckpointWriter:
         evaluates: bool = False,
         ends_epoch: bool = False,
         awaits_epoch: bool = False,
+        makes_up: bool = False,
     ) -> int:
         """Return the number of the newest save request that this member would accept now, to be sent in the barrier.
 
@@ -197,14 +218,18 @@ class CheckpointWriter:
                 training, so the state is saved first if that is cheap.
             awaits_epoch: The next state that can be saved is the start of an epoch. A stopped job resumes there, so
                 such a state is saved, too, if that is cheap.
+            makes_up: A member has reported :attr:`has_missed` in the previous barrier.
         """
+        if self.measures.new_best is not None:  # no later checkpoint could make up for this one
+            members = self._news().living
+            self._queue.wait_until_empty(lambda: self._news().living == members)
         if self._schedule.is_near(steps) and self._queue.is_free:
             self._memory.prepare()
         if self._ranks.rank:  # rank 0 decides, since it may be the only one that logs; the others can only refuse
             return self._agreement.willing(heard, free=self._queue.is_free, wants=True)
         measured = self.measures.waits or (ends_epoch and self.measures.after_epochs)
         measured = measured or (evaluates and self._policy.keep.best is not None and self._part_at(steps) is None)
-        due = self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
+        due = makes_up or self._schedule.is_due(steps, ends_epoch=ends_epoch, awaits_epoch=awaits_epoch)
         free = self._queue.is_free and (self._schedule.can_afford_copy() or measured) and not self._news().is_on_trial
         return self._agreement.willing(heard, free=free, wants=due or measured)
 
@@ -228,11 +253,38 @@ class CheckpointWriter:
             if self._connection.is_configured and not self._connection.store_id:
                 self._reporter.unsaved(order, self._connection.error)
         self._agreement.decide(order, ended_in)
+        self._annotate()
+
+    def compared(self, steps: int) -> None:
+        """Record that several members have the same state after `steps` global steps."""
+        name, self._uncompared, self.compared_at = self._uncompared, "", steps
+        if name:
+            self._annotations.mark_compared(name)
+
+    def _annotate(self) -> None:
+        """Have the run's start recorded, and a new best score looked for, if that is this process's task."""
+        if not self._is_first or self._news().is_on_trial:
+            return
+        if not self._has_recorded:
+            self._has_recorded = True
+            self._annotations.record(self._start_record())
+        if (best := self.measures.best) is not None and best is not self._expected:
+            self._expected = best
+            self._annotations.expect(best)
+
+    def _start_record(self) -> Start:
+        rollbacks = self._news().rollbacks
+        return replace(
+            starts.start_of(self._policy.run_id, self._policy.facts, self.origins),
+            generation=rollbacks[-1].generation if rollbacks else 0,
+            returns=tuple((one.step, one.view) for one in rollbacks),
+        )
 
     # ---------------------------------------------------------------- checkpoints during training
 
     def begin(self, step: Step, snapshot: Callable[[], Snapshot] | None, results: Results | None) -> None:
         """Copy and queue this member's part at the start of a step, if the members have agreed on a checkpoint."""
+        self._annotate()
         if snapshot is None:
             return
         self._schedule.clear_pending()
@@ -245,6 +297,14 @@ class CheckpointWriter:
             everything = alone(WorkerId(""), self._schedule.view)  # this member's part changes with the views
             whole, _ = part_of(snapshot(), everything, 0, self._policy.facts, self._names, self._layout)
             self._pool.observe([whole.tensors[key] for key in whole.pooled])
+
+    def save_scored(self, order: int, ended_in: ViewNumber, snapshot: Snapshot) -> None:
+        """Save the state with which a step began, after its barrier has agreed to, and before anything changes it.
+
+        That state has a score which came too late for the previous barrier, or found the store busy.
+        """
+        self.decide(order, ended_in, snapshot.global_step)
+        self.begin(snapshot.step, lambda: replace(snapshot, saves=order), None)
 
     @property
     def is_writing(self) -> bool:
@@ -263,7 +323,7 @@ class CheckpointWriter:
             return
         values = self.measures.take()
         if part.is_first:
-            self._queue.amend(Amendment(part.name, values))
+            self._annotations.amend(part.name, values)
 
     def _part_at(self, steps: int) -> Part | None:
         """Return this worker's newest part if it belongs to the state after `steps` global steps."""
@@ -284,10 +344,15 @@ class CheckpointWriter:
         self._schedule.copied(began, took)
         logger.info("event=checkpoint-copied name=%s ms=%.1f tensors=%d", part.name, 1000 * took, len(part.tensors))
         self._queue.add(self._queued(part, size, took))
+        self._uncompared = (
+            part.name if part.is_first and self._has_peers and {*writers.workers} <= self._members else ""
+        )
 
-    def _part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
+    def _part_of(self, writers: Writers, snapshot: Snapshot, **more: Any) -> tuple[Part, int]:
         """Return this member's uncopied part of `snapshot`, and the size of the whole state in bytes."""
-        facts = {**self._policy.facts, **self._script, **self.measures.take()}
+        facts = {**self._policy.facts, **self._script, **self.measures.take(), **more}
+        if too_few := self._news().too_few:
+            facts["too_few_shards"] = too_few
         if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack
             writers = writers.limited()
         part, size = part_of(snapshot, writers, self.followed, facts, self._names, self._layout)
@@ -347,12 +412,14 @@ class CheckpointWriter:
         Returns the checkpoint's name, or "" if it could not be written. With several processes, rank 0 has the result,
         and all must use the same number for the `attempt`. By default it is the next one.
         """
-        if not self._connection.store_id or self._news().is_on_trial:
+        if not self._connection.is_started or self._news().is_on_trial:
             return ""
         if self._stopped:  # the script has run on since, so only the checkpoint of that moment can be resumed
-            assert self._connection.store is not None
-            return "" if self._newest is None else _stored(self._connection.store, self._newest[1].name)
-        part, size = self._part_of(writers, snapshot())
+            store = self._connection.store
+            return "" if self._newest is None or store is None else _stored(store, self._newest[1].name)
+        state = snapshot()
+        trust = Trust.COMPARED if self.compared_at == state.global_step else Trust.NOT_COMPARED
+        part, size = self._part_of(writers, state, trust=trust)
         self.times_alone += 1
         part = replace(part, last=True, alone=attempt or self.times_alone, is_tagged=self._queue.has_ended)
         return self._queue.write_and_wait(self._queued(part, size))
@@ -396,7 +463,7 @@ class CheckpointWriter:
 
     def _inherit(self, ended_in: ViewNumber, snapshot: Callable[[], Snapshot]) -> None:
         """Queue the whole final state as a fallback, if this worker joined after the last barrier and has all of it."""
-        writers = self._agreement.heir(ended_in, self._worker) if self._connection.store_id else None
+        writers = self._agreement.heir(ended_in, self._worker) if self._connection.is_started else None
         if writers is None or (state := snapshot()).owned:
             return
         name = manifests.name_of(self._policy.started_at, state.global_step, ended_in)
@@ -405,7 +472,7 @@ class CheckpointWriter:
 
     def _final_part_of(self, writers: Writers, snapshot: Snapshot) -> tuple[Part, int]:
         """Return this member's final part and the state's size, and enable writing other members' parts."""
-        part, size = self._part_of(writers, snapshot)
+        part, size = self._part_of(writers, snapshot, ended_by_script=not self._news().is_stopped)
         part = replace(part, last=True, is_tagged=not self._take_plain_names(writers.view, snapshot, last=True))
         bare, facts = replace(snapshot, shards={}, apart=()), self._policy.facts
 

@@ -70,6 +70,9 @@ class FailureSave:
     def _lead(self) -> None:
         failing = self._receive(Failing)
         writers = failing.writers if self._catch_up(failing) else None
+        comparison = self._steps.failure_comparison if self._steps.members > 1 else None
+        if writers is not None and comparison is not None and not comparison.allows_saving():
+            writers = None
         if writers is None or not self._checkpoints.claim(self._steps.global_step, writers.view):
             failing = replace(failing, writers=None)
         self._ranks.post(failing)

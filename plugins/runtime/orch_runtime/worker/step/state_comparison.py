@@ -3,6 +3,7 @@
 Digests read the whole state and wait for the device, so the members compare only
 
 * every ``--check-every`` steps;
+* when the guard objects to a step (:mod:`.step_guard`);
 * in the step that begins with the state of a checkpoint, so that the job knows where it can roll back to;
 * after a member has begun to serve a joiner, before copies of a damaged state can outnumber the intact ones;
 * after a worker has become a member.
@@ -27,11 +28,14 @@ from orch_runtime.dataplane.step.step_results import Decision
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.diagnostics.divergence_messages import StatesDiffer, what_differs
+from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.state.capture import Captured
+from orch_runtime.worker.state.digests import digests_of
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.view.control_bridge import ControlBridge
 
+PIECES = 16  # of a parameter that differs; see `StateDifference`
 WRITING_S = 10.0  # the wait for a checkpoint that is being written, because the job may need it to roll back
 
 logger = logging.getLogger(__name__)
@@ -106,6 +110,7 @@ class StateComparison:
         elif is_complete:
             self._has_agreed = results.ended_in in members
             self._state.note_comparisons(agreed_at=step)
+            self._checkpoints.compared(step)
 
     def _respond(self, results: Decision, step: GlobalStep, plan: Plan | None, members: Sequence[WorkerId]) -> None:
         """Record the difference in the checkpoint store, report it, and wait until the leader ends this process."""
@@ -137,7 +142,9 @@ class StateComparison:
         if found.index is None or not differing:
             return StateDifference(step, "", groups, message)
         is_narrow = any(all(_belongs_to(entry, name) for entry in differing) for name in self._prepared.names)
-        return StateDifference(step, differing[0], groups, message, is_narrow)
+        parameter = dict(zip(self._prepared.names, self._prepared.parameters, strict=True)).get(differing[0])
+        pieces = () if parameter is None else local_shards.local(parameter.detach()).flatten().chunk(PIECES)
+        return StateDifference(step, differing[0], groups, message, is_narrow, tuple(digests_of(pieces)))
 
 
 def _belongs_to(entry: str, parameter: str) -> bool:

@@ -77,6 +77,7 @@ from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.step import recut_checks
 from orch_runtime.worker.step.alignment import Place
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
+from orch_runtime.worker.step.failure_comparison import FailureComparison
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 from orch_runtime.worker.step.logged_means import LoggedMeans
 from orch_runtime.worker.step.member_links import MemberLinks
@@ -122,6 +123,16 @@ class StepDriver:
         self._ranks = local_ranks.current()
         self._update_hold = UpdateHold(spec, bridge, self._state, checkpoints, self._serve_briefly)
         self._lockstep = self._links.agreement.finish_step if self._ranks.size > 1 else None
+        self.failure_comparison: FailureComparison | None = None
+        if spec.checkpoint and self._ranks.size == 1 and not spec.mixed_hardware:
+            self.failure_comparison = FailureComparison(
+                bridge,
+                stepper,
+                prepared,
+                self._state,
+                checkpoints,
+                lambda: not self.is_in_pass and bool(self.lone_writer()),
+            )
         self.carried, self.curves = carried, curves
         self.exactness, self.epoch = self._state.exactness, self._state.epoch
         self.work = StepWork()
@@ -226,6 +237,8 @@ class StepDriver:
                 f"script with its own gradient exchange under `orch torchrun`"
             )
         recut_checks.check_script(self._spec, self.carried, has_owners=bool(state.owners.names))
+        if self.failure_comparison is not None:
+            bridge.on_failure = self.failure_comparison.hear
         self.guard = StepGuard(self._spec, bridge, prepared, state, self.gradients, remember_error)
         self._end = StepEnd(
             self._spec,

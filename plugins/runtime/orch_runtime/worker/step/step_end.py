@@ -102,6 +102,7 @@ class StepEnd:
         self.alignment = Alignment(spec.check_every, prepared, state, links, checkpoints, self.comparison)
         self._guard = guard
         self._warned_of_buffers = False
+        self._makes_up = False  # a member has asked for a checkpoint in place of a missed one
 
     # ---------------------------------------------------------------- around the reduction
 
@@ -126,10 +127,14 @@ class StepEnd:
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
         if is_step:
             self.slow_exchange.begin(work.passes_s)
+        may_save = stepper.hold is None and not (self._guard.holds_checkpoints or state.lineage.drifts)
+        is_scored = is_step and may_save and state.has_scored_weights
         return BarrierPart(
+            is_scored=is_scored,
+            missed_save=self._checkpoints.has_missed,
             stop=not is_survey and stepper.ends(wanted=stop),  # a script expects a step in each epoch
             digests=self.comparison.digests(plan) if is_step else None,
-            compares=(is_step or state.lineage.drifts) and self.comparison.requests,
+            compares=is_scored or ((is_step or state.lineage.drifts) and self.comparison.requests),
             stamp=state.lineage.stamp,
             cursor=state.cursor,
             slow_exchange=self.slow_exchange.report,
@@ -146,6 +151,7 @@ class StepEnd:
                 evaluates=kind is ExchangeKind.EVALUATION,
                 ends_epoch=is_step and work.ends_epoch and not irregular,
                 awaits_epoch=irregular,
+                makes_up=self._makes_up,
             ),
         )
 
@@ -170,7 +176,7 @@ class StepEnd:
             self._bridge.tell_now(slow_exchange=advice)
         if keep and self._state.cursor.kind is ExchangeKind.UPDATE:
             results = self._with_values(results)
-        self._apply(results, work, keep=keep)
+        self._apply(results, work, keep=keep, may_compare=True)
 
     def apply_fetched(self, task: Fetch, work: StepWork) -> None:
         """Receive the step's results from a member that has already applied it, and apply them. Raises ViewBroken."""
@@ -219,11 +225,14 @@ class StepEnd:
 
     # ---------------------------------------------------------------- applying results
 
-    def _apply(self, results: Decision, work: StepWork, *, keep: bool, beside: bool = False) -> None:
+    def _apply(
+        self, results: Decision, work: StepWork, *, keep: bool, beside: bool = False, may_compare: bool = False
+    ) -> None:
         """Apply the step's results, unless the view has ended, in which case the next view finishes the step.
 
-        `keep` means that a sink needs the results afterwards, and `beside` that they arrived outside the view. Raises
-        StatesDiffer if the members' cursors differ. If their states do, see :meth:`StateComparison.apply`.
+        `keep` means that a sink needs the results afterwards, and `beside` that they arrived outside the view.
+        `may_compare` means that they are of this view's barrier, so that no member has applied them without this one.
+        Raises StatesDiffer if the members' cursors differ. If their states do, see :meth:`StateComparison.apply`.
         """
         plan, state, reducer = self._stepper.plan, self._state, self._state.reducer
         step, global_step, ended_in = results.step, state.global_step, ViewNumber(results.ended_in)
@@ -231,7 +240,9 @@ class StepEnd:
             raise StatesDiffer(describe_mismatch(results, plan.view.workers, global_step))
         if self._prepared.leftovers.has_missed:
             self._leave_if_others_have_gradients(results)
-        ruling = self._judge(results, work)
+        results, ruling = self._judge(results, work, may_compare=may_compare)
+        is_scored = results.saves > self._checkpoints.followed and all(part.is_scored for part in results.parts)
+        scored = state.snapshot() if is_scored else None
         shards, cut = reducer.state_shards_when_applied, self._next_resharding(results)
         if ruling.drops_staged_state and not reducer.has_shard_state:
             shards = reducer.state_shards
@@ -253,6 +264,8 @@ class StepEnd:
         elif not self._bridge.agreed("applying a step", advance):
             return
         self._links.agree()
+        if scored is not None:
+            self._checkpoints.save_scored(results.saves, ended_in, scored)
         state.lineage.apply(results.stamps, step, aligns=aligns)
         evaluated, work.gathered = None, [part.payload for part in results.parts]
         values = results.rounds.get(VALUES) if kind is ExchangeKind.UPDATE and isinstance(results, Results) else None
@@ -267,6 +280,7 @@ class StepEnd:
             state.remember(evaluated)
         state.report_restarted(reducer.apply(results, keep=keep, drops_staged=ruling.drops_staged_state))
         saves = self._checkpoints.followed if self._guard.holds_checkpoints else results.saves
+        self._makes_up = saves <= self._checkpoints.followed and any(part.missed_save for part in results.parts)
         self._checkpoints.decide(saves, ended_in, state.global_step, evaluated)
         if self._stepper.shards != reducer.shards:
             state.reshard()
@@ -279,13 +293,33 @@ class StepEnd:
         if is_step or aligns:
             self.comparison.apply(results, global_step, plan)
 
-    def _judge(self, results: Decision, work: StepWork) -> Ruling:
-        """Return the guard's ruling, if the open step is a training step. Raises BadStep."""
+    def _judge(self, results: Decision, work: StepWork, *, may_compare: bool) -> tuple[Decision, Ruling]:
+        """Return the results, with digests if the guard has needed them, and its ruling. Raises BadStep, ViewBroken."""
         if self._state.cursor.kind is not ExchangeKind.STEP:
-            return ORDINARY
+            return results, ORDINARY
         plan = self._stepper.plan
         workers = plan.view.workers if plan is not None and plan.view.number == results.ended_in else ()
-        return self._guard.judge(results, OpenedStep(work.locate, workers))
+
+        def states_differ() -> bool:
+            nonlocal results
+            if may_compare and len(results.parts) > 1 and not self._spec.mixed_hardware:
+                results = self._compared(results)
+            return results.difference is not None
+
+        ruling = self._guard.judge(results, OpenedStep(work.locate, workers, states_differ))
+        return results, ruling
+
+    def _compared(self, results: Decision) -> Decision:
+        """Return this view's results with the digests of all members. Raises ViewBroken."""
+        plan = self._stepper.plan
+        assert plan is not None
+        if any(part.digests is None for part in results.parts):
+            digests = self.comparison.measure(plan, self._state.comparable())
+            lockstep = self._links.agreement.finish_step if local_ranks.current().size > 1 else None
+            results = self._state.reducer.with_digests(results, plan.index, digests, self.before_barrier, lockstep)
+        if results.difference is None:
+            self._checkpoints.compared(self._state.global_step)
+        return results
 
     def _leave_if_others_have_gradients(self, results: Decision) -> None:
         """End this worker, whose script has used omitted gradients, if a member has the real ones for its successor."""

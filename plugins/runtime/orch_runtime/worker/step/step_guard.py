@@ -8,7 +8,8 @@
     end_step()              after the post-backward code
 
 A ruling is a function of the barrier's parts and of the :class:`GuardRecord` in the training state. So all members,
-those that catch up and joiners decide alike, without another exchange.
+those that catch up and joiners decide alike. Before they blame samples, the members compare their states in a second
+barrier, whose digests become part of the step's results: damaged weights in one worker look like a bad sample.
 
 A non-finite gradient is not a fault in itself, because the script may skip `optimizer.step()`. Such a step becomes the
 *suspect*: the weights are checked after every step until an optimizer has stepped, and no checkpoint is begun, because
@@ -93,6 +94,7 @@ class OpenedStep(NamedTuple):
 
     locate: Locate
     workers: Sequence[WorkerId]  # the members of the barrier's view; empty if this worker was not in it
+    states_differ: Callable[[], bool] = lambda: False  # compares them now; all members must call it, or none
 
 
 class StepGuard:
@@ -188,9 +190,13 @@ class StepGuard:
     def _ask(self, guard: Guard, step: GlobalStep, results: Decision, opened: OpenedStep) -> Ruling:
         record, report = self._state.history.guard, _report(step, self._state.cursor.size, results)
         non_finite = next((shard for shard in report.shards if not shard.is_finite), None)
+        if non_finite is not None and opened.states_differ():
+            return ORDINARY
         if non_finite is not None and self._weights is not None and (name := self._weights.find(averages=False)):
             self._stop_for_weight(name, GlobalStep(max(0, step - 1)))  # the samples are not to blame
         verdict, history = self._verdict(guard, report, record)
+        if verdict is not None and opened.states_differ():
+            return ORDINARY
         record = structs.replace(record, guard=self._spec.guard, history=history)
         finding, skips = None, verdict is not None and verdict.action == Action.SKIP
         if verdict is not None:

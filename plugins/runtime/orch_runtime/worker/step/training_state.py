@@ -31,14 +31,17 @@ from orch_runtime.local import local_ranks
 from orch_runtime.protocol.worker.lineage import Lineage, number_of
 from orch_runtime.protocol.worker.stepper import Give, MoveState, Stepper, Take
 from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.checkpoint.storage_format import Stored
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
 from orch_runtime.worker.diagnostics.reproducibility import Reproducibility
 from orch_runtime.worker.owners import Owners
 from orch_runtime.worker.resume.adapt_state import Fitted, fitted
 from orch_runtime.worker.resume.partial_epoch import PartialEpoch
+from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.reshard_state import sharded_now
 from orch_runtime.worker.state.capture import Captured, Start, capture, install
 from orch_runtime.worker.state.carried_values import CarriedValues
+from orch_runtime.worker.state.digests import digests_of
 from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.live_tensors import ContentChanged, LiveTensors
@@ -144,7 +147,7 @@ class TrainingState:
         carried: CarriedValues,
         curves: CurveRecorder,
     ) -> None:
-        self._seed, self._per_worker_batches = spec.seed, spec.per_worker_batches
+        self._spec = spec
         self._bridge, self._stepper = bridge, stepper
         self._prepared = prepared
         self._checkpoints, self._curves = checkpoints, curves
@@ -159,6 +162,7 @@ class TrainingState:
         checkpoints.when_saved(lambda name: self.note_comparisons(saved=(*self.comparisons.saved, name)[-SAVED_KEPT:]))
         checkpoints.comparable = self.comparable
         self._start: Start | None = None  # what passes change, as of the step's start; None between two batches
+        self._scored: list[int] | None = None  # see `has_scored_weights`
         self._versions: list[int] = []
         self._newcomer = False  # this worker joined in the middle of an epoch, and has not begun one itself
         self._members: set[WorkerId] = set()
@@ -196,6 +200,15 @@ class TrainingState:
     def has_changed_parameters(self) -> bool:
         """Whether a parameter has been written to since the newest step was opened, other than through ``.data``."""
         return self._versions != self._parameter_versions()
+
+    @property
+    def has_scored_weights(self) -> bool:
+        """Whether the open step began with weights that have an unsaved score, and that state can still be saved."""
+        return self._scored is not None and not self.has_changed_parameters and self._scored == self._trained_digests()
+
+    def _trained_digests(self) -> list[int]:
+        """Return digests of the trained parameters, which also show writes through ``.data``."""
+        return digests_of([local_shards.local(one.detach()) for one in self._prepared.parameters if one.requires_grad])
 
     def _parameter_versions(self) -> list[int]:
         return [parameter._version for parameter in self._prepared.parameters]
@@ -251,6 +264,7 @@ class TrainingState:
         snapshot = self.snapshot if self.is_joinable else None
         for sink in self._sinks:
             sink.begin(step, snapshot, self.reducer.results)
+        self._scored = self._trained_digests() if sums and snapshot and self._checkpoints.measures.waits else None
 
     def _release_memory_after_joins(self) -> None:
         """Count a step, and return the free memory to the kernel a few steps after a join, on all who took part."""
@@ -343,14 +357,17 @@ class TrainingState:
         self.history.cuts = with_resharding(self.history.cuts, int(self.global_step), shards)
         logger.info("event=cut-anew step=%d shards=%d strategy_state_lost=%s", self._stepper.next_step, shards, lost)
 
-    def fall_back(self) -> None:
-        """Switch to the Stepper's shard count from the open step on, which other workers will compute."""
+    def _reshard_open_step(self) -> None:
         if self.global_step in dict(self.history.cuts) and not self.reducer.strategy.is_mean:
             self.exactness.why = self.exactness.why or STATE_LOST  # by a cut that the history no longer shows
+        self.reshard()
+
+    def fall_back(self) -> None:
+        """Switch to the Stepper's shard count from the open step on, which other workers will compute."""
         before = None if self.reducer.decision is None else self.reducer.decision.parts[0].cursor
         if before is not None and before.kind is ExchangeKind.EVALUATION:  # `--shards` would give it the new count
             self.exactness.why = self.exactness.why or EVALUATED_BEFORE
-        self.reshard()
+        self._reshard_open_step()
         self._bridge.tell_now(cursor=self.cursor, doing="keeps the state for a new worker, which repeats this step")
 
     # ---------------------------------------------------------------- copies of the state
@@ -464,7 +481,7 @@ class TrainingState:
             if nobody_trains:
                 self._bridge.tell_now(starts_anew=True, unread=self._checkpoints.reader.error)
             return
-        if (count := stored.facts.get("per_worker_batches", 0)) != self._per_worker_batches:
+        if (count := stored.facts.get("per_worker_batches", 0)) != self._spec.per_worker_batches:
             how = f"with --per-worker-batches --shards {count}" if count else "without --per-worker-batches"
             raise ConfigurationError(f"checkpoint {stored.name} has another global batch: resume it {how}")
         snapshot, resumed = stored.snapshot, None
@@ -478,10 +495,12 @@ class TrainingState:
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
         self._bridge.tell(read_older=read_older)
         step, stateful, shards = snapshot.step, snapshot.stateful, tuple(sorted(stored.shards))
-        owned, cut = self.owners.all, snapshot.cut
+        owned, cut = self.owners.all, replace(snapshot.cut, shards=self._first_shards(stored))
+        if cut != snapshot.cut:  # the strategy's state belongs to the old shards
+            stateful, shards = False, ()
         if not self._bridge.adopt(
             "adopting a checkpoint",
-            snapshot.history.cursor,
+            replace(snapshot.history.cursor, shards=cut.shards),
             lambda stepper: stepper.restored(step, stateful=stateful, cut=cut, shard_state=shards, owned=owned),
         ):
             return
@@ -492,13 +511,23 @@ class TrainingState:
         for state in stored.shards.values():
             self.reducer.import_shard(state)
         self.report_restarted(self.reducer.leave_out_frozen(snapshot.state.header["requires_grad"]))
+        if cut.shards != self.reducer.shards:
+            self._reshard_open_step()
         self.resumed_at, history = self.global_step, snapshot.history
         self._curves.resume(self.global_step, stored.name)
         self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
         if not history.cursor.is_epoch_start:
             assert history.training is not None
-            same_seed = stored.facts["seed"] == self._seed
+            same_seed = stored.facts["seed"] == self._spec.seed
             self.arrival.left = PartialEpoch(history.cursor, history.training, same_seed, snapshot.decision)
+
+    def _first_shards(self, stored: Stored) -> int:
+        """Return the shard count for the first step after a checkpoint. A resumed job may ask for another one."""
+        spec, snapshot = self._spec, stored.snapshot
+        has_own_count = self._stepper.ordered.number and (spec.fixed_shards or spec.recut_after_s is not None)
+        if not (has_own_count and self._checkpoints.reader.is_foreign(stored)):
+            return snapshot.cut.shards
+        return next((count for at, count in reversed(spec.cuts) if at <= snapshot.global_step), spec.shards)
 
     def _note_damage(self, restored: str) -> None:
         """Record what earlier differences between the members' states mean for a job that continues from `restored`."""

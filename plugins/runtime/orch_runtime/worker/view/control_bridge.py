@@ -22,7 +22,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from orch_core import cgroups
-from orch_core.contracts.cluster_state import Finished, Training
+from orch_core.contracts.cluster_state import Failure, Finished, Training
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
 from orch_core.contracts.guard import Finding
@@ -89,6 +89,7 @@ class Told(Struct, frozen=True):
     saved: tuple[str, int] | None = None  # the newest checkpoint that it completed, and the request number
     unsaved: tuple[int, str] | None = None  # the newest save request for which it could not write its part, and why
     warnings: tuple[str, ...] = ()  # about the checkpoints that it has written
+    reopened_store: int = 0  # the id of a checkpoint store that has not worked at the announcement
     is_saving: bool = False  # the script has failed or is held, and its state is being saved
     goes_with: str = ""  # the checkpoint with its whole state, saved because the process is exiting
     starts_anew: bool = False  # it could not read any checkpoint
@@ -162,6 +163,7 @@ class ControlBridge:
         self.news = News()  # for the checkpoint writer; replaced, never changed
         self.failing_messages = queue.SimpleQueue[object]()  # for `FailureSave`; at most two from each local rank
         self._is_failing = False
+        self.on_failure: Callable[[Failure], None] = lambda failure: None  # gets the failure in each cluster state
         self._sizes: dict[Step, int] = {}  # of results that wait for the script, in bytes
         self._arrived_limit = ARRIVED_BYTES
         self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
@@ -400,9 +402,10 @@ class ControlBridge:
 
         `living` lists the living members. `awaits` means that the job expects more members.
         """
-        self.news = News(
-            orders.save, living, awaits, orders.rollbacks, orders.hold is not None and orders.hold.is_trial
-        )
+        is_on_trial = orders.hold is not None and orders.hold.is_trial
+        self.news = News(orders.save, living, awaits, orders.rollbacks, is_on_trial, orders.stop, orders.too_few)
+        if orders.failure is not None:
+            self.on_failure(orders.failure)
         with self as stepper:
             if self._job_runs is None or (job_runs and self._told.announcement is None):
                 self._job_runs = job_runs

@@ -272,6 +272,7 @@ class ControlThread:
             self._member.hardware = told.announcement.hardware
             self._member.model = told.announcement.model
             self._member.store = told.announcement.store
+        self._member.store = told.reopened_store or self._member.store
         if told.device is not None and self._device_watch is None:
             self._device_watch = DeviceWatch(told.device)
             self._device_watch.start()
@@ -629,7 +630,7 @@ class ControlThread:
         last = told.evaluated if told.done is not None else None  # the process may end soon
         stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
         warnings = told.warnings, told.findings, told.slow_exchange
-        saving = told.is_saving, told.held
+        saving = told.is_saving, told.held, told.comparisons.open_step
         news = (told.doing, told.done, told.stops, told.saved, saving, told.unsaved, warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
         progress = (where, told.means, told.evaluated)

@@ -1,0 +1,94 @@
+"""The records with which runs state where they start and what they compute.
+
+::
+
+    RUN-start-0.json      the run's start
+    RUN-start-1.json      the start of the next generation of its workers, after an update or a rollback
+
+The keys have no slash, so releases up to 0.1.1 ignore them. Every manifest repeats the ancestry and the digests, so
+that a checkpoint can be moved by itself.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import msgspec
+
+from orch_core.contracts import codec
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec
+from orch_runtime.checkpoints.manifests import digest
+from orch_runtime.protocol.checkpoint.records import Recipe, Start
+from orch_runtime.protocol.result_options import result_options
+
+ORIGINS_KEPT = 1000  # the limit for a job that is resumed many times
+
+_KEY = re.compile(r"[0-9a-f]{11}-start-\d+\.json")
+
+
+class DamagedRecord(ConfigurationError):
+    """The error for a record that cannot be parsed."""
+
+
+def facts_of(spec: JobSpec, started_at: float) -> dict[str, Any]:
+    """Return the entries that describe a run in its manifests."""
+    code = spec.code
+    return {
+        "job": spec.name,
+        "started_at": started_at,
+        "seed": spec.seed,
+        "script": spec.script,
+        "args": digest(spec.args),
+        **({} if code is None else {"code": code.digest, "commit": code.commit, "code_since": code.since}),
+        "result_options": digest(result_options(spec, None if spec.fixed_shards else "by workers")),
+        "place": place_of(spec.name, spec.checkpoint),
+        "keep_best": spec.keep_best,
+        "per_worker_batches": spec.per_worker_batches,
+        "guard": spec.guard,
+        "guard_options": dict(spec.guard_options),
+        "skip_steps": spec.skip_steps,
+        **({} if spec.start_options is None else {"start_options": codec.to_json(spec.start_options)}),
+    }
+
+
+def place_of(job: str, location: str) -> str:
+    """Return the `Start.place` of a job whose `JobSpec.checkpoint` is `location`."""
+    return digest([job, location.rstrip("/")])
+
+
+def start_of(run: str, facts: Mapping[str, Any], origins: Sequence[str]) -> Start:
+    """Return the record of a run with these facts, which may be a manifest of any release."""
+    digests = (facts.get(key) or "" for key in ("args", "source", "code", "result_options"))
+    recipe, kept = Recipe(facts.get("script", ""), facts.get("seed", 0), *digests), tuple(origins[-ORIGINS_KEPT:])
+    return Start(run, kept, recipe, facts.get("place", ""), start_options=facts.get("start_options"))
+
+
+def key_of(start: Start) -> str:
+    return f"{start.run}-start-{start.generation}.json"
+
+
+def is_record(key: str) -> bool:
+    return _KEY.fullmatch(key) is not None
+
+
+def write(store: CheckpointStore, start: Start) -> None:
+    """Write a record, unless the store has it: the command knows more than the workers. Store errors propagate."""
+    try:
+        store.get(key_of(start))
+    except KeyError:
+        store.put(key_of(start), msgspec.json.encode(start))
+
+
+def read(store: CheckpointStore, key: str) -> Start | None:
+    """Return a record, or None if it has just been deleted. Raises DamagedRecord."""
+    try:
+        return msgspec.json.decode(store.get(key), type=Start)
+    except KeyError:
+        return None
+    except msgspec.DecodeError as error:
+        raise DamagedRecord(
+            f"the file {key} beside the checkpoints is damaged, so it is unknown where that run has started: delete "
+            "the file, and name a checkpoint with --resume-from"
+        ) from error

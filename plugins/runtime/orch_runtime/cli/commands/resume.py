@@ -1,0 +1,63 @@
+"""The `orch resume` subcommand, which continues a job with the command line that its folder records."""
+
+import os
+import shlex
+from pathlib import Path
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobFile
+from orch_runtime.agent import folder
+from orch_runtime.cli.output import resume_command
+from orch_runtime.cli.resume import find_checkpoints, missing_marks
+
+
+@click.command("resume")
+@click.argument("name", metavar="[JOB]", required=False)
+@click.option("--job", metavar="NAME", help="The same as JOB.")
+@click.option("--dry-run", is_flag=True, help="Print the command instead of running it.")
+@click.pass_context
+def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool) -> object:
+    """Continue JOB, or the newest job, with its script, arguments and options.
+
+    To change any of them, use `orch run --resume`. The exit code is that of `orch run`.
+    """
+    if name and job and name != job:
+        raise click.UsageError(f"{name} and --job {job} name two jobs: give one of them")
+    path = _find(name or job)
+    if folder.is_living(path):
+        raise ConfigurationError(f"job {path.name} is running: there is nothing to resume")
+    missing_marks.write(path.parent, None, path.name, "")
+    described = resume_command.continued(path)
+    words = ("attach", "--job", path.name) if folder.is_unattended(path) else resume_command.words_of(described)
+    if dry_run:
+        click.echo(shlex.join(["orch", *words]))
+        return 0
+    _enter_directory(described, path)
+    click.echo(f"orch: {shlex.join(['orch', *words])}", err=True)
+    return ctx.find_root().command.main([*words], prog_name="orch", standalone_mode=False, obj=words)
+
+
+def _find(name: str | None) -> Path:
+    root = folder.home()
+    originals = (folder.job_of(path) for path in folder.newest_first(root) if not find_checkpoints.is_copy(path))
+    return folder.find(root, name or next(originals, None), living=False)
+
+
+def _enter_directory(job: JobFile, path: Path) -> None:
+    """Change to the job's working directory if ORCH_HOME is set.
+
+    Otherwise the job's folder lies in the present directory, which may be a project that was moved or copied since.
+    """
+    if not os.environ.get("ORCH_HOME") or not job.directory:
+        return
+    os.environ["ORCH_HOME"] = str(path.parent)  # it may be relative
+    try:
+        os.chdir(job.directory)
+    except OSError as error:
+        words = shlex.join(["orch", *resume_command.words_of(job)])
+        raise ConfigurationError(
+            f"job {path.name} ran in {job.directory} ({error.strerror}): go to its script's directory, and run {words}"
+        ) from error
+    os.environ["PWD"] = job.directory

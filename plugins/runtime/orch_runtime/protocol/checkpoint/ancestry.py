@@ -1,0 +1,390 @@
+"""The rules for which checkpoint continues a job, which is its best, and which may be deleted.
+
+Each start of a job is a *run*, which records the checkpoint that it starts from (:mod:`.records`). So runs form trees,
+and each tree is one *training*. A run's *line* is the path to it: the checkpoints of its ancestors up to where they
+were resumed, and its own. Checkpoints that are in doubt, or that a rollback has abandoned, are on no line. The newest
+run of a training is its *head*, even before it has a checkpoint, so going back takes effect at once.
+
+Runs of releases up to 0.1.1 have no records. They are known from their intact checkpoints only, and every leaf is a
+head. docs/reference/checkpoints.md#choosing-and-deleting states the rules for users.
+"""
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from functools import cached_property
+from typing import Any
+
+from orch_core.contracts.rollback import Rollback
+from orch_runtime.protocol.checkpoint import retention
+from orch_runtime.protocol.checkpoint.names import age_of, is_abandoned, is_beyond, is_continued, run_of, step_and_view
+from orch_runtime.protocol.checkpoint.records import Entry, Recipe, Start, Trust
+
+WHY_IN_DOUBT = "the workers' states differed when it was written, or soon afterwards"
+
+
+class Reason(StrEnum):
+    """The reason why a checkpoint is kept."""
+
+    COPY = "a copy"
+    FINAL = "the result of a finished run"
+    UNREADABLE = "its manifest cannot be read"
+    OTHER_RUN = "of another run"
+    RESUME = "the job resumes from it"
+    BEST = "the best"
+    RETENTION = "one of the newest, or of the older ones"
+    LEFT_BEHIND = "until the job has passed its step"
+    UNUSABLE = "until there is a newer one"
+
+
+@dataclass(frozen=True)
+class Run:
+    """One start of a job, with the intact checkpoints of its line, oldest first.
+
+    The properties that describe a single checkpoint need a line that is not empty.
+    """
+
+    start: Start
+    line: tuple[Entry, ...]
+    fallbacks: tuple[str, ...] = ()  # checkpoints of other runs that have computed the same
+
+    @property
+    def id(self) -> str:
+        return self.start.run
+
+    @cached_property
+    def ancestors(self) -> frozenset[str]:
+        return frozenset(map(run_of, self.start.origins))
+
+    @property
+    def own(self) -> list[Entry]:
+        """The checkpoints on the line that this run has written."""
+        return [entry for entry in self.line if entry.run == self.id]
+
+    @cached_property
+    def names(self) -> tuple[str, ...]:
+        """The checkpoints to resume from, the preferred one last; empty if the run cannot be resumed."""
+        first = next(retention.resume_candidates(entry.summary for entry in reversed(self.line)), None)
+        names = [entry.name for entry in self.line]
+        return () if first is None else (*self.fallbacks, *names[: names.index(first.name) + 1])
+
+    @property
+    def latest(self) -> str:
+        """The newest checkpoint, preferring one with finite weights. It may be good for export only."""
+        return next((entry for entry in reversed(self.line) if not entry.spoilt), self.line[-1]).name
+
+    @property
+    def best(self) -> str | None:
+        """The best checkpoint by the metric that the newest one records."""
+        found = retention.best((entry.summary for entry in self.line), self.line[-1].metric) if self.line else None
+        return None if found is None else found.name
+
+    @property
+    def step(self) -> int:
+        """The global step at which the run would resume, or that of `latest` if it cannot be resumed."""
+        return step_and_view(self.names[-1] if self.names else self.latest)[0]
+
+    @property
+    def manifest(self) -> Mapping[str, Any]:
+        """The manifest of the newest checkpoint."""
+        return self.line[-1].manifest
+
+    @property
+    def has_finished(self) -> bool:
+        return bool(self.line) and self.line[-1].is_end
+
+    def contains(self, name: str) -> bool:
+        """Return whether this run has written `name`, or an ancestor has before it was resumed."""
+        return run_of(name) == self.id or is_continued(name, self.start.origins)
+
+    def replaces(self, other: "Run") -> bool:
+        """Return whether this run is a later attempt at the training of `other`."""
+        return bool(self.start.recipe.options) and self.id > other.id and bool(self.ancestors & other.ancestors)
+
+
+@dataclass(frozen=True, slots=True)
+class Deletions:
+    """The checkpoints and records that a running job may delete."""
+
+    checkpoints: tuple[str, ...]
+    spare: tuple[str, ...]  # only if space runs out, in this order
+    starts: tuple[Start, ...]
+
+
+class Runs:
+    """The runs that have written these checkpoints and records."""
+
+    def __init__(self, entries: Iterable[Entry] = (), starts: Iterable[Start] = ()) -> None:
+        self.entries = {entry.name: entry for entry in sorted(entries, key=lambda entry: age_of(entry.name))}
+        self.starts = sorted(starts, key=lambda start: (start.run, start.generation))
+        self._named = {name for start in self.starts if start.goes_back for name in start.origins[-1:]}
+        self._returns = {start.run: start.returns for start in self.starts if start.returns}
+
+    def run(self, start: Start) -> Run:
+        """Return the run with the record `start`."""
+        run, order = Run(start, ()), {run_of(name): at for at, name in enumerate((*start.origins, start.run))}
+        line = [entry for entry in self.entries.values() if run.contains(entry.name) and self._is_usable(entry, start)]
+        return Run(start, tuple(sorted(line, key=lambda entry: order[entry.run])))
+
+    def _is_usable(self, entry: Entry, start: Start) -> bool:
+        is_left = any(is_beyond(entry.name, *limits) for limits in self._returns.get(entry.run, ()))
+        is_accepted = entry.name in self._named and entry.name in start.origins
+        return not entry.damage and (is_accepted or not (is_left or entry.trust is Trust.IN_DOUBT))
+
+    @cached_property
+    def _runs(self) -> list[Run]:
+        """The runs that have written a checkpoint or started from one, oldest first."""
+        writers = {entry.run for entry in self.entries.values()}
+        starts = {start.run: start for start in self.starts if start.run in writers or self._counts_unsaved(start)}
+        for entry in self.entries.values():
+            if (start := entry.start) is not None and (start.recipe.options or self._is_usable(entry, start)):
+                known = starts.get(entry.run, start)  # the workers may have fallen back to an older origin
+                starts[entry.run] = replace(known, origins=start.origins) if known.generation else start
+        return [self.run(starts[run]) for run in sorted(starts)]
+
+    def _counts_unsaved(self, start: Start) -> bool:
+        """Return whether a run without checkpoints counts. One that merely resumed does not, if its parent went on."""
+        if not start.origins or (origin := start.origins[-1]) in self._named:
+            return bool(start.origins)
+        later = (
+            one for one in self.entries.values() if one.run == run_of(origin) and age_of(one.name) > age_of(origin)
+        )
+        return not any(self._is_usable(one, start) and one.summary.is_beginning and not one.spoilt for one in later)
+
+    @cached_property
+    def _leaves(self) -> list[Run]:
+        continued = frozenset[str]().union(*(run.ancestors for run in self._runs))
+        return [run for run in self._runs if run.id not in continued]
+
+    @cached_property
+    def _heads(self) -> list[Run]:
+        return [run for run in self._leaves if not any(other.replaces(run) for other in self._leaves)]
+
+    # ---------------------------------------------------------------- choosing
+
+    @property
+    def all(self) -> tuple[Run, ...]:
+        """The runs that have a checkpoint on their line, oldest first."""
+        return tuple(run for run in self._runs if run.line)
+
+    @property
+    def head(self) -> Run | None:
+        """The run that has started last, even if nothing is left of its line."""
+        return self._heads[-1] if self._heads else None
+
+    @cached_property
+    def _candidates(self) -> list[Run]:
+        """The newest head and, if that has begun anew, the heads that it repeats; the most advanced last.
+
+        After a power cut, users repeat a command without ``--resume``. What starts after a finished run repeats
+        nothing.
+        """
+        found = self._heads[-1:]
+        if found and not (found[0].start.origins and found[0].start.recipe.options):
+            for run in reversed(self._heads[:-1]):
+                if run.has_finished:
+                    break
+                if run.start.recipe.is_same(found[0].start.recipe):
+                    found.append(run)
+        return sorted((run for run in found if run.line), key=lambda run: (run.step, run.id))
+
+    @property
+    def meant(self) -> Run | None:
+        """The run of the job's present line, which commands use unless the user names another."""
+        return self._candidates[-1] if self._candidates else None
+
+    @property
+    def next(self) -> Run | None:
+        """The run to resume, or None."""
+        if not (resumable := [run for run in self._candidates if run.names]):
+            return None
+        *others, chosen = resumable
+        equal = [run for run in others if _has_one_recipe(run) and _has_one_recipe(chosen)]
+        return replace(chosen, fallbacks=tuple(name for run in equal for name in run.names if name not in chosen.names))
+
+    @property
+    def damaged(self) -> str:
+        """The reason why a checkpoint that the job would use is unusable, or "" if all are usable."""
+        head = self.head
+        for entry in self.entries.values():
+            if head is None or head.line or head.contains(entry.name):
+                if entry.damage:
+                    return entry.damage
+                if entry.start is not None and not self._is_usable(entry, entry.start):
+                    return f"checkpoint {entry.name} may be damaged: {WHY_IN_DOUBT}"
+        if head is None or head.line:
+            return ""
+        return f"checkpoint {head.start.origins[-1]} is gone, from which its run {head.id} has started"
+
+    @property
+    def unfinished(self) -> list[Run]:
+        """The resumable runs that have not finished and that no other run continues or replaces."""
+        return [run for run in self._heads if run.names and not run.has_finished]
+
+    @property
+    def discarded(self) -> list[Run]:
+        """The unfinished attempts that a later one has replaced. Their checkpoints stay."""
+        return [run for run in self._leaves if run.own and not run.has_finished and run not in self._heads]
+
+    def further_than(self, chosen: Run) -> Run | None:
+        """Return the most advanced unfinished run with more steps than `chosen`, or the one that it has just left."""
+        related = (run for run in self.all if run.id in chosen.ancestors or chosen.replaces(run))
+        left = [run for run in related if run.own and run.names and not chosen.own]
+        others = [run for run in (*self.unfinished, *left[-1:]) if run.step > chosen.step]
+        return max(others, key=lambda run: run.step, default=None)
+
+    def recipes(self, run: Run) -> list[Recipe]:
+        """Return the recipes of `run` from before and after its updates, and that of its newest checkpoint."""
+        written = [entry.start for entry in run.line[-1:] if entry.start is not None]
+        return [start.recipe for start in (run.start, *written, *(one for one in self.starts if one.run == run.id))]
+
+    def of(self, recipe: Recipe, *, strictly: bool) -> "Runs":
+        """Return only the runs with the script and the arguments of `recipe`, for a store that several scripts share.
+
+        If there is none and `strictly` is false, fall back to the runs of that script, and then to all runs.
+        """
+        of_script = [run for run in self._runs if run.start.recipe.script == recipe.script]
+        same = [run for run in of_script if run.start.recipe.args == recipe.args]
+        chosen = Runs(self.entries.values(), self.starts)
+        chosen._runs = same if same or strictly else of_script or self._runs
+        return chosen
+
+    def find(self, wanted: str) -> str | None:
+        """Return the checkpoint that a name, a step or "best" selects, or None.
+
+        A step that the present line lacks may also be that of exactly one checkpoint which the line has left behind.
+        """
+        if wanted in self.entries or (meant := self.meant) is None:
+            return wanted if wanted in self.entries else None
+        if wanted == "best":
+            return meant.best
+        at_step = [one for one in self.entries.values() if str(step_and_view(one.name)[0]) == wanted]
+        if ours := [one for one in at_step if one in meant.line or (one.damage and meant.contains(one.name))]:
+            return max(reversed(ours), key=lambda one: not one.damage).name
+        left = [one for one in at_step if one.run in meant.ancestors and self._is_usable(one, meant.start)]
+        return left[0].name if len(left) == 1 else None
+
+    def named(self, wanted: str) -> Run | None:
+        """Return the run with this id, or else a run that resumes only from the checkpoint that `find` selects."""
+        entry = self.entries.get(self.find(wanted) or "")
+        if entry is not None and entry.start is not None and not entry.damage and entry.summary.is_beginning:
+            return Run(entry.start, (entry,))
+        return next((run for run in self._runs if run.id == wanted and run.names), None)
+
+    # ---------------------------------------------------------------- deleting
+
+    def reasons(self, run: Run | None) -> dict[str, Reason]:
+        """Return why each checkpoint is kept while `run` continues. It never deletes one for the first four reasons."""
+        run = run or Run(Start(""), ())
+        protected, line = self._protected(run), {entry.name for entry in run.line}
+        roles = {run.best: Reason.BEST} | dict.fromkeys(run.names[-1:], Reason.RESUME)
+
+        def reason(name: str) -> Reason:
+            if name in line:
+                return roles.get(name, Reason.RETENTION)
+            return Reason.UNUSABLE if run.contains(name) else Reason.LEFT_BEHIND
+
+        return {name: protected.get(name) or reason(name) for name in self.entries}
+
+    def _protected(self, run: Run) -> dict[str, Reason]:
+        """Return the checkpoints that `run` must not delete, whatever its retention rule."""
+        others = [other for other in self._heads if other.id not in (run.id, *run.ancestors)]
+        needed = {name for other in others for name in (*other.names[-1:], other.best)}
+        found: dict[str, Reason] = {}
+        results = self._results(run)
+        for name, entry in self.entries.items():
+            if _is_copy(entry, run.start.place):
+                found[name] = Reason.COPY
+            elif name in results:
+                found[name] = Reason.FINAL
+            elif entry.start is None and entry.run != run.id:
+                found[name] = Reason.UNREADABLE
+            elif name in needed or entry.run not in (run.id, *run.ancestors):
+                found[name] = Reason.OTHER_RUN
+        return found
+
+    def _results(self, run: Run) -> set[str | None]:
+        """Return the final and the best checkpoint of each finished run, unless `run` simply trains on from its end."""
+        finished = [other for other in self._runs if other.own and other.own[-1].is_final and other.id != run.id]
+        kept = [one for one in finished if one.own[-1].name in self._named or not run.contains(one.own[-1].name)]
+        return {name for other in kept for name in (other.own[-1].name, other.best)}
+
+    def deletions(self, run: Run, rule: retention.Rule, free: int | None, agreed_at: int | None) -> Deletions:
+        """Return what the running job `run` may delete now. The other arguments are those of `retention.keep`."""
+        protected, own = self._protected(run), run.own
+        kept = retention.keep([entry.summary for entry in run.line], rule, free, agreed_at)
+        line, good = {entry.name for entry in run.line}, [entry for entry in own if not entry.spoilt]
+        newest = max((name for name in self.entries if run_of(name) == run.id), key=age_of, default="")
+
+        def is_superseded(entry: Entry) -> bool:
+            if entry.name in line:
+                return entry.name not in kept.names
+            if run.contains(entry.name):
+                return entry.name != newest if entry.run == run.id else bool(own)
+            if entry.spoilt and any(not one.spoilt for one in run.line if one.run == entry.run):
+                return bool(own)  # the job has gone back to before its weights were spoilt
+            return len(good) >= rule.last and entry.summary.step < good[-1].summary.step
+
+        return Deletions(
+            tuple(name for name, entry in self.entries.items() if name not in protected and is_superseded(entry)),
+            tuple(one.name for one in kept.spare if one.name not in protected),
+            tuple(start for start in self.starts if own and start.run < run.id and not self._is_needed(start)),
+        )
+
+    def is_given_up(self, name: str, run: Run, writing: str) -> bool:
+        """Return whether nobody needs `name`, which has no manifest, now that `run` has come to `writing`."""
+        if run_of(name) == run.id:
+            return age_of(name) < age_of(writing)
+        replaced = {start.run for start in self.starts if run.replaces(Run(start, ()))}
+        has_passed = any(step_and_view(name)[0] <= entry.summary.step for entry in run.own)
+        return run.contains(name) or (run_of(name) in run.ancestors | replaced and has_passed)
+
+    def _is_needed(self, start: Start) -> bool:
+        """Return whether the record of an earlier run still says something about a checkpoint in the store."""
+        runs = {start.run, *(map(run_of, start.origins) if start.goes_back else ())}
+        is_waiting = any(run.id == start.run for run in self.unfinished)
+        return is_waiting or any(entry.run in runs for entry in self.entries.values())
+
+    def of_replaced_runs(self, place: str) -> list[str]:
+        """Return the checkpoints that only finished runs need, apart from the newest and those with a branch."""
+        finished = [run for run in self._runs if run.own and run.has_finished]
+        branched = {*map(run_of, self._named)}
+        replaced = {run.id: run for run in finished[:-1] if branched.isdisjoint({run.id, *run.ancestors})}
+        kept = [run for run in self._runs if run.id not in replaced and (run.own or not run.has_finished)]
+        return [
+            name
+            for name, entry in self.entries.items()
+            if any(run.contains(name) for run in replaced.values())
+            and not any(run.contains(name) for run in (*kept, *self._heads[-1:]))
+            and entry.start is not None
+            and not _is_copy(entry, place)
+        ]
+
+
+def after_failure(
+    run: str, listed: Sequence[str], present: Collection[str], in_doubt: Collection[str], rollbacks: Sequence[Rollback]
+) -> list[str]:
+    """Return the checkpoints from which new workers of a running job continue, the preferred one last.
+
+    Those of earlier runs are the ones that the leader has `listed`. The run's own are those `present` in the store,
+    because the newest may never have been reported.
+    """
+    own = [name for name in present if run_of(name) == run and not is_abandoned(name, rollbacks)]
+    inherited = [name for name in listed if name in present and run_of(name) != run]
+    return inherited + sorted({*own} - {*in_doubt}, key=age_of)
+
+
+def before_difference(names: Sequence[str], agreed_at: int) -> str:
+    """Return the newest of a job's checkpoints on which a difference after step `agreed_at` casts no doubt, or ""."""
+    good = [name for name in reversed(names) if step_and_view(name)[0] <= agreed_at]
+    return max(good, key=lambda name: step_and_view(name)[0], default="")
+
+
+def _is_copy(entry: Entry, place: str) -> bool:
+    """Return whether the checkpoint was copied or moved to `place`, by orch or by hand."""
+    return entry.is_copy or bool(place and entry.start is not None and entry.start.place not in ("", place))
+
+
+def _has_one_recipe(run: Run) -> bool:
+    """Return whether the run's recipe describes all of its steps. Earlier releases have assumed that."""
+    return not (run.start.recipe.options and (run.start.origins or run.start.generation))

@@ -1,0 +1,73 @@
+"""The names of checkpoints, ``RUN-step-STEP-VIEW``, and the order and ranges that follow from them.
+
+Workers from before a rollback may write checkpoints at any later time, for example behind a network partition. So the
+abandoned ones are described instead of listed: they have a later step than the rollback's checkpoint, and were written
+in a view from before the rollback.
+"""
+
+import re
+from collections.abc import Iterable
+
+from orch_core.contracts.ids import GlobalStep
+from orch_core.contracts.rollback import Rollback
+
+_STEP_AND_VIEW = re.compile(r"(\d+)-(\d+)$")
+
+
+def run_id(started_at: float) -> str:
+    """Return the id of the run that has started at this Unix time."""
+    return f"{int(1000 * started_at):011x}"
+
+
+def name_of(started_at: float, step: int, view: int) -> str:
+    """Return the name of a run's checkpoint at global step `step` in view `view`.
+
+    `started_at` is the run's start time in Unix seconds, so the names of a resumed run sort after those of earlier
+    runs.
+    """
+    return f"{run_id(started_at)}-step-{step:09d}-{view}"
+
+
+def step_of(name: str) -> int | None:
+    """Return the global step in a checkpoint name, or None if the name was not made by :func:`name_of`."""
+    found = re.search(r"-step-(\d+)-", name)
+    return None if found is None else int(found[1])
+
+
+def age_of(name: str) -> tuple[str, int, int]:
+    """Return the key (run, view, step), which sorts checkpoint names in the order in which they were written.
+
+    The step alone is not enough: a run whose newest checkpoints were unreadable repeats steps in a later view.
+    """
+    found = re.search(r"-step-(\d+)-(\d+)", name)
+    return (run_of(name), int(found[2]), int(found[1])) if found is not None else (run_of(name), 0, 0)
+
+
+def run_of(name: str) -> str:
+    """Return the run id in a checkpoint name or key. It is the same for all checkpoints from one start of a job."""
+    return name.partition("-")[0]
+
+
+def is_continued(name: str, origins: Iterable[str]) -> bool:
+    """Return whether a run resumed from `origins` includes the training up to `name`, a checkpoint of another run.
+
+    Checkpoints that the other run wrote after the origin are not included: that run may still be alive elsewhere.
+    """
+    return any(run_of(name) == run_of(origin) and age_of(name) <= age_of(origin) for origin in origins)
+
+
+def step_and_view(name: str) -> tuple[GlobalStep, int]:
+    """Return the global step and the view with which a checkpoint's name ends, or zeros for any other name."""
+    found = _STEP_AND_VIEW.search(name)
+    return (GlobalStep(0), 0) if found is None else (GlobalStep(int(found[1])), int(found[2]))
+
+
+def is_beyond(name: str, step: int, last_view: int) -> bool:
+    """Return whether the checkpoint `name` has more than `step` global steps, and is of `last_view` or before."""
+    own_step, own_view = step_and_view(name)
+    return own_step > step and own_view <= last_view
+
+
+def is_abandoned(name: str, rollbacks: Iterable[Rollback]) -> bool:
+    """Return whether one of a run's `rollbacks` has gone back before `name`, which is a checkpoint of that run."""
+    return any(is_beyond(name, rollback.step, rollback.view) for rollback in rollbacks)

@@ -1,0 +1,76 @@
+"""The facts that a store records about runs and checkpoints, from which :mod:`.ancestry` decides."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any
+
+from orch_core.contracts.checkpoint import Checkpoint
+from orch_runtime.protocol.checkpoint.names import run_of
+from orch_runtime.protocol.keep_best import Metric
+
+
+class Trust(StrEnum):
+    """The result of comparing the workers' copies of a checkpoint's state."""
+
+    COMPARED = "compared"
+    NOT_COMPARED = "not compared"
+    IN_DOUBT = "in doubt"
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """The inputs that determine what a run computes. The last four are digests, or empty if they are not recorded."""
+
+    script: str = ""
+    seed: int = 0
+    args: str = ""
+    source: str = ""  # of the script's own file
+    code: str = ""  # of all pinned files
+    options: str = ""  # of `result_options`; releases up to 0.1.1 lack it
+
+    def is_same(self, other: "Recipe") -> bool:
+        """Return whether both are known to be the same training. For earlier releases, less can be compared."""
+        if not self.args or (self.args, self.seed) != (other.args, other.seed):
+            return False
+        if self.options and other.options:
+            return (self.options, self.code or self.source) == (other.options, other.code or other.source)
+        return self.source == other.source != ""
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """The record that a run, or a new generation of its workers after an update or a rollback, begins to train."""
+
+    run: str
+    origins: tuple[str, ...] = ()  # the checkpoints from which it and its ancestors were resumed, oldest first
+    recipe: Recipe = Recipe()
+    place: str = ""  # a digest of the job's name and checkpoint location
+    goes_back: bool = False  # the user has named the last of the origins
+    generation: int = 0
+    returns: tuple[tuple[int, int], ...] = ()  # for each update and rollback: its step, and the last view before it
+    start_options: Any = None  # as in a manifest
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A checkpoint that has a manifest."""
+
+    summary: Checkpoint
+    start: Start | None = None  # the manifest's copy of its run's record; None if the manifest cannot be read
+    damage: str = ""  # why it cannot be loaded
+    trust: Trust = Trust.NOT_COMPARED
+    is_copy: bool = False  # `orch checkpoint copy` has written it
+    is_end: bool = False  # the script has done all its epochs or steps
+    is_final: bool = False  # likewise, or the script has ended training early
+    spoilt: str = ""  # a weight that is not finite
+    metric: Metric | None = None  # of ``--keep-best``
+    manifest: Mapping[str, Any] = field(default_factory=dict, compare=False, repr=False)
+
+    @property
+    def name(self) -> str:
+        return self.summary.name
+
+    @property
+    def run(self) -> str:
+        return run_of(self.name)

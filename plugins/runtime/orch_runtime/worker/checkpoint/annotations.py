@@ -1,0 +1,60 @@
+"""The small facts that the first writer adds to a store between checkpoints: its run's start, scores and trust."""
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from orch_core.contracts.checkpoint import CheckpointStore
+from orch_runtime.checkpoints import manifests, starts
+from orch_runtime.protocol.checkpoint.records import Start
+from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup
+from orch_runtime.worker.checkpoint.logged_metrics import Score
+from orch_runtime.worker.checkpoint.part_writer import PartWriter
+from orch_runtime.worker.checkpoint.write_queue import WriteQueue
+
+logger = logging.getLogger(__name__)
+
+
+class Annotations:
+    """The script thread's way to queue those facts. The writer thread adds each after the parts that precede it."""
+
+    def __init__(self, writer: PartWriter, queue: WriteQueue, warn: Callable[[str], None]) -> None:
+        self._writer, self._queue, self._warn = writer, queue, warn
+
+    def record(self, start: Start) -> None:
+        """Write the record of this generation of workers, unless the store has it."""
+        self._later("start-not-recorded", lambda store, _: starts.write(store, start))
+
+    def amend(self, name: str, values: Mapping[str, Any]) -> None:
+        """Add metric values to the manifest of a checkpoint that was copied before they were logged."""
+        self._later("checkpoint-not-amended", lambda _, cleanup: cleanup.amend(name, values))
+
+    def mark_compared(self, name: str) -> None:
+        """Record that the members have found the state of a checkpoint equal, if that checkpoint is complete."""
+
+        def mark(store: CheckpointStore, _: CheckpointCleanup) -> None:
+            if manifests.exists(store, name):
+                store.put(f"{name}/{manifests.COMPARED}", b"")
+
+        self._later("checkpoint-not-marked", mark)
+
+    def expect(self, score: Score) -> None:
+        """Warn unless the job has a checkpoint that is at least as good as `score`."""
+
+        def check(_: CheckpointStore, cleanup: CheckpointCleanup) -> None:
+            if all(score.is_better_than(one.measured) for one in cleanup.line()):
+                self._warn(
+                    f"the weights of step {score.step} have the best {score.metric.name} so far ({score.value:.4g}), "
+                    "but could not be saved, so `best` is not those weights"
+                )
+
+        self._later("best-not-checked", check)
+
+    def _later(self, event: str, task: Callable[[CheckpointStore, CheckpointCleanup], None]) -> None:
+        def run() -> None:
+            try:
+                self._writer.retry(lambda: task(*self._writer.opened()))
+            except Exception as error:  # noqa: BLE001 - a store error, or the checkpoint was never completed
+                logger.warning("event=%s why=%r", event, str(error) or type(error).__name__)
+
+        self._queue.add_chore(run)

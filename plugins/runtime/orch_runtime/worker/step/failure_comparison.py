@@ -1,0 +1,106 @@
+"""The comparison of the members' states after a script's exception, before the failed worker saves its own.
+
+The failed worker reaches no barrier, so the digests travel in the statuses, and the leader adds the result to the job's
+failure (`differences.compare_at_failure`). Each member reads its state in a thread of its own while its script waits
+for the step, which cannot be applied any more. Only parameters and optimizer state count, because a pass may change the
+rest. Workers with several processes or with mixed hardware do not take part, so their save counts as not compared.
+"""
+
+import logging
+import threading
+import time
+import zlib
+from collections.abc import Callable
+
+from torch import Tensor
+
+from orch_core.contracts.cluster_state import Failure
+from orch_runtime.protocol.leader.differences import REPORTS_S
+from orch_runtime.protocol.worker.stepper import Stepper
+from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.state.digests import digests_of
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.training_state import TrainingState
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+LEADER_S = 1.0  # the wait for the failure to become the job's; the leader may blame the host instead
+PATIENCE_S = 3.0  # the wait for the result, which takes time from the save
+POLL_S = 0.02
+
+logger = logging.getLogger(__name__)
+
+
+class FailureComparison:
+    """A member's side of that comparison. `is_waiting` returns whether its script waits in a step that is unchanged."""
+
+    def __init__(
+        self,
+        bridge: ControlBridge,
+        stepper: Stepper,
+        prepared: Prepared,
+        state: TrainingState,
+        checkpoints: CheckpointWriter,
+        is_waiting: Callable[[], bool],
+    ) -> None:
+        self._bridge, self._stepper, self._prepared, self._state = bridge, stepper, prepared, state
+        self._checkpoints, self._is_waiting = checkpoints, is_waiting
+        self._has_heard, self._is_decided = threading.Event(), threading.Event()
+        self._has_raised = self._are_equal = False
+
+    def hear(self, failure: Failure) -> None:
+        """Take in the job's failure, on the control thread."""
+        if failure.states_equal is not None:
+            self._are_equal = failure.states_equal
+            self._is_decided.set()
+        if not self._has_heard.is_set():
+            self._has_heard.set()
+            threading.Thread(target=self._take_part, name="orch-compares-at-failure", daemon=True).start()
+
+    def allows_saving(self) -> bool:
+        """Wait briefly for the result on a worker whose pass has failed. Return False if the states differ."""
+        self._has_raised, state = True, self._state
+        if self._checkpoints.compared_at == state.global_step:
+            return True
+        if not (self._has_heard.wait(LEADER_S) and self._is_decided.wait(PATIENCE_S)):
+            return True
+        if self._are_equal:
+            self._checkpoints.compared(state.global_step)
+        else:
+            self._put_in_doubt()
+        return self._are_equal
+
+    def _take_part(self) -> None:
+        self._report()
+        if self._is_decided.wait(REPORTS_S) and not self._are_equal:  # the failed worker may have saved meanwhile
+            self._put_in_doubt()
+
+    def _put_in_doubt(self) -> None:
+        known, plan = self._state.comparisons, self._stepper.plan
+        if plan is not None:
+            self._checkpoints.put_in_doubt(known.agreed_at or known.began_at, plan.view.number)
+
+    def _report(self) -> None:
+        """Report a digest for each step in which the script waits: it may have been a step behind at first."""
+        until, reported = time.monotonic() + PATIENCE_S, None
+        while not self._is_decided.wait(POLL_S) and time.monotonic() < until:
+            if (step := self._open_step()) is None or step == reported:
+                continue
+            try:
+                digest = self._digest()
+            except RuntimeError as error:  # the device may be what has failed
+                logger.warning("event=state-not-compared why=%r", str(error))
+                return
+            if self._open_step() == step:
+                reported = step
+                self._state.note_comparisons(open_step=(step, digest))
+                self._bridge.wake()
+
+    def _open_step(self) -> int | None:
+        with self._bridge:
+            return self._stepper.next_step if self._has_raised or self._is_waiting() else None
+
+    def _digest(self) -> int:
+        parameters = self._prepared.parameters
+        states = (optimizer.state.get(one, {}) for optimizer in self._prepared.optimizers for one in parameters)
+        moments = [state[key] for state in states for key in sorted(state, key=str) if isinstance(state[key], Tensor)]
+        return zlib.crc32(str(digests_of([tensor.detach() for tensor in (*parameters, *moments)])).encode())

@@ -1,0 +1,139 @@
+"""Tests of the checkpoint that the commands choose when runs have recorded their starts."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.checkpoints import manifests, starts
+from orch_runtime.cli import old_checkpoints
+from orch_runtime.cli.commands import run as run_command
+from orch_runtime.cli.output import resume_command
+from orch_runtime.cli.resume.find_checkpoints import store_of
+from orch_runtime.protocol.checkpoint.names import run_id
+from orch_runtime.protocol.checkpoint.records import Start
+from orch_runtime.protocol.checkpoint.retention import Rule
+from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup
+from orch_testing.checkpoint import write_empty
+from tests.support.run_options import parse_run
+
+
+class Runs:
+    """The files that runs of `orch run` leave, without any training."""
+
+    clock = 1000
+
+    def start(self, words, *steps, over=""):
+        self.clock += 1
+        options = parse_run(words.split())
+        folder = run_command._claim(options)
+        spec, origins = options.spec(folder.path.name), options.resumed.origins if options.resumed else ()
+        self.path, self.store = folder.path, store_of(folder.path, spec)
+        if options.resumed:
+            old_checkpoints.record_start(self.store, spec, self.clock, options.resumed)
+        folder.describe(spec, 1, resume_command.resumed("run", options, spec.name), started_at=self.clock)
+        folder.close()
+        facts = starts.facts_of(spec, self.clock) | {"source": "same"}
+        for step in steps:
+            (folder.path / "events.jsonl").write_text('{"kind": "checkpoint"}\n')
+            write_empty(self.store, step=step, header={"origins": origins, "over": over}, **facts)
+        return run_id(self.clock)
+
+
+@pytest.fixture
+def runs(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("ORCH_HOME", raising=False)
+    Path("train.py").touch()
+    return Runs()
+
+
+def resumed(words):
+    return parse_run(words.split()).resumed
+
+
+@pytest.mark.parametrize("options", ["", "--job a", "--checkpoint out", "--job a --checkpoint out"])
+def test_auto_resume_does_not_start_over_when_the_checkpoints_are_gone(runs, options):
+    runs.start(f"{options} train.py", 50)
+    shutil.rmtree("out" if "out" in options else runs.path / "checkpoints")
+    with pytest.raises(ConfigurationError, match="now there are none"):
+        resumed(f"--auto-resume {options} train.py")
+
+
+def test_a_record_shows_on_a_new_machine_that_checkpoints_are_gone(runs):
+    runs.start("--job a --checkpoint out train.py", 50)
+    runs.start("--job a --resume train.py")
+    manifests.delete(runs.store, *manifests.found(runs.store))
+    shutil.rmtree(".orch")
+    with pytest.raises(ConfigurationError, match="is gone"):
+        resumed("--auto-resume --job a --checkpoint out train.py")
+
+
+def test_an_older_experiment_does_not_stand_in_for_an_unmounted_store(runs):
+    runs.start("--job a train.py old", 10)
+    runs.start("--job a --checkpoint out train.py new", 50)
+    shutil.rmtree("out")
+    with pytest.raises(ConfigurationError, match="now there are none"):
+        resumed("--resume --job a train.py new")
+
+
+def test_a_renamed_folder_is_resumed_and_a_copied_one_only_by_its_name(runs):
+    runs.start("--job a train.py", 50)
+    shutil.copytree(".orch/a", ".orch/b")
+    assert resumed("--auto-resume train.py").job == "a"
+    shutil.rmtree(".orch/a")
+    assert resumed("--auto-resume train.py").job == "b"
+
+
+@pytest.mark.parametrize(("options", "step"), [("--workers 1", 50), ("--sync topk", 10), ("--skip-steps 3", 10)])
+def test_a_new_start_repeats_an_earlier_run_only_with_the_same_options(runs, options, step):
+    runs.start("--job a --workers 2 train.py", 50)
+    runs.start(f"--job a {options} train.py", 10)
+    assert resumed("--resume train.py").step == step
+
+
+def test_the_printed_way_back_leads_to_the_last_attempt_with_its_options(runs):
+    runs.start("--job a train.py", 10)
+    runs.start("--resume train.py", 50)
+    attempt = runs.start("--resume-from 10 --skip-steps 14 train.py")
+    assert f"--resume-from {attempt} " in old_checkpoints.startup_messages(parse_run(["train.py"]))[0]
+    assert parse_run(["--resume-from", attempt, "train.py"]).asked.skip_steps == "14"
+
+
+def test_deleting_a_run_undoes_its_going_back(runs, orch):
+    runs.start("--job a train.py", 10, 50)
+    attempt = runs.start("--resume-from 10 train.py")
+    assert (resumed("--resume train.py").step, resumed("--resume train.py").further.step) == (10, 50)
+    orch("checkpoint", "rm", attempt)
+    assert resumed("--resume train.py").step == 50
+
+
+def test_a_resume_that_never_saved_does_not_hide_its_parents_progress(runs):
+    runs.start("--job a train.py", 30)
+    runs.start("--resume train.py")
+    write_empty(runs.store, runs.clock - 1, 60)
+    assert resumed("--resume train.py").step == 60
+
+
+def test_a_damaged_record_stops_a_resume_but_no_running_job(runs):
+    first = runs.start("--job a train.py", 10, 50)
+    runs.store.put(starts.key_of(Start(runs.start("--resume-from 10 train.py"))), b"{")
+    with pytest.raises(ConfigurationError, match="is damaged"):
+        resumed("--resume train.py")
+    assert len(CheckpointCleanup(runs.store, Rule(), lambda: Start(first)).line()) == 2
+
+
+def test_orch_resume_takes_the_arguments_of_the_run_that_has_saved(runs, orch):
+    runs.start("--job a train.py right", 50)
+    runs.start("--job a train.py wrong")
+    assert orch("resume", "--dry-run")[1] == "orch run --resume --job a train.py right\n"
+    shutil.rmtree(".orch/a/previous")
+    assert "are not recorded here" in orch("resume", "a")[2]
+
+
+def test_a_resume_does_not_take_a_shard_count_that_has_run_out_of_memory(runs):
+    runs.start("--job a --workers 2 --recut-after 1 train.py")
+    write_empty(runs.store, runs.clock, 50, {"cuts": [[0, 2]]}, too_few_shards=1)
+    asked = parse_run(["--resume", "--workers", "1", "train.py"]).asked
+    assert (asked.shards, asked.too_few_shards) == (2, 1)
