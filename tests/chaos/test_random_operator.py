@@ -1,0 +1,20 @@
+"""Real jobs that a user operates at random. With the seeds in a bucket, the high intensity has 30 of them."""
+
+import pytest
+
+from tests.support.intensity import by_intensity
+from tests.support.random_operator import operate
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
+
+
+@pytest.mark.parametrize("seed", range(by_intensity(2, high=23)))
+@pytest.mark.proves("orch stop")
+def test_every_printed_command_continues_the_right_training(tmp_path, seed):
+    operate(tmp_path, seed, place="store" * (seed % 2))
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("seed", range(100, by_intensity(101, high=103)))
+def test_every_printed_command_continues_the_trainers_training(tmp_path, seed):
+    operate(tmp_path, seed, kind="trainer", actions=1)
