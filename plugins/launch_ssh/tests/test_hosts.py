@@ -93,8 +93,9 @@ def test_a_dashboard_here_shows_what_workers_there_measure_and_nobody_waits_for_
             assert (found["views"], len(members(found))) == (1, 2)
 
         kill_both(job)
+        earlier = job.output().count("dashboard: http")  # the killed dashboard may have been restarted
         job.start(*typed)
-        job.until(lambda: job.output().count("dashboard: http") == 2)
+        job.until(lambda: job.output().count("dashboard: http") > earlier)
         again = job.wait_for(lambda status: status["step"] > found["step"])
         until_both_tell(job, hosts["a"], "orch.step.number", more_than=again["step"])
         job.orch("stop")
