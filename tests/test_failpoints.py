@@ -102,6 +102,7 @@ def test_actions(action: str, code: int) -> None:
     assert subprocess.run([sys.executable, "-c", program], timeout=60, check=False).returncode == code
 
 
+@pytest.mark.slow
 def test_the_points_are_exactly_those_that_the_code_reaches() -> None:
     files = [*TREE.glob("orch_core/**/*.py"), *TREE.glob("plugins/*/orch_*/**/*.py")]
     assert {name for path in files for name in _reached(path)} == set(POINTS)

@@ -97,6 +97,7 @@ def replace_members(job):
     job.enter_view()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["nccl", "gloo"])
 def test_twenty_view_changes_while_groups_form(request, backend):
     """No call of the stand-in times out here, so a rank that waited alone in its initialization would stay there."""

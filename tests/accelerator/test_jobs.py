@@ -13,6 +13,8 @@ from orch_core.contracts.ids import WorkerId
 from orch_testing import fake_device
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, alone, data, door, initial, same, strategy
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "strategy"]  # fixtures
 
 STRATEGIES = ["paramserver", "powersgd", "quantized", "topk"]
@@ -70,13 +72,11 @@ def reference():
     return alone(script=script)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4])
 def test_any_number_of_workers_ends_with_the_bits_of_one(reference, count):
     same(Job([f"w{n}.1" for n in range(count)], script=script).finish(), reference)
 
 
-@pytest.mark.slow
 def test_a_death_and_a_joining_worker_do_not_change_the_bits(reference):
     def happened(job, what, run):
         if what == "pass" and run.step == 4 and WorkerId("w1.2") not in job.workers:

@@ -16,6 +16,8 @@ from orch_testing.polling import wait_until
 from orch_testing.sync import side_by_side
 from tests.dataplane.hosted import BUCKETS, Hosted
 
+pytestmark = pytest.mark.slow
+
 CPU = torch.device("cpu")
 
 

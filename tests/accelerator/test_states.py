@@ -10,6 +10,7 @@ from tests.worker.state.test_adapt_state import Job
 from tests.worker.state.test_capture import captured, net, prepared, sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["fused", "capturable"])
 def test_step_counters_that_an_optimizer_has_on_the_device_arrive_there(device, kind):
     def make():

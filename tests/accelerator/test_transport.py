@@ -7,6 +7,8 @@ from orch_runtime.worker.state.digests import digests_of
 from orch_testing import fake_device
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def counted(device):

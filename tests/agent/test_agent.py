@@ -14,6 +14,8 @@ import pytest
 from orch_runtime.local import proc
 from orch_testing.polling import wait_until
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("host_program.py")
 HANG_S = 60.0
 
@@ -337,7 +339,6 @@ def fork_server_of(job):
     return next((pid for pid, command in job.living().items() if "orch_runtime.worker.fork_server" in command), None)
 
 
-@pytest.mark.slow
 def test_workers_that_were_forked_outlive_the_fork_server_and_are_replaced_like_any(run):
     job = run(script=WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")

@@ -67,6 +67,7 @@ def test_a_kill_is_known_while_the_memory_is_being_freed(tmp_path):
     assert asyncio.run(watched(tmp_path, "time.sleep(600)", lambda child: child.kill())) == [(9, True), -9]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", [0, 1, 75])
 def test_who_ends_by_itself_is_reaped_as_ever(tmp_path, code):
     assert asyncio.run(watched(tmp_path, f"os._exit({code})", lambda child: None)) == [code]

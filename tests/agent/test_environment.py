@@ -26,6 +26,7 @@ def test_what_the_user_has_set_wins_also_if_it_is_nothing(name):
     assert worker_environment({name: ""}, SPEC, WorkerId("w0.1"))[name] == ""
 
 
+@pytest.mark.slow
 def test_memory_that_is_freed_is_not_faulted_in_again():
     def faults(shared):
         environment = worker_environment(shared, SPEC, WorkerId("w0.1"))

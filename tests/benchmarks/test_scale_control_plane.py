@@ -44,6 +44,7 @@ def calls_of_a_round(state, observed, now):
     return calls
 
 
+@pytest.mark.slow
 def test_four_times_the_workers_cost_the_leader_about_four_times_the_calls(benchmark, monkeypatch):
     scale = benchmark("scale_decide")
     monkeypatch.setattr(scale, "WorkerId", CountedId)

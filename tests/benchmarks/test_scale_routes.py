@@ -9,6 +9,7 @@ ROUTES = runpy.run_path(str(Path(__file__).parents[2] / "benchmarks" / "scale_ro
 SIZES = [(80, 10**8), *(pytest.param(workers, 10**9, marks=pytest.mark.thorough) for workers in (256, 1024))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dead", "interrupted", "transport"),
     [

@@ -128,7 +128,6 @@ def check_fired(job: LiveJob, armed: str) -> None:
 
 
 @pytest.mark.parametrize("point", some(ONE_WORKER))
-@pytest.mark.smoke
 def test_a_worker_killed_at(point: str, tmp_path: Path) -> None:
     armed = f"{point}:{ONE_WORKER[point]}:kill@w1.1"
     with small(tmp_path, workers=3, env={**CALM, "ORCH_FAILPOINTS": armed}) as job:
@@ -218,7 +217,6 @@ def test_a_stopped_worker_is_replaced_and_does_no_harm_when_it_thaws(tmp_path: P
         check(hurry(job, 3), LONG)
 
 
-@pytest.mark.smoke
 def test_the_leader_dies_and_training_does_not_notice(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2) as job:
         before = job.wait_step(5)

@@ -24,6 +24,8 @@ from orch_runtime.local import code_versions
 from orch_testing.checkpoint import write_empty
 from tests.support.run_options import parse_run
 
+pytestmark = pytest.mark.slow
+
 FOLDER, STORED = Path(".orch/mine"), Path(__file__).parents[1] / "stored"
 LOCAL = [
     "--workers 5", "--min-workers 5", "--max-workers 9", "--shards 3,5@120", "--recut-after 5", "--mixed-hardware",

@@ -43,6 +43,7 @@ def test_a_large_job_fits_one_screen_with_its_outliers_first(folder, orch):
     assert "and 120 more, none with a problem" in out
 
 
+@pytest.mark.slow
 def test_one_host_or_everything_can_be_shown(folder, orch):
     listed = [row[0] for row in rows(orch("status", "--host", "node5")[1]) if row[0].endswith(".1")]
     assert listed == [f"w{index}.1" for index in range(40, 48)]

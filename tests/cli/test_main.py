@@ -16,6 +16,8 @@ from orch_core.cli import main as cli
 from orch_core.contracts.errors import ConfigurationError, PluginError, Unreachable
 from orch_runtime.cli.commands import COMMANDS
 
+pytestmark = pytest.mark.slow
+
 HEAVY = ("torch", "numpy", "grpc", "google.protobuf", "opentelemetry", "panel", "rich", "asyncio")
 
 

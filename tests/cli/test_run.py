@@ -90,6 +90,7 @@ def test_stop_of_a_job_that_is_over_says_so(orch, tmp_path, monkeypatch):
     assert "job old is not running" in err
 
 
+@pytest.mark.slow
 def test_the_agent_and_its_command_never_load_torch(tmp_path):
     modules = ", ".join(
         f"orch_runtime.{name}"
@@ -100,6 +101,7 @@ def test_the_agent_and_its_command_never_load_torch(tmp_path):
     assert told.returncode == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("modules", "avoided"),
     [

@@ -55,6 +55,7 @@ def values(kind: Any) -> st.SearchStrategy[Any]:
     }[kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_what_goes_in_comes_out(kind: type) -> None:
     @given(values(kind))
@@ -81,6 +82,7 @@ def test_no_junk_raises_anything_but_malformed_message(kind: type, junk: Any) ->
         pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.__name__)
 def test_a_damaged_field_is_malformed_and_nothing_else(kind: type) -> None:
     @given(values(kind), st.data())

@@ -121,6 +121,7 @@ def is_whole(status: client.StatusJson) -> bool:
     return led(status) and {*roles(status).values()} == {"leader", "follower"}
 
 
+@pytest.mark.slow
 @pytest.mark.cold  # it looks at their memory
 def test_three_coordinators_elect_a_leader_and_end_on_sigterm(job: Job) -> None:
     job.start()
@@ -198,6 +199,7 @@ def counts(job: Job, name: str) -> None:
     job.status(lambda s: led(s) and "unreachable" in roles(s).values())
 
 
+@pytest.mark.slow
 def test_started_by_hand_coordinators_wait_for_all_at_first_and_for_an_operator_after_a_lost_log(job: Job) -> None:
     job.write(replace(job.file, agent_pid=0))
     job.start("c0", "c2")
@@ -258,6 +260,7 @@ def test_a_stopped_leader_is_left_and_takes_its_place_again_as_a_follower(job: J
     assert status["views"] == 1  # no worker was removed
 
 
+@pytest.mark.slow
 def test_a_coordinator_ends_when_its_agent_is_gone(tmp_path: Path) -> None:
     """The agent here is a process that starts a coordinator and ends without a word."""
     job = Job(tmp_path, replicas=1)

@@ -144,6 +144,7 @@ def test_merging_needs_little_more_memory_than_the_files_have_bytes(tmp_path):
     assert losses(tmp_path) == [(step, step / 7) for step in range(compaction.STEPS_PER_FILE)]
 
 
+@pytest.mark.slow
 def test_beyond_the_size_limit_old_steps_are_thinned_out_and_new_ones_are_not(tmp_path):
     run, count, limit = run_folder(tmp_path, 1.0), 10 * compaction.STEPS_PER_FILE, 600_000
     writer = write(tmp_path, range(count), 0.0)

@@ -42,6 +42,7 @@ def counting(rounds: int, then: Callable[[], object] = lambda: None) -> Reduce:
     return reduce
 
 
+@pytest.mark.slow
 def test_alone_thousands_of_rounds_run_at_once() -> None:
     one = bucket(0, 1)
     one.contribute(Shard(0), counting(2000))

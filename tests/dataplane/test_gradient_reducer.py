@@ -452,6 +452,7 @@ class TestBreakingTheRules:
             one.finish(shards_of([[0]]), 0)
 
 
+@pytest.mark.slow
 class TestDeaths:
     """A member dies at some instant of a step's exchanges. The others finish the same step, with the same bits."""
 

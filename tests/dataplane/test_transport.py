@@ -14,6 +14,8 @@ from orch_runtime.dataplane.reduce.rounds import CursorMismatch
 from orch_runtime.dataplane.step.overlap import checksums
 from tests.dataplane.hosted import BUCKETS, SIZES, Hosted
 
+pytestmark = pytest.mark.slow
+
 VIEWS = [
     ("111", [[0], [1], [2]]),
     ("1122", [[0], [1], [2], [3]]),

@@ -29,6 +29,7 @@ def train(folder: Path, *options: str) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_one_epoch_ends_with_a_model_that_can_be_loaded(tmp_path: Path) -> None:
     said = train(tmp_path, "--epochs", "1", "--out", "small.pt")
     assert re.search(r"test accuracy \d+\.\d\d% after 12 steps; model in small\.pt", said)

@@ -47,6 +47,7 @@ def opened(source: str) -> Iterator[str]:
                     yield "socket"
 
 
+@pytest.mark.slow
 def test_nobody_else_opens_a_connection():
     found = {str(path.relative_to(ROOT)): set(opened(path.read_text())) for path in SOURCES}
     elsewhere = {path: ways for path, ways in found.items() if ways and not path.startswith("orch_core/network/")}

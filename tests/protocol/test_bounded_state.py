@@ -11,6 +11,8 @@ from orch_core.contracts import cluster_state
 from orch_runtime.protocol.agent import worker_restarts
 from tests.simulator.play import Play
 
+pytestmark = pytest.mark.slow
+
 CONTAINERS = (dict, list, set, frozenset, tuple, deque)
 EARLY, LATE = 14, 44  # kills
 SLACK = (LATE - EARLY) // 2  # one entry for each kill is twice as much

@@ -115,6 +115,7 @@ def updated_among_faults(seed):
     return (update := simulation.register.cluster_state.update) and update.stage
 
 
+@pytest.mark.slow
 def test_random_jobs_keep_every_promise_through_an_update():
     assert {UpdateStage.DONE, UpdateStage.FAILED} <= {updated_among_faults(seed) for seed in range(30)}
 

@@ -392,11 +392,13 @@ def a_cut_off_submitting_host_knows_only_coordinators_that_were_replaced():
     require(world.leading is not None, "the job has no leader")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_scenario_keeps_every_promise(name):
     SCENARIOS[name]()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", [single_losses, anything, reboots])
 @pytest.mark.parametrize(
     "seeds", [SEEDS, pytest.param(THOROUGH_SEEDS, marks=[pytest.mark.thorough, pytest.mark.timeout(900)])]

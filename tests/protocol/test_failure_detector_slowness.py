@@ -92,6 +92,7 @@ def a_steps(job, seconds, step_s):
     return job
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_s", [0.1, 20.0])
 def test_a_silent_member_stays_while_the_others_apply_steps(step_s):
     job = a_steps(running(A, B), 60, step_s)

@@ -1,5 +1,6 @@
 """Tests that every member gets the canonical sum, whichever route the partial sums take."""
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -62,6 +63,7 @@ def test_by_hosts(view, bucket):
             assert sum(chunks[member].route.up not in host for member in host) == 1
 
 
+@pytest.mark.slow
 @seeded
 @given(views(), st.integers(1, 400), st.integers(1, 3))
 def test_by_islands(view, size, parts):

@@ -75,6 +75,7 @@ def breaks(simulation):
     return False
 
 
+@pytest.mark.slow
 def test_a_mutant_is_gone_afterwards():
     before = {name: inspect.getsource(getattr(views, name)) for name in ("form", "_removals")}
     originals = (views.form, views._removals)

@@ -15,6 +15,7 @@ from orch_sync_residual.strategy import TopK
 sys.path.pop(0)  # the others' tests are to see what is installed, and no more
 
 
+@pytest.mark.slow
 class TestTopK(SyncSuite):
     def make(self) -> TopK:
         return TopK(0.1)

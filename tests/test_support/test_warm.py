@@ -123,6 +123,7 @@ def test_it_is_forked_on_another_host_too(tmp_path, monkeypatch):
     assert said[0][0] != os.readlink("/proc/self/ns/net")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("end", "code"),
     [
@@ -152,6 +153,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.slow
 def test_the_template_ends_with_who_has_started_it(tmp_path: Path) -> None:
     script = tmp_path / "nothing.py"
     script.write_text("")

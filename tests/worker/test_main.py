@@ -11,6 +11,8 @@ from orch_core.contracts.cluster_state import Failure
 from orch_core.plugins import FLUSH_S
 from orch_testing.otlp import Receiver
 
+pytestmark = pytest.mark.slow
+
 HANG_S = 120
 EVICTED = 75
 #: A C call that never returns. Sleeping would not do: a signal ends it, and then the script might be through first.

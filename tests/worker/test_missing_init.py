@@ -54,6 +54,7 @@ def test_a_worker_ends_with_exit_code_2_before_the_weights_change(start):
     assert "run = orch.init()" in err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rest", ["", "def setup(): torch.distributed.init_process_group()"])
 def test_only_a_script_that_mentions_distributed_training_is_sent_to_orch_torchrun(start, rest):
     _, err = start(STEP + rest).communicate(timeout=120)

@@ -17,6 +17,8 @@ from orch_core.contracts.job import NEWEST
 from orch_runtime.worker import session
 from orch_testing.checkpoint import MemoryStore
 
+pytestmark = pytest.mark.slow
+
 TESTS = Path(__file__).parents[1]
 
 SAMPLES = TensorDataset(torch.arange(24.0).view(12, 2))

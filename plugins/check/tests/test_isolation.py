@@ -11,6 +11,8 @@ from orch_check import isolation, sandboxed_run
 from orch_check.sandbox import NONE, OVERLAY, READ_ONLY
 from orch_core.contracts.errors import ConfigurationError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):

@@ -132,6 +132,7 @@ def test_a_server_that_hangs_holds_nobody_up(use, monkeypatch):
                 request()
 
 
+@pytest.mark.slow
 def test_a_server_may_take_its_time_to_put_a_large_object_together(serve, bucket, use, monkeypatch):
     class Thinks(bucket):
         def do_POST(self):
@@ -212,6 +213,7 @@ def test_half_of_the_credentials_is_one_sentence(monkeypatch):
         BucketStore("s3://bucket")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scheme", ["s3", "gs"])
 def test_a_folder_in_a_bucket_has_the_name_that_was_given(serve, bucket, use, tmp_path, scheme):
     use(serve(bucket))

@@ -18,6 +18,7 @@ MUTANT_SEEDS = 2000  # within which each mutant must be caught
 UNSAFE, STUCK = "Safety|Completeness|after its removal|durable on", "0 replicas lead|did not reach"
 
 
+@pytest.mark.slow
 def test_the_invariants_hold_while_the_group_changes_and_calm_brings_agreement() -> None:
     totals = sum((run_seed(seed).tally() for seed in range(SEEDS)), Counter())
     assert totals["changes"] > 5 * SEEDS

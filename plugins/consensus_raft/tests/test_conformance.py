@@ -69,12 +69,14 @@ def reserve() -> socket.socket:
     return one
 
 
+@pytest.mark.slow
 class TestRaft(ConsensusConformance, MembershipConformance):
     @pytest.fixture
     def make_replicas(self, tmp_path: Path) -> Callable[[int], Replicas]:
         return lambda count: RaftReplicas(tmp_path, count)
 
 
+@pytest.mark.slow
 class TestRaftOverTls(ConsensusConformance, MembershipConformance):
     @pytest.fixture
     def make_replicas(self, tmp_path: Path) -> Callable[[int], Replicas]:

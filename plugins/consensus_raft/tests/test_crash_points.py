@@ -54,6 +54,7 @@ class CrashesOnce(ChangingCluster):
         return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("survivor", ["c0", "c1"])
 @pytest.mark.parametrize("both", [False, True], ids=["one crashes", "both crash"])
 def test_a_group_grows_and_shrinks_whenever_it_crashes(survivor: str, both: bool) -> None:

@@ -22,11 +22,13 @@ MUTANT_SEEDS = 400  # within which each mutant must be caught; most need fewer t
 TRIED_FIRST = {"ForgetsVotes": 129, "KeepsLeading": 19}  # saves 6 s, and decides nothing
 
 
+@pytest.mark.slow
 def test_the_invariants_hold_under_seeded_faults_and_calm_brings_agreement() -> None:
     for seed in range(SEEDS):
         run_seed(seed)
 
 
+@pytest.mark.slow
 def test_the_invariants_hold_if_all_disks_but_one_are_lost_again_and_again() -> None:
     for seed in range(SEEDS):
         run_seed(seed, faults=LOSSES)
@@ -177,6 +179,7 @@ MUTANTS: tuple[tuple[type[Node], tuple[int, ...], Faults | None], ...] = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mutant", "replicas", "faults"), MUTANTS, ids=[mutant[0].__name__ for mutant in MUTANTS])
 def test_a_broken_rule_is_caught(mutant: type[Node], replicas: tuple[int, ...], faults: Faults | None) -> None:
     first = TRIED_FIRST.get(mutant.__name__, 0)

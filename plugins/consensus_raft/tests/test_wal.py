@@ -303,6 +303,7 @@ def crash_before_line(number: int, act: Callable[[], Any]) -> bool:
         return thread.submit(crashes).result()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_syncs")
 @pytest.mark.parametrize("rewrite", [False, True], ids=["append", "rewrite"])
 def test_a_crash_between_any_two_lines_leaves_the_state_before_or_after(
@@ -333,6 +334,7 @@ def test_a_crash_between_any_two_lines_leaves_the_state_before_or_after(
     assert documents(found) == [b"old", b"new"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_syncs")
 def test_a_crash_between_any_two_lines_of_opening_loses_nothing(tmp_path: Path) -> None:
     number = 0

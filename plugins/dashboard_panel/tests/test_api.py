@@ -25,6 +25,8 @@ from orch_dashboard_panel.metric_names import Kind, Metric
 from orch_dashboard_panel.rules import read
 from orch_dashboard_panel.store import Event, Phase, Span
 
+pytestmark = pytest.mark.slow
+
 NOW = 1_800_000_000.0
 TOKEN = "0123456789abcdef"
 BEARER = {"authorization": f"Bearer {TOKEN}"}

@@ -38,6 +38,7 @@ def get(page: str, path: str, **params: Any) -> Any:
         return json.loads(answer.read())
 
 
+@pytest.mark.slow
 def test_rest_answers_for_the_end_of_the_job(page: str, ended_s: float) -> None:
     assert get(page, "job")["status"]["ended_s"] == ended_s
     [at_s, loss] = get(page, "query", query="avg(orch_train_loss_ratio)")["data"]["result"][0]["value"]

@@ -14,6 +14,8 @@ from browser import CHARTS, CHROMIUM, MISSING, Tab, chromium
 from orch_dashboard_panel.connectivity import NODES_LIMIT, reach
 from orch_dashboard_panel.series_buffers import RAW
 
+pytestmark = pytest.mark.slow
+
 WORKERS, MEMBERS, SAMPLED = 160, 151, 19  # every eighth is sampled, except w24, which is dead
 
 
@@ -28,7 +30,6 @@ def newest(job, name):
     return {dict(series.labels)["stat"]: series.ring.newest for series in job.board.store.named(f"orch.summary.{name}")}
 
 
-@pytest.mark.slow
 def test_only_sampled_and_slow_workers_send_their_steps(job):
     store = job.board.store
     traced = {phase.worker for phase in store.phases(0.0, job.now_s)}
@@ -69,7 +70,6 @@ def test_metrics_with_a_series_per_worker_are_not_downsampled(job):
 
 
 @pytest.mark.thorough
-@pytest.mark.slow
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 def test_the_pages_show_outliers_and_the_workers_of_a_chosen_host():
     words = [sys.executable, str(Path(__file__).with_name("large_job.py")), "--workers", "72", "--history", "25"]

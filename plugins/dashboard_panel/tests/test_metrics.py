@@ -71,6 +71,7 @@ def test_every_step_is_a_row_and_every_name_a_column(ask: Ask, board: Board) -> 
     assert ask(metric="Güte", start=NOW + 2).text.splitlines()[1:] == ["1,2027-01-15T08:00:02.000000Z,0.25"]
 
 
+@pytest.mark.slow
 def test_the_whole_job_is_there_after_a_restart_and_a_step_that_was_computed_again_once(folder: Path) -> None:
     steps = 2 * STEPS_AT_ONCE
     for first, loss in ((0, 1.0), (STEPS_AT_ONCE, 2.0)):

@@ -1,6 +1,7 @@
 """Tests of the in-memory store: ring buffers, downsampling and limits."""
 
 import numpy as np
+import pytest
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
 from orch_dashboard_panel.metric_names import Kind, Metric, labels_of
@@ -115,6 +116,7 @@ def test_a_series_is_stale_after_three_intervals() -> None:
     assert series.stale_after_s == 30.0
 
 
+@pytest.mark.slow
 def test_phases_of_many_workers_are_kept_in_order_and_bounded() -> None:
     store = Store()
     for worker in ("w0", "w1"):

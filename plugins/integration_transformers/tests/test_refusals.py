@@ -20,6 +20,8 @@ from orch_integration_transformers import (
 )
 from orch_integration_transformers.resumable_range import OtherLoops
 
+pytestmark = pytest.mark.slow
+
 
 def trainer(kind=Trainer, **given):
     args = {"deepspeed": None, "fsdp": [], "auto_find_batch_size": False, "optim": "adamw_torch", **given}

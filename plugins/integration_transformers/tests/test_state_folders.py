@@ -4,6 +4,8 @@ import pytest
 
 from orch_integration_transformers import state_folders
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("writer", ["mine", "other", None])
 def test_only_a_folder_with_the_jobs_marker_is_deleted(tmp_path, writer):

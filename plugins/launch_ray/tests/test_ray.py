@@ -211,6 +211,7 @@ def test_a_replacement_gets_the_vacant_bundle_and_the_group_ends_with_its_last_a
     wait_until(lambda: (site.folder / "groups").read_text() == "[null]")
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_readme_ask_for_a_group_with_all_gpus(site: Site) -> None:
     for shown in (run.stdout for run in dry_runs("ray", site.folder)):
         assert shown.startswith("a placement group with 4 bundles")

@@ -151,6 +151,7 @@ def test_the_variables_of_network_plugins_are_forwarded() -> None:
     assert sent[MACHINE] == "h1"
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_readme_are_accepted_without_a_warning(site: Site, monkeypatch) -> None:
     monkeypatch.setenv("LD_LIBRARY_PATH", "/opt/hpcx")
     assert [(run.stdout.count(" --workers 8 "), run.stderr) for run in dry_runs("ssh", site.folder)] == [(4, "")] * 2

@@ -110,12 +110,14 @@ def test_streams_of_datasets_give_the_rows_of_a_data_loader(alone, capsys, name)
     check(alone, capsys, make(), why)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["first_exhausted", "packed"])
 def test_with_loader_processes_they_get_a_lane_for_each(alone, capsys, name):
     make, why = OF_DATASETS[name]
     check(alone, capsys, make(), why, processes=2)
 
 
+@pytest.mark.slow
 def test_with_a_process_for_each_shard_nothing_is_read_twice_and_nothing_is_said(alone, capsys):
     run, dataset = alone(shards=2), rows(stop=56).map(pack, batched=True)
     assert orch_rows(run, dataset, 2) == plain_rows(dataset, 2)
@@ -130,6 +132,7 @@ class Trimmed(IterableDataset):
         return (row["id"] for row in self.rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("happened", [kills(0, "pass"), joins("w3.1", kills="w1.1", at=(7, "outer"))])
 def test_deaths_and_joins_change_no_bit_when_a_survey_has_changed_the_lanes(door, happened):
     script = script_with(Trimmed())
@@ -205,6 +208,7 @@ class HalfSplit(Numbers):
         yield from range(100, 110)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("dataset", "processes"), [(EqualParts(47), 0), (EqualParts(47), 2), (Zipped(), 0), (HalfSplit(47), 0)]
 )

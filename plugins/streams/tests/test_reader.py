@@ -140,6 +140,7 @@ def interleaved(rows):
     return interleave(halves, [0.6, 0.4], seed=1, stopping_strategy="all_exhausted_without_replacement")
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize(
     ("kind", "change", "by_state"),

@@ -3,11 +3,14 @@
 from dataclasses import replace
 from itertools import cycle
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orch_streams import stream_assignment
 from orch_streams.stream_assignment import Batching, Report
+
+pytestmark = pytest.mark.slow
 
 seeded = settings(derandomize=True, max_examples=150)
 LENGTHS = st.lists(st.integers(0, 60), min_size=1, max_size=8)

@@ -14,6 +14,8 @@ from plugins.streams.tests.sources import Augmented, Numbers, Unrepeatable, Whol
 from tests.worker.loops import threaded_job
 from tests.worker.loops.threaded_job import Job, door, initial, joins, strategy
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "strategy"]  # fixtures
 
 

@@ -13,6 +13,7 @@ from orch_sync_powersgd.strategy import PowerSGD
 SHAPES = {"scalar": (), "empty": (0, 4), "bias": (30,), "kernel": (32, 8, 3, 3), "weight": (60, 50)}
 
 
+@pytest.mark.slow
 class TestPowerSGD(SyncSuite):
     most_sent = 0.0081  # (1000 + 1000) * 4 values of 1,000,000
 
@@ -20,6 +21,7 @@ class TestPowerSGD(SyncSuite):
         return PowerSGD(rank=4)
 
 
+@pytest.mark.slow
 class TestPowerSGDWithAWarmUp(SyncSuite):
     def make(self) -> PowerSGD:
         return PowerSGD(rank=1, warm_up=2)
@@ -79,6 +81,7 @@ def test_what_is_applied_and_what_stays_are_the_gradients(dtype: torch.dtype) ->
         before = after
 
 
+@pytest.mark.slow
 def test_residuals_stop_growing() -> None:
     """So a death loses no more than some gradients, however long the job has run."""
     job = cluster(normal)

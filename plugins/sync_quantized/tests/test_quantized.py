@@ -10,6 +10,7 @@ from orch_core.testing.sync import Cluster, SyncSuite
 from orch_sync_quantized.strategy import BLOCK, MOST_SHARDS_IN_A_BYTE, Quantized
 
 
+@pytest.mark.slow
 class TestQuantized(SyncSuite):
     most_sent = 0.26  # a byte for each value, and 4 for each block of 256
 
@@ -23,6 +24,7 @@ class TestQuantized(SyncSuite):
         assert not cluster.engines[0].export_state().tensors
 
 
+@pytest.mark.slow
 class TestQuantizedWithMoreShardsThanFitIntoAByte(SyncSuite):
     shards = MOST_SHARDS_IN_A_BYTE + 1
     steps = 2

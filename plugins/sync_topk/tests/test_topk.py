@@ -14,6 +14,7 @@ from orch_sync_topk.strategy import TopK, largest
 SIZE = 5000
 
 
+@pytest.mark.slow
 class TestTopK(SyncSuite):
     most_sent = 0.011  # 1 % of the entries, with 4 bytes each
 
@@ -21,6 +22,7 @@ class TestTopK(SyncSuite):
         return TopK(0.01)
 
 
+@pytest.mark.slow
 class TestTopKOfLargeBuckets(SyncSuite):
     """The threshold is read off a sample, and residuals begin later than training."""
 

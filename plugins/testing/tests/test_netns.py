@@ -62,6 +62,7 @@ def passing(hosts: Hosts, names: str, version: int) -> set[str]:
 ALL = {"ab", "ba", "ac", "ca", "bc", "cb"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", [4, 6])
 def test_what_is_cut_is_silent_and_the_rest_goes_on(hosts: Hosts, version: int) -> None:
     assert passing(hosts, "abc", version) == ALL

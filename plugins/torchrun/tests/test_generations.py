@@ -73,6 +73,7 @@ def random_schedule(seed):
     assert finish(job) == "finished"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(SEEDS), pytest.param(range(SEEDS, 3000), marks=pytest.mark.thorough)], ids=str)
 @pytest.mark.timeout(1800)
 def test_random_schedules_keep_the_invariants_and_finish_once_the_faults_end(seeds):
@@ -147,6 +148,7 @@ def test_a_script_that_fails_in_the_same_way_each_time_ends_the_job_however_long
     assert "started from scratch, so all 150 steps are lost" in job.texts("lost")[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limit", "apart", "restarts", "status"),
     [(None, 20, 3, "failed"), (None, 110, 6, "finished"), (5, 110, 5, "failed"), (0, 20, 0, "failed")],

@@ -95,6 +95,7 @@ def test_a_lost_host_is_noticed_as_soon_as_the_evidence_allows(notices, refuses,
     assert (job.hosts, [(one.host, one.cause) for one in job.events("died")]) == (["a", "c"], [("b", "silence")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step_timeout_s", "seconds"), [(None, 120), (40, 40)])
 def test_ranks_that_wait_for_a_paused_agent_are_restarted_like_any_that_hang(step_timeout_s, seconds):
     job = training(patience_s=2)

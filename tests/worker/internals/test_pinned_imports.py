@@ -10,6 +10,8 @@ import pytest
 from orch_core.contracts.job import JobSpec
 from orch_runtime.local import code_versions
 
+pytestmark = pytest.mark.slow
+
 RUN = "import sys; from orch_runtime.worker import script_loader; script_loader.program(sys.argv[1:])()"
 
 

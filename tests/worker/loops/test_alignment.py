@@ -27,6 +27,8 @@ from tests.worker.loops.threaded_job import (  # noqa: F401 - fixtures
     strategy,
 )
 
+pytestmark = pytest.mark.slow
+
 KINDS = {"w0": 1, "w1": 1, "w2": 2, "w3": 2, "w4": 3}
 FROZEN = 64 * 64 * 4  # bytes
 

@@ -13,6 +13,8 @@ from orch_runtime.worker.view import state_sender
 from orch_testing.polling import wait_until
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, Job, data, door, initial, joins, reference, same, strategy
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "reference", "strategy"]  # fixtures
 
 

@@ -14,6 +14,8 @@ from orch_runtime.worker.session import Session
 from orch_runtime.worker.view.control_bridge import Ended
 from tests.worker.loops.threaded_job import BATCH, EPOCHS, STEPS, Job, alone, data, door, initial, joins, same, strategy
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "strategy"]  # fixtures
 
 

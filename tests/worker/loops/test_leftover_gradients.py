@@ -73,6 +73,7 @@ def test_gradients_that_the_script_uses_are_stored(begin):
     assert [is_stored for is_stored, _ in seen] == [False] + [True] * 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("begin", [clears, accumulates, reads])
 def test_a_joiner_gets_what_the_script_needs(door, begin):
     script = partial(training, begin)

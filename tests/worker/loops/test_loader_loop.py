@@ -28,6 +28,8 @@ from tests.worker.loops.threaded_job import (
     strategy,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "strategy"]  # fixtures
 
 

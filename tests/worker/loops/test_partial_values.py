@@ -185,6 +185,7 @@ def script(call, body, after="pass", setup="pass"):
     return made["train"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", LOOPS)
 @pytest.mark.parametrize(
     ("body", "after", "name"),
@@ -214,6 +215,7 @@ def test_a_total_that_another_function_may_merge_gets_no_warning(alone, capfd):
     assert warnings(capfd) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("call", LOOPS)
 @pytest.mark.parametrize("body", ["f1.update(net(x), y)", "value = f1(net(x), y)", "measure(x, y)"])
 def test_a_metric_is_named(alone, capfd, call, body):

@@ -17,6 +17,7 @@ def data(samples):
     return TensorDataset(torch.randn(samples, 3, generator=g).double(), torch.randn(samples, 2, generator=g).double())
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.integers(1, 300), st.integers(1, 700), st.sampled_from([1, 2, 3, 5, 12, 16]))
 def test_gradients_and_logged_means_are_those_of_the_whole_batch(alone, batch_size, samples, shards):

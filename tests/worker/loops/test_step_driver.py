@@ -9,6 +9,8 @@ from orch_core.contracts.ids import Step, WorkerId
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from tests.worker.loops.threaded_job import SHARDS, STEPS, Job, reference, same, strategy
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["reference", "strategy"]  # fixtures
 
 

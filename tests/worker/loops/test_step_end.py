@@ -15,6 +15,8 @@ from orch_runtime.dataplane.strategy import bucket_rounds
 from orch_testing.polling import wait_until
 from tests.worker.loops.threaded_job import HANG_S, STEPS, Job, alone, door, joins, reference, same, strategy
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "reference", "strategy"]  # fixtures
 
 

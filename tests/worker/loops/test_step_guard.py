@@ -19,6 +19,8 @@ from orch_runtime.checkpoints import manifests
 from tests.worker.loops.threaded_job import Job, door, initial, joins, strategy
 from tests.worker.loops.threaded_job import alone as one_worker
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["door", "strategy"]  # fixtures
 
 SAMPLES, BATCH, BAD = 240, 20, 153  # the bad sample is in shard 3 of step 7

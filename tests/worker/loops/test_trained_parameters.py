@@ -65,6 +65,7 @@ def test_the_buckets_follow_the_trained_parameters_and_change_no_bit(monkeypatch
     same([done], with_all_in_buckets(monkeypatch, script))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("barrier", [1, 2])
 @pytest.mark.parametrize("moment", ["before", "after"])
 def test_a_death_around_either_barrier_of_an_unfreezing_step_keeps_the_step(monkeypatch, moment, barrier):

@@ -23,6 +23,7 @@ def through_json(value):
     return unpack(json.loads(json.dumps(packer.pack(value, "x"), allow_nan=False)), packer.tensors)
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_whatever_people_keep_comes_back_as_it_was(value):
     assert repr(through_json(value)) == repr(value)

@@ -41,6 +41,7 @@ def die_in_save(folder):
     FileSaver(folder / "job").save(folder / "out" / "m.pt", {"writer": "killed"}, 3)
 
 
+@pytest.mark.slow
 def test_a_writer_killed_on_the_way_leaves_the_save_to_the_next_and_no_litter(tmp_path):
     (tmp_path / "job").mkdir()
     (tmp_path / "out").mkdir()

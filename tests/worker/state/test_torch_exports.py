@@ -165,6 +165,7 @@ def test_a_distributed_checkpoint_is_loaded_and_training_goes_on(job, tmp_path):
         torch_exports.write_folder(store, manifest, tmp_path / "run", nothing)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrap", [nn.DataParallel, lambda model: torch.compile(model, backend="eager")])
 def test_an_export_of_a_wrapped_model_is_for_the_plain_one(tmp_path, wrap):
     model, optimizer = fresh()

@@ -713,6 +713,7 @@ class Disk(MemoryStore):
         super().put(key, whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "tells"), [(1, True), (1, False), (2, True)])
 def test_on_a_full_disk_the_next_one_takes_the_place_of_the_oldest_one(job, count, tells):
     members, store = job(count)
