@@ -56,7 +56,7 @@ def main() -> int:
             environment = Environment(Path(scratch), version, given.wheels)
             checkpoints = Path(scratch) / f"torch-{version}"
             undisturbed = environment.train(checkpoints)
-            for other in [path for path in checkpoints.glob("*/*") if STEP not in path.name]:
+            for other in [path for path in checkpoints.glob("*/*-step-*") if STEP not in path.name]:
                 shutil.rmtree(other)
             if given.keep is not None:
                 shutil.copytree(checkpoints, given.keep / checkpoints.name)

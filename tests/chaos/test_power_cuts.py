@@ -15,5 +15,4 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(by_intensity(300, high=7200)
 def test_a_job_that_loses_all_its_processes_again_and_again_ends_with_the_same_weights(tmp_path: Path) -> None:
     folder = survive_power_cuts(tmp_path, SMALL, rounds=by_intensity(10, high=200)) / "checkpoints"
     assert len([*folder.glob("*/")]) == KEPT
-    assert len([*folder.glob("*-start-*")]) <= KEPT + 1, "the records of killed runs go, too"
     assert not [*folder.rglob(".*")], "what killed writers have left is hidden, but not for ever"

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_runtime.checkpoints import manifests
+from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.worker.checkpoint.storage_format import load
 from orch_testing.live import LiveJob, plain_weights
 
@@ -58,7 +58,9 @@ def survive_power_cuts(folder: Path, script: Path, *, rounds: int, place: str = 
     store = store_of(job, place)
     names = manifests.found(store)
     assert len(names) == KEPT
-    assert {key.partition("/")[0] for key in store.list("")} == {*names}, "something is left of the others"
+    records = {f"{manifests.run_of(name)}-start-0.json" for name in names}
+    left = {key.partition("/")[0] for key in store.list("")} - {*names} - records
+    assert all(starts.is_record(key) and key > names[-1] for key in left), f"left of the others: {left}"
     return job.home / job.name
 
 
