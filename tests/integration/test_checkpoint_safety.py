@@ -111,7 +111,7 @@ def test_a_failed_worker_saves_only_a_state_that_the_others_have_too(job, faults
 
 def test_a_change_throughout_a_parameter_is_not_taken_for_a_flipped_bit(job):
     job.order("shift-w1-30")
-    summary = job.run(f"{RUN} --workers 2 --checkpoint-every 12 train.py 1").summary
+    summary = job.run(f"{RUN} --workers 2 --checkpoint-every 12 --check-every 4 train.py 1").summary
     assert (summary["rollbacks"], summary["bit_exact"]) == (1, False)
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_runtime.checkpoints import manifests, starts
+from orch_runtime.checkpoints import manifests
 from orch_runtime.worker.checkpoint.storage_format import load
 from orch_testing.live import LiveJob, plain_weights
 
@@ -60,7 +60,9 @@ def survive_power_cuts(folder: Path, script: Path, *, rounds: int, place: str = 
     assert len(names) == KEPT
     records = {f"{manifests.run_of(name)}-start-0.json" for name in names}
     left = {key.partition("/")[0] for key in store.list("")} - {*names} - records
-    assert all(starts.is_record(key) and key > names[-1] for key in left), f"left of the others: {left}"
+    # In a bucket, a run that was killed during its first save and continued nothing may be alive for all orch knows.
+    related = {*map(manifests.run_of, manifests.origins(manifests.read(store, names[-1]))), manifests.run_of(names[-1])}
+    assert {key for key in left if not (place and key < min(related))} == set(), "something is left of the others"
     return job.home / job.name
 
 

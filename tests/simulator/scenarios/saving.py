@@ -203,12 +203,11 @@ def the_only_one_that_has_read_the_checkpoint_dies(play: Play) -> None:
     play.expect("the job goes on from its checkpoint", lambda: not play.planned(lambda plan: plan.step < Step(10))())
 
 
-@_saves_often()
+@_saves_often(save_every_s=60.0)
 def who_has_found_no_checkpoint_does_not_look_again(play: Play) -> None:
-    """A power cut takes all workers and their disks, and A and B cannot reach each other afterwards. One of them begins
+    """A power cut takes all workers before any save, and A and B cannot reach each other afterwards. One of them begins
     anew. It must not give way to a life that looks for a checkpoint once more, which would go on as long as the cut."""
-    disks = play.simulation.stores.setdefault(1, Store()).whole
-    play.when(play.has_saved(more_than=1), disks.clear, play.power_cut, play.cut("w0", "w1"))
+    play.when(play.applies("w0.1", 4), play.power_cut, play.cut("w0", "w1"))
     play.when(play.planned(lambda plan: plan.view.number > 3 and plan.step == Step(0)), play.reached)
     play.when(lambda: play.living("w0.4") and play.living("w1.4"), play.met("in vain"))
     play.expect("nobody looks for ever", lambda: "in vain" not in play.simulation.milestones)
