@@ -33,6 +33,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _run(args: argparse.Namespace, runs: RunsProcess | None) -> int:
     """Serve the dashboard and return the exit code. Its imports take seconds, during which `runs` does its own."""
+    ends_with = os.getppid() if args.until_stdin_closes else 0
     from orch_dashboard_panel.job_client import JobError
     from orch_dashboard_panel.pages.page_cache import cache_folder
     from orch_dashboard_panel.server import ServeError, Settings, end_with_signals, existing, serve
@@ -44,7 +45,7 @@ def _run(args: argparse.Namespace, runs: RunsProcess | None) -> int:
         await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended, runs)
 
     page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder()
-    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in)
+    settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in, ends_with=ends_with)
     running = existing(args.job_folder) if args.job_folder.is_dir() else None
     if running is not None:
         _announce(asdict(running), args.announce_fd)

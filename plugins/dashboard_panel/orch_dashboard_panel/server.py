@@ -20,12 +20,13 @@ from typing import Any
 from urllib.parse import urljoin
 
 import uvicorn
+from tenacity import Retrying, retry_if_result, stop_after_delay, wait_fixed
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_core.network import links
-from orch_dashboard_panel import backfill
+from orch_dashboard_panel import backfill, process
 from orch_dashboard_panel.access_control import Guard, is_loopback, page_token
 from orch_dashboard_panel.api import create_app
 from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
@@ -69,6 +70,7 @@ class Settings:
     cache: Path | None = None  # the folder that caches the rendered page
     receive_at: str = ""  # the address at which the job's other hosts reach this one, if known
     stands_in: bool = False  # for the dashboard of the submitting host
+    ends_with: int = 0  # the id of the parent process, if the dashboard ends when that does
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +86,7 @@ class Addresses:
     otlp_hosts: str = ""  # for the job's processes on other hosts; "": there are none
     visit: str = ""  # the URL to open in a browser, including a token if one is needed
     all_jobs: str = ""  # the URL of the Runs page with the owner's token
+    ends_with: int = 0  # see `Settings`
 
 
 async def serve(settings: Settings, announce: Any, ended: asyncio.Event, runs: RunsProcess | None = None) -> None:
@@ -201,7 +204,20 @@ class _Web(uvicorn.Server):
 
 
 def existing(folder: Path) -> Addresses | None:
-    """Return the addresses of the running dashboard of the job in `folder`, or None if none runs or is ready yet."""
+    """Return the addresses of the running dashboard of the job in `folder`, or None if none runs or is ready yet.
+
+    A dashboard whose parent has died is about to end, so this function waits for that.
+    """
+    waiting = Retrying(
+        retry=retry_if_result(lambda found: found is not None and _is_orphan(found)),
+        wait=wait_fixed(0.05),
+        stop=stop_after_delay(process.END_S),
+        retry_error_callback=lambda _: None,
+    )
+    return waiting(_lock_holder, folder)
+
+
+def _lock_holder(folder: Path) -> Addresses | None:
     try:
         with _only_one(folder):
             return None
@@ -209,6 +225,14 @@ def existing(folder: Path) -> Addresses | None:
         found = _addresses_in(folder)
         # None: it is still starting
         return found if found is not None and Path(f"/proc/{found.pid}").exists() else None
+
+
+def _is_orphan(dashboard: Addresses) -> bool:
+    try:
+        parent = int(Path(f"/proc/{dashboard.pid}/stat").read_text().rpartition(")")[2].split()[1])
+    except OSError:
+        return True
+    return dashboard.ends_with not in (0, parent)
 
 
 def _addresses_in(folder: Path) -> Addresses | None:
@@ -285,4 +309,5 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, note:
         "; ".join(filter(None, notes)),
         otlp_hosts=otlp.hosts,
         visit=visit,
+        ends_with=settings.ends_with,
     )

@@ -21,6 +21,7 @@ from websockets.sync.client import connect
 
 from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
+from orch_dashboard_panel import server
 from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.polling import wait_until
 
@@ -224,3 +225,11 @@ def test_a_stand_in_has_the_rules_of_the_submitting_host_and_always_asks_for_the
         )
     finally:
         dashboard.close()
+
+
+@pytest.mark.parametrize("is_orphan", [False, True])
+def test_a_dashboard_whose_parent_has_died_is_awaited_and_not_adopted(tmp_path, monkeypatch, is_orphan):
+    running = server.Addresses(pid=os.getpid(), ends_with=os.getppid() + is_orphan)
+    holders = iter([running, running, None])
+    monkeypatch.setattr(server, "_lock_holder", lambda _: next(holders))
+    assert server.existing(tmp_path) == (None if is_orphan else running)
