@@ -58,6 +58,20 @@ def test_other_arguments_are_named_and_orch_resume_takes_the_recorded_ones(job):
     job.check_weights(ended, "0.5")
 
 
+def test_going_back_keeps_its_arguments_through_a_crash_and_a_failure_without_a_checkpoint(job):
+    job.start(f"{RUN} --job j --workers 1 --checkpoint-every 7 train.py 1")
+    job.reach(10)
+    job.stop()
+    broken = job.order("store-fails")
+    job.start(f"{RUN} --job j --resume-from 7 train.py 0.5")
+    job.cut_power()
+    job.start("resume")
+    job.reach(9)
+    assert job.stop().code == 1
+    broken.unlink()
+    job.check_weights(job.run("resume"), "1@0,0.5@7")
+
+
 def test_new_shards_and_another_rank_apply_from_the_first_step(job):
     fail_at(job, 20, "--workers 1 --sync powersgd --sync-opt rank=1")
     job.order("too-large-24")

@@ -67,13 +67,16 @@ def run_of(resumed: Resumed, root: Path) -> tuple[Path, JobFile] | None:
     """Return the folder and description of the run whose command `resumed` continues, or None if they are gone.
 
     That is the run that has written the checkpoint. Unless the user has named the checkpoint, a later run that resumed
-    from it counts instead, if it has not failed, or has gone back to it and trained. Other runs in the folder never
-    count: they may be different experiments with the same job name.
+    from it counts instead, if it has not failed. After going back, a failed run counts too if it has trained or
+    repeats the arguments of the return. Other runs in the folder never count: they may be different experiments with
+    the same job name.
     """
     name = resumed.names[-1]
     for path, job in sorted(_runs(root / resumed.job), key=lambda run: -run[1].started_at):
         run, summary = run_id(job.started_at), _summary(path)
-        counts = summary.get("status") != JobStatus.FAILED or (run in resumed.returned and summary.get("first_step_s"))
+        returns = [start for start in resumed.returns if start.run <= run]
+        repeats = any(start.run < run and start.recipe.args == manifests.digest(job.spec.args) for start in returns)
+        counts = summary.get("status") != JobStatus.FAILED or repeats or (returns and summary.get("first_step_s"))
         if run == manifests.run_of(name) or (not resumed.goes_back and job.spec.resume[-1:] == (name,) and counts):
             return path, job
     return None

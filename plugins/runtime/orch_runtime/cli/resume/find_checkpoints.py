@@ -22,7 +22,7 @@ from orch_runtime.checkpoints import manifests, runs
 from orch_runtime.cli.resume.checkpoint_choice import is_unique
 from orch_runtime.local import code_versions
 from orch_runtime.protocol.checkpoint.ancestry import Run, Runs
-from orch_runtime.protocol.checkpoint.records import Recipe, Trust
+from orch_runtime.protocol.checkpoint.records import Recipe, Start, Trust
 
 MOST = 100  # maximum number of checkpoints that a resumed job tries in turn
 JOBS_COMPARED = 10
@@ -53,7 +53,7 @@ class Resumed:
     origins: tuple[str, ...] = ()  # of a run that starts from the preferred checkpoint
     is_named: bool = False  # the user has named the checkpoint or its run
     goes_back: bool = False  # likewise, unless that run has only been interrupted
-    returned: frozenset[str] = frozenset()  # the earlier runs that have gone back to that checkpoint
+    returns: tuple[Start, ...] = ()  # the earlier runs that have gone back to that checkpoint
     args: str = ""  # the digest of the script's arguments in that checkpoint
     trust: Trust = Trust.NOT_COMPARED
     too_few_shards: int = 0  # see `JobSpec`
@@ -110,7 +110,7 @@ class StoredRuns:
             origins=(*manifests.origins(manifest), entry.name),
             is_named=which is not None,
             goes_back=goes_back,
-            returned=frozenset(start.run for start in returns),
+            returns=tuple(returns),
             args=manifest.get("args", ""),
             trust=entry.trust,
             too_few_shards=manifest.get("too_few_shards", 0),
