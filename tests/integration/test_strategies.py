@@ -32,5 +32,6 @@ def test_parameter_servers_give_the_weights_of_plain_python_through_a_kill(tmp_p
     "sync", [pytest.param(name, marks=pytest.mark.proves(f"sync_{name}")) for name in ("topk", "powersgd", "quantized")]
 )
 def test_compression_changes_the_weights_and_the_number_of_workers_does_not(tmp_path, sync):
-    one, two = (summary_of(tmp_path / str(workers), sync, workers)["weights_sha256"] for workers in (1, 2))
-    assert one == two != plain_weights(SMALL)
+    size = {"CLASSES": "128"}  # top-k sends buckets of up to 1,000 values uncompressed
+    one, two = (summary_of(tmp_path / str(workers), sync, workers, **size)["weights_sha256"] for workers in (1, 2))
+    assert one == two != plain_weights(SMALL, **size)

@@ -17,11 +17,11 @@ import orch_core as orch
 class Net(torch.nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.embed = torch.nn.Embedding(32, 16)
+        self.embed = torch.nn.Embedding(int(os.environ.get("CLASSES", "32")), 16)
         self.norm = torch.nn.BatchNorm1d(16)
         self.body = torch.nn.Linear(16, 16)
         self.drop = torch.nn.Dropout(0.2)
-        self.out = torch.nn.Linear(16, 32)
+        self.out = torch.nn.Linear(16, self.embed.num_embeddings)
         self.out.weight = self.embed.weight  # tied
         self.unused = torch.nn.Linear(16, 4)
 
