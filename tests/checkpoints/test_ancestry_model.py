@@ -222,7 +222,11 @@ class History:
         tip = state or self.line(training)[-1]
         assert resumed.names[-1] == tip.name, "the job resumes from another checkpoint"
         old_checkpoints.record_start(self.store, self.spec(self.args), self.clock, resumed)
-        starts.write(self.store, starts.start_of(run_id(self.clock), self.facts(), resumed.origins))
+        if (
+            starts.key_of(record := starts.start_of(run_id(self.clock), self.facts(), resumed.origins))
+            not in self.store.objects
+        ):
+            starts.write(self.store, record)  # no call that can fail may lie between the record and the model's change
         training.tip, training.is_resumed, tip.was_named = tip, True, tip.was_named or state is not None
         self.becomes_newest(training)
         self.begin(training, resumed.origins)
