@@ -18,6 +18,7 @@ _COMMANDS = (
     "run attach status scale drain evict restore update stop logs checkpoint dashboard alerts coordinator agent worker "
     "history stacks doctor resume"
 )
+_WRAPPERS = ("accelerate", "accelerate-launch", "accelerate.commands.launch", "trl")
 #: The extra that installs a plugin, by the plugin's kind and name.
 EXTRAS: Mapping[tuple[str, str], str] = {
     ("consensus", "raft"): "raft",
@@ -43,6 +44,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("integration", "lightning"): "lightning",
     ("integration", "pytorch_lightning"): "lightning",
     ("integration", "transformers"): "transformers",
+    **{("wrapper", name): "transformers" for name in _WRAPPERS},
     **{("command", name): "runtime" for name in _COMMANDS.split()},
     ("command", "plugins.new"): "testing",
     ("command", "plugins.check"): "testing",

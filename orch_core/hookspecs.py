@@ -36,6 +36,7 @@ from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue
 from orch_core.contracts.summary import Summary
 from orch_core.contracts.sync import GradientSync
+from orch_core.contracts.wrapper import Unwrapped
 
 if TYPE_CHECKING:
     import click
@@ -169,6 +170,21 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     Args:
         after_import: ``after_import(name, act)`` calls `act` once the script has also imported the module `name`. Use
             it for submodules of the framework instead of importing them here.
+    """
+
+
+@hookspec(firstresult=True)
+def orch_unwrap_command(name: str, args: Sequence[str]) -> Unwrapped | None:
+    """Find the script that a command such as `accelerate launch` would start (group ``orch.wrapper``).
+
+    Called by the `orch` command if the plugin's name stands in place of a script. Do not import torch in this process.
+
+    Args:
+        name: The name of the command, which is also the plugin's name.
+        args: The command's arguments.
+
+    Returns:
+        The script and its settings. None is an error.
     """
 
 

@@ -31,6 +31,7 @@ from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
 from orch_core.contracts.options import Option, OptionValue, convert
 from orch_core.contracts.sync import GradientSync
+from orch_core.contracts.wrapper import Unwrapped
 from orch_core.extras import CORE, EXTRAS, PARTS, install_command
 
 if TYPE_CHECKING:
@@ -49,6 +50,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "panel": "orch_make_panel",
     "loader": "orch_make_loader",
     "guard": "orch_make_guard",
+    "wrapper": "orch_unwrap_command",
 }
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
@@ -199,6 +201,10 @@ class Plugins:
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
         self._call("integration", name, "orch_integrate", after_import=after_import)
+
+    def unwrap_command(self, name: str, args: Sequence[str]) -> Unwrapped:
+        """Return the script and settings that the wrapper `name` would start with `args`. Raises OrchError."""
+        return cast("Unwrapped", self._make("wrapper", name, name=name, args=args))
 
     def check_alerts(self, name: str, path: Path) -> str:
         """Validate a file of alert rules and return a summary of it. Raises ConfigurationError if it is invalid."""

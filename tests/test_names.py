@@ -45,6 +45,8 @@ def test_folder_dist_package_and_entry_point_are_one_name(folder: Path) -> None:
     if folder.name in PARTS:
         return
     names = SCHEMES.get(folder.name, (name,))
+    wrappers = project["entry-points"].pop("orch.wrapper", {})  # these have the names of other projects' commands
+    assert {*wrappers.values()} <= {f"orch_{folder.name}.wrappers.plugin"}
     assert project["entry-points"] == {f"orch.{kind}": dict.fromkeys(names, f"orch_{folder.name}.plugin")}
 
 

@@ -9,6 +9,7 @@ from typing import Literal
 from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.cursor import Reshardings
 from orch_core.contracts.ids import CoordinatorId, JobName
+from orch_core.contracts.wrapper import Wrapper
 
 DEFAULT_SHARDS = 12  # the default of `JobSpec.shards`
 WORKERS_LIMIT = 1024  # the supported size of a job
@@ -157,6 +158,7 @@ class JobSpec:
     is_repeated: bool = False  # the command has `--auto-resume`, whether or not it has found a checkpoint
     other_arguments: str = ""  # a sentence about how `args` differ from those of the resumed run
     too_few_shards: int = 0  # with `recut_after_s`: an earlier run has run out of memory with this shard count
+    wrapper: Wrapper | None = None  # the command, such as `accelerate launch`, by which the user has named the script
 
     @property
     def coordinators_move(self) -> bool:

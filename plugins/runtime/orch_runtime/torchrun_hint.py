@@ -21,7 +21,7 @@ def for_arguments(arguments: Sequence[str]) -> str:
 
 def for_job(spec: JobSpec, processes: int = 0) -> str:
     """Return the `orch torchrun` command for a job's script and hosts, by default with a process for each worker."""
-    processes = processes or spec.workers
+    processes = processes or (spec.wrapper and spec.wrapper.processes) or spec.workers
     if (cluster := spec.cluster) is None:
         where = ["--nproc-per-node", str(processes)]
     else:
@@ -29,5 +29,7 @@ def for_job(spec: JobSpec, processes: int = 0) -> str:
         where = ["--nnodes", str(hosts), "--nproc-per-node", str(cluster.per_host), "--on", str(cluster)]
         where += [word for name, value in cluster.options.items() for word in ("--on-opt", f"{name}={value}")]
         where += ["--send-folder"] if cluster.code else []
+    if spec.wrapper is not None:
+        return for_arguments([*where, *spec.wrapper.words, *spec.args])
     script = f"./{spec.script}" if spec.script.startswith("-") else spec.script
     return for_arguments([*where, *(["-m"] if spec.module else []), script, *spec.args])

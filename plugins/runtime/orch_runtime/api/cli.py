@@ -7,3 +7,4 @@ from orch_runtime.cli.options.run_checks import JOB_NAME, MOST_WORKERS, refuse, 
 from orch_runtime.cli.options.run_flags import declared, is_default
 from orch_runtime.cli.options.run_options import RunOptions
 from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
+from orch_runtime.cli.options.wrapped_commands import unwrap

@@ -26,6 +26,7 @@ def shared(base: Mapping[str, str], spec: JobSpec) -> dict[str, str]:
     return {
         **defaults,
         **base,
+        **(spec.wrapper.environment if spec.wrapper else {}),
         "ROLE_NAME": settings.role,
         "TORCHELASTIC_MAX_RESTARTS": str(limit),
         "TORCHELASTIC_RUN_ID": settings.run_id,

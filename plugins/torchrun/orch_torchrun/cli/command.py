@@ -16,6 +16,7 @@ import click
 from orch_core import plugins
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
+from orch_core.contracts.wrapper import Unwrapped
 from orch_runtime.api.cli import (
     DASHBOARD_PLUGIN,
     JOB_NAME,
@@ -25,6 +26,7 @@ from orch_runtime.api.cli import (
     refuse,
     run,
     script_to_run,
+    unwrap,
 )
 from orch_torchrun.cli import flag_values, flags
 from orch_torchrun.settings import MODE, SIGNALS, Settings
@@ -156,6 +158,13 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     workers, grace_s = settings.max_hosts * settings.processes, given["grace_s"]
     for_launcher = {**given, "workers": workers, "resume_from": None, "per_host": given["on"] and settings.processes}
     on = launcher_options.read(for_launcher, lambda name: is_default(ctx, name))
+    found = _script(given["script"], module=given["module"], no_python=settings.no_python)
+    if found.wrapper is not None and found.wrapper.processes not in (0, workers):
+        hosts, count = found.wrapper.hosts, found.wrapper.processes
+        refuse(
+            f"the command's process count is {count}, not {workers}: change it, or give orch torchrun "
+            f"--nnodes {hosts} --nproc-per-node {count // hosts}"
+        )
     spec = JobSpec(
         JobName(""),
         workers=workers,
@@ -167,9 +176,10 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         grace_s=GRACE_S if grace_s is None else grace_s,
         integrations=False,
         health_check=given["health_check"] or "",
-        script=_script(given["script"], module=given["module"], no_python=settings.no_python),
-        module=given["module"],
-        args=tuple(given["script"][1:]),
+        script=found.script,
+        module=found.module,
+        args=found.args,
+        wrapper=found.wrapper,
         mode=MODE,
         mode_settings=settings.encode(),
     )
@@ -181,6 +191,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         job=given["job"] or (given["rdzv_id"] if is_name else None),
         summary=given["summary"],
         on=on,
+        messages=found.messages,
         pins_code=not (settings.no_python or os.environ.get("PYTHON_EXEC")),
     ).with_dashboard(given)
     installed.load("consensus", spec.consensus)
@@ -191,13 +202,16 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     return options
 
 
-def _script(words: Sequence[str], *, module: bool, no_python: bool) -> str:
+def _script(words: Sequence[str], *, module: bool, no_python: bool) -> Unwrapped:
     if not words:
         refuse("name the script to run: orch torchrun [OPTIONS] SCRIPT [ARGS]")
     if no_python and shutil.which(words[0]) is None:
         refuse(f"--no-python: there is no executable program {words[0]!r}")
-    is_elsewhere = no_python or (module and "PYTHON_EXEC" in os.environ)
-    return words[0] if is_elsewhere else script_to_run(words[0], module=module)
+    if no_python or (module and "PYTHON_EXEC" in os.environ):
+        return Unwrapped(words[0], module, tuple(words[1:]))
+    found = unwrap(words[0], words[1:], module=module)
+    script_to_run(found.script, module=found.module)
+    return found
 
 
 command = TorchrunCommand()

@@ -79,6 +79,7 @@ def worker_environment(shared: Mapping[str, str], spec: JobSpec, worker: WorkerI
         "JE_ARROW_MALLOC_CONF": "background_thread:false",  # pyarrow's thread would prevent forking workers
         "CUBLAS_WORKSPACE_CONFIG": ":4096:8",  # required for deterministic matrix products on NVIDIA GPUs
         **shared,
+        **(spec.wrapper.environment if spec.wrapper else {}),
         orphan_guardian.WORKER_MARKER: worker,
         "PYTHONHASHSEED": str(spec.seed % 2**32),
     }

@@ -5,6 +5,7 @@ code is 0 (the job runs the new code), 1 (it keeps the old one), 2 (refused) or 
 """
 
 import asyncio
+import contextlib
 import json
 import math
 import secrets
@@ -87,6 +88,8 @@ def command(job: str | None, timeout_s: float, script_args: tuple[str, ...] | No
 
 def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
     """Store, check and upload the present code, and describe the change. Raises ConfigurationError."""
+    from orch_runtime.cli.options import wrapped_commands
+    from orch_runtime.cli.resume.find_checkpoints import last_arguments
     from orch_runtime.protocol.leader.code_updates import why_never
     from orch_runtime.rpc.folder_transfer import upload_code
 
@@ -95,6 +98,10 @@ def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
         raise ConfigurationError(why)
     old = inspect(path)["code"]["digest"]
     job = folder.read_description(path)  # `inspect` may have found coordinators that have moved
+    args = last_arguments(path, job) if script_args is None else script_args
+    if job.spec.wrapper is not None:
+        with contextlib.chdir(job.directory):
+            wrapped_commands.check_unchanged(job.spec, args)
     code, messages = code_versions.store(path, job.spec, job.directory)
     check_syntax(path, job, old, code.digest)
     if code.digest == old:

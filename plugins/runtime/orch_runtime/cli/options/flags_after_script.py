@@ -13,12 +13,15 @@ import click
 
 from orch_core.contracts.cluster_state import Failure
 from orch_runtime.cli.options.run_options import RunCommand, RunOptions, script_words
+from orch_runtime.cli.options.wrapped_commands import is_console_script
 
 REFUSED = 2  # how argparse and click exit on an unknown option
 
 
 def unknown(options: RunOptions) -> list[str]:
     """Return a startup hint if the script's arguments include orch options that its source never mentions."""
+    if is_console_script(options.asked.script):  # its parser is in another file
+        return []
     try:
         text = "" if options.asked.module else Path(options.asked.script).read_text(errors="replace")
     except OSError:
@@ -54,6 +57,6 @@ def _hint(options: RunOptions, is_meant: Callable[[str], bool]) -> list[str]:
     if not moved:
         return []
     script, sent = options.asked.script, shlex.join(moved)
-    own = script_words(script, kept, module=options.asked.module)
+    own = script_words(script, kept, module=options.asked.module, wrapper=options.asked.wrapper)
     typed = shlex.join(["orch", "run", *options.typed, *moved, *own])
     return [f"{sent} went to {script}, because it comes after it; if orch is meant, type: {typed}"]

@@ -17,11 +17,12 @@ from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.ids import JobName
-from orch_core.contracts.job import NEWEST, JobSpec
+from orch_core.contracts.job import NEWEST, ClusterSpec, JobSpec
+from orch_core.contracts.wrapper import Unwrapped, Wrapper
 from orch_core.extras import install_command
 from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
-from orch_runtime.cli.options import option_words
+from orch_runtime.cli.options import option_words, wrapped_commands
 from orch_runtime.cli.options import run_checks as checks
 from orch_runtime.cli.options.launcher_options import On
 from orch_runtime.cli.options.launcher_options import read as read_on
@@ -56,6 +57,7 @@ OF_TORCHRUN = {
 # These three options have the names of `JobSpec` fields, but different types.
 STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}
 WAYS_TO_RESUME = ("--resume", "--resume-from", "--auto-resume")
+VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 DASHBOARD_TELEMETRY = "otlp"  # the telemetry plugin that the dashboard needs
 
 
@@ -106,6 +108,7 @@ class Split:
     script: str | None
     module: bool
     args: tuple[str, ...]
+    wrapper: Wrapper | None = None
 
 
 class RunCommand(click.Command):
@@ -150,8 +153,16 @@ class RunCommand(click.Command):
     def checked(self, ctx: click.Context) -> RunOptions:
         """Return the validated options, including those that a resumed job takes over."""
         split: Split = ctx.meta["split"]
+        found = wrapped_commands.unwrap(_script(split) or "", split.args, module=split.module)
+        script = checks.script_to_run(found.script, module=found.module)
+        if found.wrapper is not None and VISIBLE_GPUS in found.wrapper.environment:
+            os.environ[VISIBLE_GPUS] = found.wrapper.environment[VISIBLE_GPUS]  # for the default number of workers
+        options = self._with_kept(ctx, Split(split.own, script, found.module, found.args, found.wrapper), script)
+        _check_command(found, options, is_local="on" in ctx.params and options.on is None)
+        return replace(options, messages=(*found.messages, *_wrapped_batches(options.asked), *options.messages))
+
+    def _with_kept(self, ctx: click.Context, split: Split, script: str) -> RunOptions:
         params = ctx.params
-        script = checks.script_to_run(_script(split), module=split.module)
         if "resume" not in params:  # `orch coordinator` needs the same options on each host, so it takes none over
             return _checked(ctx, split, script, None)
         if params["dashboard"] and params["no_dashboard"]:
@@ -221,8 +232,10 @@ def split_own(argv: Sequence[str]) -> tuple[str, ...]:
     return split_run(argv, _takes_value(declared())).own
 
 
-def script_words(script: str, args: Sequence[str], *, module: bool) -> tuple[str, ...]:
-    """Return the end of an `orch run` command line: the script or `-m MODULE`, followed by its arguments."""
+def script_words(script: str, args: Sequence[str], *, module: bool, wrapper: Wrapper | None = None) -> tuple[str, ...]:
+    """Return the end of an `orch run` command line: the script, `-m MODULE` or a wrapper, and then `args`."""
+    if wrapper is not None:
+        return (*wrapper.words, *args)
     if module:
         return ("-m", script, *args)
     return (*(["--"] if script.startswith("-") else []), script, *args)
@@ -243,17 +256,45 @@ def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, i
     return None
 
 
+def _check_command(found: Unwrapped, options: RunOptions, *, is_local: bool) -> None:
+    """Refuse a console script or a wrapper that cannot run with these options."""
+    spec, on = options.asked, options.on
+    if on is not None and on.sends_folder and not spec.module and wrapped_commands.is_console_script(spec.script):
+        checks.refuse(f"--send-folder would send the folder of {spec.script}: leave it out, or use -m MODULE")
+    if found.wrapper is not None and found.wrapper.hosts > 1 and is_local:
+        checks.refuse(f"the command is for {found.wrapper.hosts} machines: run it only once; {_SEVERAL}")
+    if found.needs_torchrun:
+        if on is not None and found.wrapper is not None:
+            per_host = on.per_host or max(1, found.wrapper.processes // found.wrapper.hosts)
+            cluster = ClusterSpec(on.backend, on.target, on.options, per_host, code="sent" if on.sends_folder else "")
+            spec = replace(spec, cluster=cluster)
+        command = torchrun_hint.for_job(spec)
+        checks.refuse(f"`orch run` does not support {found.needs_torchrun} in a launch command: use `{command}`")
+
+
+def _wrapped_batches(spec: JobSpec) -> list[str]:
+    """Return a message about the global batch of a job with a wrapper."""
+    if spec.wrapper is None:
+        return []
+    if spec.per_worker_batches > 1:
+        return [f"the script trains as with {spec.per_worker_batches} processes, each with a whole batch"]
+    return ["the script trains as with one process, whose batch the workers share"]
+
+
 def _other_arguments(params: Mapping[str, Any], asked: JobSpec, resumed: "Resumed | None") -> str:
     """Return a sentence about how the script's arguments differ from those of the resumed job, or ""."""
     from orch_runtime.cli.options import recorded_options
     from orch_runtime.cli.resume.find_checkpoints import last_arguments
 
     if resumed is not None:
-        return recorded_options.other_arguments(resumed, asked.args)
+        run = recorded_options.run_of(resumed, home())
+        settings = wrapped_commands.differences(run[1].spec.wrapper, asked.wrapper) if run else ""
+        return "; ".join(filter(None, [recorded_options.other_arguments(resumed, asked.args), settings]))
     if (earlier := earlier_submission(params["job"], asked.script, asked.args, is_auto=params["auto_resume"])) is None:
         return ""
     path = home() / earlier.name
-    return recorded_options.describe_arguments(last_arguments(path, read_description(path)), asked.args)
+    arguments = recorded_options.describe_arguments(last_arguments(path, read_description(path)), asked.args)
+    return "; ".join(filter(None, [arguments, wrapped_commands.differences(earlier.wrapper, asked.wrapper)]))
 
 
 def _kept_options(
@@ -263,7 +304,7 @@ def _kept_options(
     from orch_runtime.cli.options import recorded_options
     from orch_runtime.cli.options.kept_options import UNKNOWN, KeptOptions
 
-    params, program = ctx.params, script_words(script, split.args, module=split.module)
+    params, program = ctx.params, script_words(script, split.args, module=split.module, wrapper=split.wrapper)
     kept = KeptOptions(given, [*params["without"], *["--dashboard"] * params["no_dashboard"]])
     if resumed is not None:
         processes = resumed.procs_per_worker if is_default(ctx, "procs_per_worker") else params["procs_per_worker"]
@@ -291,7 +332,7 @@ def _other_shards(options: RunOptions) -> list[str]:
 
 def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | None") -> RunOptions:
     """Build `RunOptions` from click's parsed values, checking the options against each other and the plugins."""
-    given: dict[str, Any] = ctx.params
+    given = wrapped_commands.with_processes(ctx.params, split.wrapper)
     installed = plugins.installed()
     location = _location(given.get("checkpoint"))
     on = read_on(given, lambda name: is_default(ctx, name))
@@ -300,8 +341,12 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
     earlier = earlier_submission(given["job"], script, split.args, is_auto=is_auto) if resumes_there else resumed
     if earlier is not None and is_default(ctx, "procs_per_worker"):
         given = {**given, "procs_per_worker": earlier.procs_per_worker}
+    if earlier is not None:
+        wrapped_commands.check_resumed(split.wrapper, given, earlier.per_worker_batches)
     values = {name: given[name] for name in STORED & given.keys()} | _workers(given) | _checkpoints(ctx, location)
     asked = replace(DEFAULTS, **values, script=script, module=split.module, args=split.args, is_repeated=is_auto)
+    if split.wrapper is not None:
+        asked = replace(asked, wrapper=split.wrapper, threads=split.wrapper.threads)
     if resumed is not None:
         seed = resumed.seed if is_default(ctx, "seed") else asked.seed
         asked = replace(asked, seed=seed, checkpoint=resumed.checkpoint, resume=resumed.names)

@@ -31,7 +31,8 @@ def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
     """
     if options.asked.mode:
         return as_typed()  # the script finds its own checkpoint
-    script = script_words(options.asked.script, options.asked.args, module=options.asked.module)
+    spec = options.asked
+    script = script_words(spec.script, spec.args, module=spec.module, wrapper=spec.wrapper)
     return (subcommand, RESUME, "--job", job, *options.implied, *_kept(options.typed), *script)
 
 
@@ -96,7 +97,10 @@ def updated(job: JobFile, folder: Path, run_folder: Path | None = None) -> JobFi
     spec, program = job.spec, code_versions.trained(folder, job.started_at, sys.maxsize)
     if program is None or spec.mode:
         return job
-    old, new = (script_words(spec.script, args, module=spec.module) for args in (spec.args, program.spec.args))
+    old, new = (
+        script_words(spec.script, args, module=spec.module, wrapper=spec.wrapper)
+        for args in (spec.args, program.spec.args)
+    )
     again = (*job.again[: -len(old)], *new) if job.again[-len(old) :] == old else job.again
     return replace(job, again=again, spec=replace(spec, args=program.spec.args))
 

@@ -1,0 +1,1 @@
+"""Support for `accelerate launch` and `trl` in place of a script."""

@@ -1,0 +1,29 @@
+"""The process that interprets a wrapper's command line. Its arguments are the file for the result, and the command."""
+
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.wrapper import Unwrapped
+from orch_integration_transformers.wrappers import accelerate_launch, trl_commands
+
+
+def unwrap(name: str, args: Sequence[str]) -> Unwrapped:
+    """Return what the command `name` would run. Raises ConfigurationError, and the libraries' errors."""
+    if name == "trl":
+        return trl_commands.unwrap(args)
+    if name != "accelerate":
+        return accelerate_launch.unwrap((name,), args)
+    if [*args[:1]] != ["launch"]:
+        raise ConfigurationError("only `accelerate launch` trains; run its other commands without orch")
+    return accelerate_launch.unwrap((name, "launch"), args[1:])
+
+
+if __name__ == "__main__":
+    result, *sys.argv = sys.argv[1:]
+    try:
+        Path(result).write_bytes(codec.encode(unwrap(sys.argv[0], sys.argv[1:])))
+    except Exception as error:  # noqa: BLE001 - the plugin shows the last line to the user
+        sys.exit(" ".join(str(error).split()) or repr(error))

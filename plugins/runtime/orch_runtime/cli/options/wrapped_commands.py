@@ -1,0 +1,107 @@
+"""Resolution of the commands that may stand in place of a script: console scripts, and wrappers.
+
+A console script is a Python file, which workers run like any other. A wrapper such as `accelerate launch` would train
+in child processes that orch cannot protect. So it never runs: its plugin reports the script and the settings instead.
+"""
+
+import os
+import re
+import shutil
+import sys
+import sysconfig
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from orch_core import plugins
+from orch_core.contracts.job import JobSpec
+from orch_core.contracts.wrapper import Unwrapped, Wrapper
+from orch_core.extras import EXTRAS
+from orch_runtime import torchrun_hint
+from orch_runtime.cli.options.run_checks import MOST_WORKERS, refuse, reshardings
+
+KIND = "wrapper"
+TORCHRUN = ("torchrun", "torch.distributed.run")
+HEAD_BYTES = 1024
+
+_INTERPRETER = re.compile(r"""#!(?:/bin/sh\n'''exec' ["']?| *\S*/env +| *)(.*?python[\d.]*)["']?\s""")
+
+
+def unwrap(script: str, args: Sequence[str], *, module: bool) -> Unwrapped:
+    """Return what a command line runs. A name that is not a command is returned as it is. Raises OrchError."""
+    name, installed = os.path.basename(script), plugins.installed()
+    if name in TORCHRUN:
+        refuse(f"orch takes the place of torchrun: use `{torchrun_hint.for_arguments(args)}`")
+    found = Unwrapped(script, module, tuple(args))
+    if installed.has(KIND, name) or (KIND, name) in EXTRAS:
+        found = installed.unwrap_command(name, args)
+        if module and found.wrapper is not None:
+            found = replace(found, wrapper=replace(found.wrapper, words=("-m", *found.wrapper.words)))
+    return found if found.module else replace(found, script=_console_script(found.script))
+
+
+def is_console_script(script: str) -> bool:
+    """Return whether `script` is one of the commands of this Python environment."""
+    return os.path.realpath(os.path.dirname(script)) == os.path.realpath(sysconfig.get_path("scripts"))
+
+
+def with_processes(given: Mapping[str, Any], wrapper: Wrapper | None) -> dict[str, Any]:
+    """Return the parameters of `orch run` with a whole batch, and by default a worker, for each wrapped process."""
+    if wrapper is None or (count := wrapper.processes) < 2:
+        return {**given}
+    shards = reshardings("the process count", str(count))
+    if given["shards"] not in (None, shards):
+        refuse(f"the command asks for {count} processes, each of which becomes a shard: leave out --shards")
+    default = max(given["min_workers"] or 1, min(count, given["max_workers"] or MOST_WORKERS))
+    workers = default if given["workers"] is None else given["workers"]
+    return {**given, "per_worker_batches": True, "shards": shards, "workers": workers}
+
+
+def check_resumed(wrapper: Wrapper | None, given: Mapping[str, Any], batches: int) -> None:
+    """Refuse a process count that differs from that of the resumed job, whose `per_worker_batches` is `batches`."""
+    count, before = 0 if wrapper is None else wrapper.processes, max(batches, 1)
+    if count not in (0, before) and (count > 1 or not given["per_worker_batches"]):
+        refuse(
+            f"the command's process count is {count}, but the job began with {before}, and its global batch cannot "
+            f"change: set the count to {before}, and choose the number of workers with --workers"
+        )
+
+
+def check_unchanged(spec: JobSpec, args: tuple[str, ...]) -> None:
+    """Refuse an update of a job to `args` if its wrapper would now give the script other settings."""
+    if (before := spec.wrapper) is None:
+        return
+    module = before.words[0] == "-m"
+    name, *words = before.words[module:]
+    now = unwrap(name, [*words, *args], module=module)
+    if now.wrapper != before:
+        refuse(
+            f"the settings of `{name}` have changed, and an update cannot apply them: restore them, or stop the job "
+            "and resume it; the job has not been touched"
+        )
+
+
+def differences(before: Wrapper | None, now: Wrapper | None) -> str:
+    """Return a sentence that names the variables in which a resumed job differs from its earlier run, or ""."""
+    old, new = ({} if wrapper is None else wrapper.environment for wrapper in (before, now))
+    names = sorted(name for name in {*old, *new} if old.get(name) != new.get(name))
+    return f"the job resumes with other launch settings ({', '.join(names)})" if names else ""
+
+
+def _console_script(name: str) -> str:
+    """Return the file of the command `name`, or `name` if that is a path, a file, or not a command."""
+    if os.sep in name or (os.path.exists(name) and not os.path.isdir(name)):
+        return name
+    if (path := shutil.which(name, path=sysconfig.get_path("scripts")) or shutil.which(name)) is None:
+        return name
+    try:
+        with open(path, "rb") as file:
+            interpreter = _INTERPRETER.match(os.fsdecode(file.read(HEAD_BYTES)))
+    except OSError as error:
+        refuse(f"the command {path} cannot be read: {error.strerror}")
+    if interpreter is None:
+        refuse(f"there is no script {name!r}, and {path} is not a Python script: name the training script itself")
+    folder, own = os.path.dirname(interpreter[1]), os.path.dirname(sys.executable)
+    if folder and not is_console_script(path) and os.path.realpath(folder) != os.path.realpath(own):
+        refuse(f"{path} belongs to {interpreter[1]}, and orch to {sys.executable}: install both in one environment")
+    return os.path.abspath(path)
