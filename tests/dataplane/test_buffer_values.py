@@ -45,5 +45,5 @@ def test_restoring_writes_to_the_present_buffers(change):
     start = BufferValues(buffers, GROUPS)
     change(buffers)
     buffers[1].zero_()
-    start.restore(buffers)
+    start.restore(buffers, buffers.__setitem__)
     assert [one.tolist() for one in buffers] == [[[0, 1], [2, 3]], [1, 1, 1]]

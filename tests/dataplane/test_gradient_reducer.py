@@ -724,13 +724,13 @@ class TestBuffers:
         for one, mine, carried in zip(engines, present, deal, strict=True):
             one.open(Step(0), mine)
             for shard in carried:
-                one.restore_buffers(mine)
+                one.restore_buffers(mine, mine.__setitem__)
                 assert all(map(same_bits, mine, start)), "every pass starts from the step's start"
                 passes(shard, mine)
                 one.contribute(Shard(shard), [torch.ones(2)], mine)
         for one, mine, outcome in zip(engines, present, finish_all(engines, deal), strict=True):
             assert isinstance(outcome, Results), outcome
-            one.write_buffers(outcome, mine)
+            one.write_buffers(outcome, mine, mine.__setitem__)
             one.apply(outcome)
         for mine in present[1:]:
             assert all(map(same_bits, mine, present[0]))
@@ -761,8 +761,29 @@ class TestBuffers:
                 one.contribute(Shard(shard), [torch.ones(2)], [codes + shard + 5, torch.tensor(1)])
         for one, results in zip(engines, finish_all(engines, deal), strict=True):
             present = [torch.ones(4), torch.tensor(0)]
-            assert one.write_buffers(results, present) == ("codes", "steps")
+            assert one.write_buffers(results, present, present.__setitem__) == ("codes", "steps")
             assert [tensor.tolist() for tensor in present] == [[5.0] * 4, 1]
+
+    @pytest.mark.parametrize(
+        "new", [torch.tensor(0.1).double(), torch.empty(0, 3), torch.rand(2, 3).half().T, torch.rand(20_000) * 1j]
+    )
+    @pytest.mark.parametrize("reshaping", [0, 1])
+    def test_a_reshaped_buffer_is_shard_zeros(self, new: Tensor, reshaping: int) -> None:
+        def passes(shard: int, buffers: list[Tensor]) -> None:
+            assert buffers[1].tolist() == [0]
+            buffers[0].add_(shard)
+            buffers[1] = new.clone() if shard == reshaping else torch.tensor([7])
+
+        for deal in ([[0, 1, 2]], [[1], [0, 2], []]):
+            got = self.step(deal, passes, [torch.zeros(1), torch.tensor([0])])
+            torch.testing.assert_close(got[1], torch.tensor([7]) if reshaping else new, rtol=0, atol=0)
+            assert got[0].tolist() == [1]
+
+    def test_a_running_average_must_keep_its_shape(self) -> None:
+        one = engine(Mean(), 2, (2,), buffer_layout=BufferLayout.of([("running_mean", torch.zeros(1))]))
+        one.open(Step(0), [torch.zeros(1)])
+        with pytest.raises(StrategyError, match="running_mean has changed its shape"):
+            one.contribute(Shard(0), [torch.ones(2)], [torch.zeros(2)])
 
     def test_what_nobody_changed_keeps_its_bits(self) -> None:
         table = torch.tensor([0.1, -0.0, float("nan"), 1e-40])

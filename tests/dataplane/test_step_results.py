@@ -25,7 +25,7 @@ def test_they_survive_the_wire_with_the_stop_flag() -> None:
     assert (read.step, read.shards, read.stop, read.presence, read.reset) == (4, 2, True, 0b11, (0,))
     assert read.ended_in == 9
     assert read.means == {"loss": 1.5}
-    assert [read.sums_of(bucket)[0].tolist() for bucket in (0, 1)] == [[1, 2], [3]]
+    assert [read.rounds_of(bucket)[0].tolist() for bucket in (0, 1)] == [[1, 2], [3]]
     assert [tensor.tolist() for tensor in read.rounds[1, 1]] == [[3], [1, 2]]
 
 

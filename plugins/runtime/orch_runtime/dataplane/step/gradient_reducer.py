@@ -6,14 +6,14 @@
                               BufferLayout.of(named_buffers), seed=7, shards=12)
 
     reducer.open(s, buffers, parameters=parameters)     # opens step s, and drops all earlier contributions
-    reducer.restore_buffers(buffers)                    # before each pass: as at the start of the step
+    reducer.restore_buffers(buffers, replace)           # before each pass: as at the start of the step
     reducer.contribute(shard, grads, buffers, logged)   # after each pass: starts the strategy's coroutines
     results = reducer.finish(deal, me, group, report)   # runs all rounds, then the barrier
     results = reducer.finish_by(decision)               # instead, if only the barrier's decision was missing
     results = reducer.finish_from(results)              # instead, if everything came from another member
     results.means, results.stop, results.difference     # what the step decided, equal on all members
     reducer.write(results, parameters, left_grads)      # fills `.grad`
-    reducer.write_buffers(results, buffers)
+    reducer.write_buffers(results, buffers, replace)
     reducer.apply(results)                              # commits the strategy's staged state
 
 * `deal` is the shard assignment: one collection of shards per member of the view. `me` is this member's index in it,
@@ -21,7 +21,7 @@
   with the next view's assignment and group, after the passes over newly assigned shards: all rounds run again and give
   the same bits. If strategy state was lost, every member calls `start_again` first.
 * `grads` has one entry per parameter: its `.grad` or None. `buffers` has one entry per buffer of the
-  layout: its current tensor, which may be another object than last time.
+  layout: its current tensor, which may be another object than last time. `replace` changes a buffer's shape.
 * An evaluation sends only logged values: `open(s, buffers, sums=False)`, then `report(shard, sums, counts)`.
 * With `carries`, each pass may leave bytes for the next pass over its shard: `contribute(..., carried=...)`. Every
   member receives all of them with the step's sums: `carried(results)`.
@@ -73,7 +73,7 @@ from orch_runtime.dataplane.step.overlap import LastPass, Overlap
 from orch_runtime.dataplane.step.step_results import Decision, Results
 from orch_runtime.dataplane.strategy.comm import Reducer, hand_on
 from orch_runtime.dataplane.tensors.bucket_layout import Layout, add_up
-from orch_runtime.dataplane.tensors.buffer_values import BufferValues
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues, Replace
 from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.dataplane.tensors.plain_mode import in_plain_mode
 from orch_runtime.dataplane.tensors.side_stream import has_room
@@ -184,9 +184,9 @@ class GradientReducer:
         """The model's buffers as they were when the open step began."""
         return self._start
 
-    def restore_buffers(self, present_buffers: Sequence[Tensor]) -> None:
+    def restore_buffers(self, present_buffers: Sequence[Tensor], replace: Replace) -> None:
         """Reset `present_buffers` to their values at the start of the step, before a pass."""
-        self._start.restore(present_buffers)
+        self._start.restore(present_buffers, replace)
 
     def begin_last_pass(
         self,
@@ -531,12 +531,12 @@ class GradientReducer:
             elif parameter.grad is not None:
                 parameter.grad = parameter.grad.detach().zero_()
 
-    def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor]) -> tuple[str, ...]:
+    def write_buffers(self, results: Decision, present_buffers: Sequence[Tensor], replace: Replace) -> tuple[str, ...]:
         """Set the buffers to the step's results, and return the names of those that took only shard 0's value."""
         if not isinstance(results, Results) or not present_buffers:
             return ()  # the only pass has already left the right values in them
-        sums = results.sums_of(len(self.layout.buckets))
-        taken = self.buffer_layout.write(sums, self.shards, self._start, present_buffers)
+        rounds = results.rounds_of(len(self.layout.buckets))
+        taken = self.buffer_layout.write(rounds, self.shards, self._start, present_buffers, replace)
         return tuple(taken) if self.shards > 1 else ()
 
     def carried(self, results: Decision) -> Sequence[Tensor] | None:

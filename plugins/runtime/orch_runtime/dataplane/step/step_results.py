@@ -180,12 +180,12 @@ class Results(Decision):
     gradients: tuple[Tensor, ...]  # the strategy's flat result per bucket; not serialized, see `encode`
     rounds: Mapping[tuple[int, int], Result]  # by (bucket, round); buffers come after the buckets
 
-    def sums_of(self, bucket: int) -> list[Tensor]:
-        """Return the results of all rounds of `bucket`, which must be sums, in their order."""
-        sums: list[Tensor] = []
-        while isinstance(result := self.rounds.get((bucket, len(sums))), Tensor):
-            sums.append(result)
-        return sums
+    def rounds_of(self, bucket: int) -> list[Result]:
+        """Return the results of all rounds of `bucket`, in their order."""
+        results: list[Result] = []
+        while (result := self.rounds.get((bucket, len(results)))) is not None:
+            results.append(result)
+        return results
 
     @classmethod
     def of(

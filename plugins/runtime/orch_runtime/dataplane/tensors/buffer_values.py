@@ -6,7 +6,7 @@ packed into one flat tensor on the host. Large ones are copied one by one, and s
 
 import functools
 import operator
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias, overload
 
@@ -23,6 +23,7 @@ _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 Flags: TypeAlias = "np.ndarray[Any, np.dtype[np.bool_]]"  # one for each buffer
 Positions: TypeAlias = tuple[int, ...]
+Replace: TypeAlias = Callable[[int, Tensor], None]  # gives the buffer at a position a value of another shape
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -79,7 +80,7 @@ class BufferValues(Sequence[Tensor]):
     """The values that `buffers` have now. Only buffers within one of `groups` are packed together.
 
     `changed` marks those that differ bitwise from `before`, whose copies of large unchanged buffers are shared.
-    `earlier` values of the same buffers only save time.
+    `reshaped` lists those that differ in shape. `earlier` values of the same buffers only save time.
     """
 
     def __init__(
@@ -97,6 +98,9 @@ class BufferValues(Sequence[Tensor]):
         self._flats = self._there if plan.is_on_host else _on_host(self._there)
         self._bits = [_as_integers(flat) for flat in self._flats.values()]  # numpy's calls cost less than torch's
         self.changed = np.zeros(len(buffers), bool) if before is None else self._compare(before, buffers)
+        self.reshaped: list[int] = []
+        if before is not None and before._plan is not plan:
+            self.reshaped = [at for at, buffer in enumerate(buffers) if buffer.shape != before[at].shape]
         self._tensors: dict[int, Tensor] = {
             at: buffers[at].detach().clone() if before is None or self.changed[at] else before[at] for at in plan.single
         }
@@ -127,10 +131,14 @@ class BufferValues(Sequence[Tensor]):
         """Return the concatenation of the buffers at `positions`, on the host, if they form a pack; otherwise None."""
         return self._flats.get(positions)
 
-    def restore(self, buffers: Sequence[Tensor]) -> None:
-        """Copy these values back into those of `buffers` that have changed."""
-        if not (changed := self.after(buffers).changed).any():
+    def restore(self, buffers: Sequence[Tensor], replace: Replace) -> None:
+        """Copy these values back into those of `buffers` that have changed, and `replace` those of another shape."""
+        now = self.after(buffers)
+        if not (changed := now.changed).any():
             return
+        for at in now.reshaped:
+            replace(at, self[at])
+            changed[at] = False
         for positions, flat in self._there.items():
             self.put(positions, flat, buffers, changed)
         with torch.no_grad():

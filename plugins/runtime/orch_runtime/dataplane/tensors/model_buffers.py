@@ -6,20 +6,23 @@ values of shard 0, as under DistributedDataParallel, because a mean of codebooks
 
 The first round finds the buffers that any shard has changed. It also carries those of the normalization layers, which
 change in nearly every step. Other buffers need a round of their own, but only if they have changed, so constant tables
-cost no traffic.
+cost no traffic. A buffer whose shape any shard has changed, such as a cache that grows, fits into no sum: shard 0 sends
+it with its shape in a last round.
 """
 
 import functools
-from collections.abc import Iterable, Sequence
+import json
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from orch_core.contracts.errors import LoopError
 from orch_core.contracts.sync import Comm
-from orch_runtime.dataplane.tensors.buffer_values import BufferValues, Flags, Positions, bits
-from orch_runtime.dataplane.tensors.dtypes import OPAQUE
+from orch_runtime.dataplane.tensors.buffer_values import BufferValues, Flags, Positions, Replace, bits
+from orch_runtime.dataplane.tensors.dtypes import DTYPES, OPAQUE, name_of
 
 AVERAGED = ("running_mean", "running_var")  # the names in torch's normalization layers
 COUNTED = "num_batches_tracked"  # equal in all shards
@@ -65,27 +68,41 @@ class BufferLayout:
 
     async def reduce(self, values: BufferValues, share: float, comm: Comm[Tensor]) -> Tensor:
         """Reduce the `values` that one shard's pass has left. `share` is the shard's relative weight in a mean."""
-        first = [torch.from_numpy(values.changed.astype(np.float32))]
+        first = [self._flags(values)]
         for group in self.groups:
             if group.is_usual:
                 own = _contribution(group, group.positions, values, share, comm)
                 first.append(
                     own if group.averaged else torch.from_numpy(own.numpy().view(np.uint16).astype(np.float32))
                 )
-        moved = self._moved(await comm.sum(torch.cat(first)))
+        moved, reshaped = self._changes(await comm.sum(torch.cat(first)))
         for group in self.groups:
             if not group.is_usual and (positions := _among(group, moved)):
                 await comm.sum(_contribution(group, positions, values, share, comm))
+        if reshaped:
+            await comm.gather(_encode([] if comm.shard else [values[position] for position in reshaped]))
         return torch.empty(0)
 
-    def write(self, sums: Sequence[Tensor], shards: int, start: BufferValues, buffers: Sequence[Tensor]) -> list[str]:
-        """Set `buffers` to a step's results, from the `sums` of its rounds and their values at its `start`.
+    def write(
+        self,
+        rounds: Sequence[Tensor | tuple[Tensor, ...]],
+        shards: int,
+        start: BufferValues,
+        buffers: Sequence[Tensor],
+        replace: Replace,
+    ) -> list[str]:
+        """Set `buffers` to a step's results, from the results of its `rounds` and their values at its `start`.
 
         Return the names of the changed buffers that take shard 0's values, except BatchNorm's batch counters.
         """
-        moved, end, later, taken = self._moved(sums[0]), len(self.names), iter(sums[1:]), []
+        sums = [result for result in rounds if isinstance(result, Tensor)]
+        moved, reshaped = self._changes(sums[0])
+        end, later, taken = len(self.names), iter(sums[1:]), [self.names[position] for position in reshaped]
         if not moved.all():
-            start.restore(buffers)
+            start.restore(buffers, replace)
+        if reshaped:
+            for position, value in zip(reshaped, _decode(rounds[-1][0]), strict=True):
+                replace(position, value)
         for group in self.groups:
             if group.is_usual:
                 positions, begin = group.positions, end
@@ -101,10 +118,40 @@ class BufferLayout:
             _put(positions, total * (1.0 / shards) if group.averaged else total, start, buffers, moved)
         return [name for name in taken if not name.endswith(COUNTED)]
 
-    def _moved(self, first: Tensor) -> Flags:
-        """Return which buffers any shard has changed, from the sum of the first round."""
-        moved: Flags = first.numpy()[: len(self.names)] != 0
-        return moved
+    def _flags(self, values: BufferValues) -> Tensor:
+        """Return the start of a shard's first round: 1 for a changed buffer, and infinity for a reshaped one."""
+        flags = values.changed.astype(np.float32)
+        for position in values.reshaped:
+            if any(position in group.positions for group in self.groups if group.averaged or group.is_usual):
+                raise LoopError(
+                    f"buffer {self.names[position]} has changed its shape in a pass, but running statistics must have "
+                    f"the same shape in all shards: create it in its final shape"
+                )
+            flags[position] = np.inf
+        return torch.from_numpy(flags)
+
+    def _changes(self, first: Tensor) -> tuple[Flags, list[int]]:
+        """Return which buffers have changed only in value, and the reshaped ones, from the sum of the first round."""
+        flags = first.numpy()[: len(self.names)]
+        reshaped = np.isinf(flags)
+        return (flags != 0) & ~reshaped, reshaped.nonzero()[0].tolist()
+
+
+def _encode(tensors: Sequence[Tensor]) -> Tensor:
+    """Return the bytes of a line of JSON with the tensors' dtypes and shapes, followed by their values."""
+    line = json.dumps([(name_of(tensor.dtype), tensor.shape) for tensor in tensors]).encode() + b"\n"
+    values = (bits(tensor).cpu().numpy().tobytes() for tensor in tensors)
+    return torch.frombuffer(bytearray().join([line, *values]), dtype=torch.uint8)
+
+
+def _decode(encoded: Tensor) -> Iterator[Tensor]:
+    line = encoded.numpy().tobytes().partition(b"\n")[0]
+    rest = encoded[len(line) + 1 :]
+    for dtype, shape in json.loads(line):
+        tensor = torch.empty(shape, dtype=DTYPES[dtype])
+        tensor.view(-1).view(torch.uint8).copy_(rest[: tensor.nbytes])
+        rest = rest[tensor.nbytes :]
+        yield tensor
 
 
 def _among(group: BufferGroup, moved: Flags) -> Positions:

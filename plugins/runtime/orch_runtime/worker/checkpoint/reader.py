@@ -168,10 +168,14 @@ class CheckpointReader:
 
 
 def _check_model(stored: Stored, model: Mapping[str, Tensor]) -> None:
-    """Raise ConfigurationError unless the checkpoint's tensors have the same names, dtypes and shapes as `model`."""
+    """Raise ConfigurationError unless the checkpoint's tensors have the same names, dtypes and shapes as `model`.
+
+    A buffer only has to exist, because training may have replaced it.
+    """
+    buffers = model.keys() & [*stored.model][len(stored.snapshot.state.header["requires_grad"]) :]
     for name in [*model, *stored.model]:
         here, there = (described(tensors.get(name)) for tensors in (model, stored.model))
-        if here != there:
+        if here != there and name not in buffers:
             raise ConfigurationError(
                 f"checkpoint {stored.name} is of another model: {name} is {there} in the checkpoint and "
                 f"{here} in your script; run the script that has written it, or begin anew without --resume"

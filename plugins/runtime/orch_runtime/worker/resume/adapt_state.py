@@ -136,6 +136,9 @@ def _weights(prepared: Prepared, before: SavedState, messages: list[str]) -> tup
         there = before.model.get(name)
         noted = None if before.options is None else before.options["buffers"].get(name)
         is_same = noted in (None, zlib.crc32(raw(here)))
+        is_reshaped = there is not None and there.shape != here.shape
+        if there is not None and is_reshaped and is_same and noted not in (None, zlib.crc32(raw(there))):
+            return there  # training has changed the shape, not an edit of the script
         if name in persistent:
             found = value(name, here)
             if not is_same and zlib.crc32(raw(found)) == noted:  # training does not change it

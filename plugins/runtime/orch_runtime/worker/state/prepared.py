@@ -34,6 +34,14 @@ class NamedBuffer:
     name: str
     owner: nn.Module
     key: str
+    lengths: tuple[tuple[str, int, int], ...]  # attributes that began equal to a dimension: name, dimension, value
+
+    @classmethod
+    def of(cls, name: str, owner: nn.Module, key: str) -> "NamedBuffer":
+        numbers = [(attribute, value) for attribute, value in vars(owner).items() if type(value) is int]
+        sizes = enumerate(getattr(owner._buffers[key], "shape", ()))
+        lengths = ((attribute, dim, size) for dim, size in sizes for attribute, value in numbers if value == size)
+        return cls(name, owner, key, tuple(lengths))
 
     @property
     def tensor(self) -> Tensor:
@@ -53,6 +61,17 @@ class NamedBuffer:
             else:
                 device = value.device if present is None else present.device
                 self.owner._buffers[self.key] = value.detach().clone().to(device)
+
+    def check_lengths(self, new: torch.Size) -> None:
+        """Raise LoopError if the module tracks a dimension in an attribute, which the shape `new` would falsify."""
+        old = self.tensor.shape
+        for attribute, dim, initial in self.lengths:
+            if dim < len(old) == len(new) and initial != old[dim] == getattr(self.owner, attribute, None) != new[dim]:
+                raise LoopError(
+                    f"buffer {self.name} changes its shape, and its module keeps the length in self.{attribute}, which "
+                    f"orch cannot keep equal on all workers: use self.{self.key}.shape[{dim}] instead, or create the "
+                    f"buffer in its largest shape"
+                )
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,7 +186,7 @@ class Prepared:
                         raise ConfigurationError(f"buffer {called[f'{prefix}{name}']} {why}")
                     seen.add(id(buffer))
                     owner, _, key = name.rpartition(".")
-                    self.buffers.append(NamedBuffer(called[f"{prefix}{name}"], model.get_submodule(owner), key))
+                    self.buffers.append(NamedBuffer.of(called[f"{prefix}{name}"], model.get_submodule(owner), key))
             for path, module in model.named_modules():
                 if type(module).get_extra_state is not nn.Module.get_extra_state:
                     inside = bare(f"{path}.").rstrip(".") or type(module).__name__
@@ -303,6 +322,11 @@ class Prepared:
 
     def buffer_tensors(self) -> list[Tensor]:
         return [buffer.tensor for buffer in self.buffers]
+
+    def put_buffer(self, position: int, value: Tensor) -> None:
+        """Give a buffer the value, of any shape, that all workers have at the start or the end of a step."""
+        self.buffers[position].check_lengths(value.shape)
+        self.buffers[position].put(value)
 
 
 def state_dicts(models: Sequence[nn.Module]) -> Iterator[tuple[str, Tensor]]:

@@ -531,7 +531,7 @@ class StepDriver:
     def restore_buffers(self) -> None:
         """Reset the model's buffers to their values at the start of the step, as every pass must find them."""
         if self._prepared.buffers:
-            self._state.reducer.restore_buffers(self._prepared.buffer_tensors())
+            self._state.reducer.restore_buffers(self._prepared.buffer_tensors(), self._prepared.put_buffer)
 
     def enter(self) -> None:
         """Enter the open step, when the script's inner loop begins.

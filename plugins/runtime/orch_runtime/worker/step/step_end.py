@@ -349,7 +349,7 @@ class StepEnd:
         state.carried.apply(() if ruling.skips and not state.carried.holds_results else reducer.carried(results))
         write = reducer.write_zeros if ruling.skips else reducer.write
         self._gradients.write_mean(lambda parameters, left: write(results, parameters, left, keep=keep))
-        if names := reducer.write_buffers(results, self._prepared.buffer_tensors()):
+        if names := reducer.write_buffers(results, self._prepared.buffer_tensors(), self._prepared.put_buffer):
             self._warn_of_changed_buffers(names)
         self._guard.apply(ruling)
 

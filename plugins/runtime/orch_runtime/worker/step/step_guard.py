@@ -250,7 +250,7 @@ class StepGuard:
         if ruling.skips:
             self._hold.begin(self._gradients.left)
         if ruling.skips or (ruling.is_suspect and self._weights is not None and self._weights.find(parameters=False)):
-            state.reducer.restore_buffers(self._prepared.buffer_tensors())
+            state.reducer.restore_buffers(self._prepared.buffer_tensors(), self._prepared.put_buffer)
         if (finding := ruling.finding) is not None:
             outcome = ". The step is skipped" if ruling.skips and ruling.report is not None else ""
             finding = replace(finding, text=f"{finding.text}{outcome}{self._replay_hint(finding)}")
