@@ -119,7 +119,7 @@ def test_a_mean_over_tokens_is_one_over_the_tokens_of_the_whole_batch(alone, len
                 loss = model(x[counts]).square().mean()  # NaN without a token
                 loss.backward()
                 run.weigh(counts.sum())
-                run.log(loss=loss if counts.any() else 0.0)
+                run.log(loss=loss)
             if not any(lengths):
                 assert all(parameter.grad is None for parameter in model.parameters())
                 continue
@@ -130,6 +130,26 @@ def test_a_mean_over_tokens_is_one_over_the_tokens_of_the_whole_batch(alone, len
             assert batch.means["loss"] == pytest.approx(loss.item(), rel=1e-6)
             for mine, its in zip(model.parameters(), plain.parameters(), strict=True):
                 assert torch.allclose(mine.grad, its.grad, rtol=1e-6, atol=1e-12)
+
+
+def test_values_of_weight_zero_reach_no_mean_of_an_epoch_or_an_evaluation(alone):
+    run, model = alone(shards=2), nn.Linear(1, 1)
+    run.prepare(model)
+    values = torch.tensor([0.0, 0.0, 0.0, 3.0, 5.0, 0.0])
+
+    def log(x):
+        run.weigh((x > 0).sum())
+        run.log(positive=x[x > 0].mean())
+
+    for _ in run.epochs(1):
+        for batch in run.batches(values, 2, shuffle=False):
+            for x in batch:
+                model(x).sum().backward()
+                log(x)
+        assert run.means["positive"] == 4
+        for x in (evaluation := run.evaluate(values, 1)):
+            log(x)
+        assert evaluation.means["positive"] == 4
 
 
 @pytest.mark.parametrize("weight", [-1, float("nan"), float("inf")])

@@ -47,7 +47,7 @@ class Decision:
 
     @property
     def means(self) -> dict[str, float]:
-        """The weighted mean of each value that the shards have logged. NaN and infinities propagate."""
+        """The weighted mean of each value that the shards have logged. NaN propagates unless its weight is 0."""
         return means_of(self.totals)
 
     @property
@@ -62,9 +62,10 @@ class Decision:
         weights: dict[str, dict[Shard, float]] = {}
         for shard, values in sorted((one for part in self.parts for one in part.logged.items()), key=itemgetter(0)):
             for name, value in values.items():
-                weight = shares.get(shard, 1.0)
-                sums.setdefault(name, {})[leaf(shard)] = value if shard in counts else value * weight
-                weights.setdefault(name, {})[shard] = counts[shard][name] if shard in counts else weight
+                weight = counts[shard][name] if shard in counts else shares.get(shard, 1.0)
+                weighted = value if shard in counts else value * weight
+                sums.setdefault(name, {})[leaf(shard)] = weighted if weight else 0.0  # a mean over nothing is NaN
+                weights.setdefault(name, {})[shard] = weight
         totals = {name: combine(values, self.shards, add) for name, values in sorted(sums.items())}
         return {name: (0.0 if total is None else total, sum(weights[name].values())) for name, total in totals.items()}
 
