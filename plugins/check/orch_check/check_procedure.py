@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Any
 
 from orch_check import compare, report, sandbox, sandboxed_run
+from orch_check.compare_files import compare_files
 from orch_check.report import NOT_CHECKED, SCRIPT_FAILS, Error, Report
 from orch_check.sandboxed_run import Outcome, Setup
-from orch_check.trace_files import MAIN, PLAIN, REPLACEMENT, Trace
+from orch_check.trace_files import MAIN, PLAIN, REPLACEMENT, SAVED, Trace
 
 KILL_AFTER = 4  # the framework adapters split batches only after the first three steps
 STEPS_AFTER_KILL = 3  # a shorter script is killed earlier, to leave these
@@ -53,17 +54,24 @@ class Check:
             )
         self._check_kill(result, calm, tolerance)
         self._check_shards(result, reference, main, tolerance)
+        if tolerance >= compare.USELESS:
+            result.not_compared.append("plain Python with two workers, because --tolerance accepts almost any result")
         return result
 
     def _check_kill(self, result: Report, calm: Outcome, tolerance: float) -> None:
         main = calm.traces[MAIN]
-        first = next(number for number, step in enumerate(main.steps, 1) if step.position[0] >= 0)
-        after = max(first, min(first - 1 + KILL_AFTER, len(main.steps) - STEPS_AFTER_KILL))
-        result.killed_after = after
+        saves = [trace.facts[SAVED] for trace in calm.traces.values() if SAVED in trace.facts]
+        result.saved_after = min(saves, default=None)
+        result.killed_after = after = _kill_step(main, result.saved_after)
+        if main.stopped_at and not (saves and min(saves) < after):
+            result.advice.append(report.NO_SAVE.format(steps=STEPS_AFTER_KILL + 1))
         stop_at = main.stopped_at or (2**62, 0)
         killed = self._run(
             f"two workers, w0 killed after step {after}", workers=True, kill_after=after, stop_at=stop_at
         )
+        if killed.setup_error:
+            result.findings.append(report.setup_finding(killed.setup_error, killed.output))
+            return
         positions = {step.position for step in main.steps[after + 1 :]}  # the survivor finishes the open step alone
         comparison = compare.Comparison()
         if killed.traces.get(MAIN, Trace()).steps:
@@ -77,6 +85,23 @@ class Check:
                 "The kill could not be tested, because the replacement worker made no step before the run ended: let "
                 "the script train longer, or raise --steps.",
             )
+        else:
+            self._check_files(result, calm, killed)
+
+    def _check_files(self, result: Report, calm: Outcome, killed: Outcome) -> None:
+        comparison = compare_files(calm.files, killed.files, result.steps)
+        if comparison.differences:
+            again = self._run("two workers again, to see which files vary", workers=True)
+            if error := _job_error(again):
+                result.error = error
+                return
+            comparison = compare_files(calm.files, killed.files, result.steps, again.files)
+        result.files = sorted(calm.files)
+        result.not_compared += comparison.not_compared
+        if result.saved_after is not None and not calm.files:
+            result.not_compared.append(report.NO_FILES)
+        if comparison.differences:
+            result.findings.append(report.file_finding(comparison))
 
     def _check_shards(self, result: Report, reference: Trace, main: Trace, tolerance: float) -> None:
         comparison = compare.compare_shards(reference, main, tolerance)
@@ -111,6 +136,14 @@ class Check:
             message = "The script ends without a step of a torch.optim.Optimizer: give it arguments that make it train."
             return Error(NOT_CHECKED, message, plain.output)
         return None
+
+
+def _kill_step(main: Trace, saved_after: int | None) -> int:
+    """Return the step after which to kill the main worker: later than the first save, if enough steps remain."""
+    first = next(number for number, step in enumerate(main.steps, 1) if step.position[0] >= 0)
+    latest = len(main.steps) - STEPS_AFTER_KILL
+    usual = max(first, min(first - 1 + KILL_AFTER, latest))
+    return saved_after + 1 if saved_after is not None and usual <= saved_after < latest else usual
 
 
 def _job_error(job: Outcome) -> Error | None:

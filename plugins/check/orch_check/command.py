@@ -63,7 +63,7 @@ def command(
     """Test whether SCRIPT is safe on orch. Everything after SCRIPT is passed to it.
 
     Runs its first steps without dropout under plain Python, on two workers, and on two workers with a kill, and
-    compares gradients, weights and logged values. What the script writes is discarded.
+    compares gradients, weights, logged values and files. What the script writes is discarded.
 
     Exit codes: 0 passed or passed in part, 1 failed, 2 the check could not be completed, 3 the script fails under
     plain Python.

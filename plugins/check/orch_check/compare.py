@@ -23,6 +23,7 @@ JUMP = 10.0  # rounding errors grow by less than this factor in one step
 NOISE_FACTOR = 4.0  # a difference must be this many times the one that other random numbers make
 NOISE_STEPS = 4  # ... over at least this many steps
 SAME_START = 1e-6
+USELESS = 1.0  # a comparison with this tolerance would accept gradients of zero
 MEASUREMENT = re.compile(  # names of logged values that describe the machine, not the training
     r"(?<![a-z])((run|wall|up)?time|timestamp|elapsed|duration|eta|seconds?|secs?|ms|throughput|speed|(t|g)?flops?|flos"
     r"|mfu|mem|memory|vram)(?![a-z])|[_/]s \(",
@@ -237,6 +238,8 @@ def _hidden_by_noise(gradient_noise: Sequence[Difference], noisy_from: float) ->
     effect = (
         f"These change the gradients by {size:.1%}, so a fault below {NOISE_FACTOR * size:.1%} would go unnoticed. "
     )
+    if NOISE_FACTOR * size >= USELESS:
+        effect = "These change the gradients so much that the comparison with plain Python was not made. "
     return (
         f"from step {noisy_from} on, because of random numbers, which differ with the shards. {effect if size else ''}"
         "Turn off noise, masking and augmentation, and check again"

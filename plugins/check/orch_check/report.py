@@ -8,12 +8,21 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Literal
 
 from orch_check.compare import GRADIENTS, WEIGHTS, Comparison, Difference
+from orch_check.compare_files import FILES
 from orch_check.trace_files import Trace
 
 PASSED, FINDINGS, NOT_CHECKED, SCRIPT_FAILS = 0, 1, 2, 3
 TITLES = {"kill": "a kill changes the result", "shards": "the result depends on the number of shards"}
 ACCEPT = "--accept-shard-dependence"
 HIDDEN = "the results of plain Python, because the accepted finding hides any other difference from them"
+NO_SAVE = (
+    "The kill came before the script's first save. To test one after it, let the script save earlier, or raise "
+    "--steps to {steps} more than the step of that save."
+)
+NO_FILES = (
+    "the saved files, because the check has found none: save outside of hidden and cache folders, and set TMPDIR to a "
+    "local disk"
+)
 SHOWN_DIFFERENCES = 5
 WIDTH = 110
 
@@ -48,6 +57,9 @@ class Report:
     not_compared: list[str] = field(default_factory=list)
     error: Error | None = None
     ignored: list[str] = field(default_factory=list)  # the notes in `not_compared` that do not limit the verdict
+    saved_after: int | None = None  # the step after which the script has first saved tensors
+    files: list[str] = field(default_factory=list)  # those of the undisturbed job, if files were compared
+    advice: list[str] = field(default_factory=list)  # how another check could cover more
 
     @property
     def gaps(self) -> list[str]:
@@ -125,6 +137,29 @@ def kill_finding(comparison: Comparison, failure: str, output: str, *, lossy: bo
     return Finding("kill", cause, remedy, comparison.differences, output if failure else "")
 
 
+def setup_finding(error: str, output: str) -> Finding:
+    """Explain that the replacement has failed before its training loop."""
+    cause = (
+        f"The replacement worker fails in its set-up, before it trains: {error.rstrip('.')}. It runs the script from "
+        "the top, and finds the files that the job has written so far."
+    )
+    remedy = "Let the code before training accept existing output folders, logs and checkpoints, as with exist_ok=True."
+    return Finding("kill", cause, remedy, output=output)
+
+
+def file_finding(comparison: Comparison) -> Finding:
+    """Explain why a kill changes the files, although it does not change the training."""
+    cause = (
+        "Training is unchanged, but its files are not. A save was due while the main worker was missing, the "
+        "replacement has chosen another folder or overwritten a file, or a saved object is not kept."
+    )
+    remedy = (
+        "Save with run.save on every worker, or with the framework's checkpoints. Choose the output folder on the "
+        "command line, append to tables, and give all saved objects to run.prepare or run.keep."
+    )
+    return Finding("kill", cause, remedy, comparison.differences)
+
+
 def as_json(report: Report) -> str:
     document = {"version": 1, "exit_code": report.exit_code, **asdict(report, dict_factory=_finite)}
     document |= {"verdict": report.verdict, "gaps": report.gaps}
@@ -138,11 +173,13 @@ def as_text(report: Report) -> str:
     for title, notes in (("Ignored:", report.ignored), ("Not compared:", report.gaps)):
         if notes:
             blocks.append("\n".join([title, *(_wrap(f"{note}.", "  * ") for note in notes)]))
+    blocks += [_wrap(advice, "") for advice in report.advice]
     if report.error:
         blocks.append("\n".join(filter(None, [_quote(report.error.output), _wrap(report.error.message, "")])))
     scope = f"no {'further ' if report.findings else ''}findings in {report.steps} steps"
     if report.verdict == "passed":
-        blocks.append(_wrap(f"Passed: {scope}. Recorded: {', '.join(report.compared)}.", ""))
+        recorded = [*report.compared, FILES] if report.files else report.compared
+        blocks.append(_wrap(f"Passed: {scope}. Recorded: {', '.join(recorded)}.", ""))
     elif report.verdict == "passed_in_part":
         blocks.append(_wrap(f'Passed in part: {scope}, but what "Not compared" lists may still be wrong.', ""))
     elif report.verdict == "failed":
@@ -153,7 +190,8 @@ def as_text(report: Report) -> str:
 def _describe(finding: Finding) -> str:
     lines = [f"{'Accepted' if finding.accepted else 'Finding'}: {TITLES[finding.kind]}"]
     for found in sorted(finding.differences, key=lambda found: found.step)[:SHOWN_DIFFERENCES]:
-        lines.append(f"  step {found.step}, {found.quantity}: off by {100 * found.relative:.3g}%, {found.detail}")
+        size = "" if found.quantity == FILES else f"off by {100 * found.relative:.3g}%, "
+        lines.append(f"  step {found.step}, {found.quantity}: {size}{found.detail}")
     if len(finding.differences) > SHOWN_DIFFERENCES:
         lines.append(f"  and {len(finding.differences) - SHOWN_DIFFERENCES} more, which --json lists")
     lines += [_quote(finding.output), _wrap(finding.cause, "  Likely cause: ")]

@@ -5,15 +5,16 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from orch_check import sandbox
+from orch_check import sandbox, written_files
 from orch_check.isolation import POLL_S, Sandbox, last_output, remove
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions, Trace, TraceReader, slot_of
 
 PLACES = {"w0", "w1"}
+EVENTS = "jobs/check/events.jsonl"  # in the shared folder
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,8 @@ class Outcome:
     traces: dict[str, Trace]  # by process
     failure: str = ""  # why the run has ended before it should
     output: str = ""  # the end of what it has printed
+    files: written_files.Files = field(default_factory=dict)  # of a job that has not failed
+    setup_error: str = ""  # of a replacement worker, before its training loop
 
 
 def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers: bool, **orders: Any) -> Outcome:
@@ -47,7 +50,9 @@ def run(setup: Setup, folder: Path, progress: Callable[[int], None], *, workers:
     try:
         with isolated.started(folder, command, environment) as process:
             failure = _follow(process, reader, PLACES if workers else {PLAIN}, setup.timeout_s, progress)
-            return Outcome(reader.traces, failure, last_output(folder))
+            output = last_output(folder)
+        files = written_files.read(folder) if workers and not failure else {}
+        return Outcome(reader.traces, failure, output, files, _setup_error(shared))
     finally:
         remove(folder)
 
@@ -87,6 +92,8 @@ def _follow(
         if reader.read():
             deadline = time.monotonic() + timeout_s
             progress(max(len(trace.steps) for trace in reader.traces.values()))
+        if error := _setup_error(reader.folder):
+            return error
         if code == 0 or places <= {slot_of(name) for name, trace in reader.traces.items() if trace.stopped_at}:
             return ""
         if code is not None:
@@ -94,3 +101,13 @@ def _follow(
         if time.monotonic() > deadline:
             return f"it made no optimizer step for {timeout_s:g} s (--timeout)"
         time.sleep(POLL_S)
+
+
+def _setup_error(shared: Path) -> str:
+    """Return the first error that the job has recorded in a new worker's set-up, or ""."""
+    try:
+        lines = (shared / EVENTS).read_bytes().split(b"\n")[:-1]
+    except FileNotFoundError:
+        return ""
+    texts = (event["text"] for event in map(json.loads, lines) if event.get("kind") == "setup_failure")
+    return next((text.split(": ", 1)[-1] for text in texts), "")

@@ -13,6 +13,7 @@ FIRST_PID = "ORCH_CHECK_PID"  # holds the id of the process with which the run h
 PLAIN = "plain"  # the name of the process under plain Python
 MAIN = "w0.1"  # the main worker, which is killed
 REPLACEMENT = "w0.2"
+SAVED = "saved"  # the fact that the script has saved tensors, after its first step
 
 #: Identifies an optimizer step on every worker, also on one that has missed earlier steps: the number of steps that
 #: the job has made (-1 outside of training), and the number of earlier optimizer steps at that number.
@@ -59,13 +60,13 @@ class TraceReader:
 
     def __init__(self, folder: Path) -> None:
         self.traces: dict[str, Trace] = {}
-        self._folder = folder
+        self.folder = folder
         self._offsets: dict[str, int] = {}
 
     def read(self) -> bool:
         """Read all new complete lines, and return whether there were any."""
         grew = False
-        for path in self._folder.glob("*.jsonl"):
+        for path in self.folder.glob("*.jsonl"):
             with path.open("rb") as file:
                 offset = file.seek(self._offsets.get(path.stem, 0))
                 complete, newline, _ = file.read().rpartition(b"\n")

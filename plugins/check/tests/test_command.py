@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -69,6 +70,16 @@ def test_a_contrastive_loss_and_an_unkept_counter_are_found_and_only_the_first_c
     assert (kill["accepted"], shards["accepted"]) == (False, True)
     assert min(difference["step"] for difference in kill["differences"]) > report["killed_after"] == 4
     assert "contrastive" in shards["cause"]
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("isolation", ["auto", pytest.param("none", marks=pytest.mark.thorough)])
+def test_saves_that_the_main_worker_misses_are_found_and_other_files_are_not_blamed(check, isolation):
+    report = check("--isolation", isolation, LOOP, "saves", "main-only")
+    assert result(report) == (1, ["kill"])
+    assert report["killed_after"] == report["saved_after"] + 1
+    assert "step-9.pt" in report["files"]
+    assert all(re.fullmatch(r"main-\d.pt is missing", one["detail"]) for one in report["findings"][0]["differences"])
 
 
 @pytest.mark.live

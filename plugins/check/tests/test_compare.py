@@ -8,10 +8,11 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from orch_check import report
+from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
 from orch_check.compare import TOLERANCE, Comparison, compare_kill, compare_shards, default_tolerance
 from orch_check.probe.tensor_sketch import sketch
+from orch_check.sandboxed_run import Outcome
 from orch_check.trace_files import Step, Trace, TraceReader
 
 STEPS = range(1, 11)
@@ -44,7 +45,7 @@ def checked(monkeypatch, plain, job, varied=None, *, accept=False):
     """Return the JSON and the text of a check with these traces, in which the kill changes nothing."""
     killed = {"w0.1": Trace(job.steps[:4]), "w0.2": Trace(job.steps[4:])}
     runs = iter([{"plain": plain}, {"w0.1": job}, killed, {"plain": varied or plain}])
-    monkeypatch.setattr(Check, "_run", lambda *_, **__: SimpleNamespace(traces=next(runs), failure="", output=""))
+    monkeypatch.setattr(Check, "_run", lambda *_, **__: Outcome(next(runs)))
     result = Check(SimpleNamespace(isolation="none"), None, None, 10, None, accept, lossy=False).perform()
     return json.loads(report.as_json(result)), report.as_text(result)
 
@@ -79,6 +80,35 @@ def test_the_verdict_says_how_much_was_compared(monkeypatch, plain, job, accept,
     assert (shown["verdict"], shown["exit_code"]) == (verdict, code)
     assert words in text
     assert ("Passed:" in text) == (verdict == "passed")
+
+
+@pytest.mark.parametrize(("saved", "killed"), [(1, 4), (4, 5), (6, 7), (7, 4)])
+def test_the_kill_follows_the_first_save_if_steps_remain(monkeypatch, saved, killed):
+    job = trace(saved=saved)
+    job.stopped_at = (11, 0)
+    shown, text = checked(monkeypatch, trace(), job)
+    assert (shown["saved_after"], shown["killed_after"]) == (saved, killed)
+    assert ("before the script's first save" in text) == (killed <= saved)
+    assert shown["gaps"] == [report.NO_FILES]
+
+
+def test_an_error_in_the_setup_of_the_replacement_ends_the_run_and_is_quoted(monkeypatch, tmp_path):
+    events = tmp_path / sandboxed_run.EVENTS
+    events.parent.mkdir(parents=True)
+    event = {"kind": "setup_failure", "text": "w0.2 failed in its set-up: OSError: out exists"}
+    events.write_text(json.dumps(event) + '\n{"kind": "unfini')
+    error = sandboxed_run._follow(SimpleNamespace(poll=lambda: None), TraceReader(tmp_path), {"w0"}, 0, None)
+    runs = iter([Outcome({"plain": trace()}), Outcome({"w0.1": trace()}), Outcome({}, error, setup_error=error)])
+    monkeypatch.setattr(Check, "_run", lambda *_, **__: next(runs))
+    (finding,) = Check(SimpleNamespace(isolation="none"), None, None, 10, None, False, lossy=False).perform().findings
+    assert "in its set-up, before it trains: OSError: out exists." in finding.cause
+    assert "counter" not in finding.cause + finding.remedy
+
+
+def test_a_comparison_that_would_accept_anything_is_reported_as_not_made():
+    (note,) = compare_shards(trace(), trace(noise(1.5, 0)), TOLERANCE, trace(noise(1.5, 1))).not_compared
+    assert "was not made" in note
+    assert "%" not in note
 
 
 def test_rounding_is_no_difference():

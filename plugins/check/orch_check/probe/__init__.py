@@ -23,6 +23,7 @@ def install() -> None:
     recorder = Recorder(instructions)
     disable_trackers()
     after_import("torch", recorder.attach)
+    after_import("safetensors.torch", recorder.attach_safetensors)
     after_import("torch", control_randomness.disable_dropout)
     runtime.report_logged(IMPORTS, recorder.log)
     frameworks.observe(recorder)

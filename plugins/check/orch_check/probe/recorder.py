@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from orch_check.probe.patching import wrap
-from orch_check.trace_files import FIRST_PID, MAIN, PLAIN, Instructions, Position, Sketch
+from orch_check.trace_files import FIRST_PID, MAIN, PLAIN, SAVED, Instructions, Position, Sketch
 from orch_runtime.api import probe as runtime
 
 
@@ -31,6 +31,7 @@ class Recorder:
         register_optimizer_step_pre_hook(self._before_step)
         register_optimizer_step_post_hook(self._after_step)
         wrap(torch.autocast, "__init__", self._note_autocast)
+        wrap(torch, "save", self._note_save)
 
     def log(self, source: str, values: Mapping[str, Any]) -> None:
         """Write the numeric entries of `values` to the trace, each labelled with `source`, the API that logged it."""
@@ -42,6 +43,14 @@ class Recorder:
         if fact not in self._facts:
             self._facts.add(fact)
             self._write(fact=fact)
+
+    def attach_safetensors(self, module: Any) -> None:
+        wrap(module, "save_file", self._note_save)
+
+    def _note_save(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if self._steps:
+            self.note(SAVED)
 
     def _note_autocast(self, original: Callable[..., None], context: Any, *args: Any, **kwargs: Any) -> None:
         import torch

@@ -7,4 +7,7 @@ can write to FOLDER/shared, which `orch check` reads.
 OVERLAY, READ_ONLY, NONE = "overlay", "read-only", "none"
 MODES = (OVERLAY, READ_ONLY, NONE)  # the strongest first
 SHARED = "shared"
+ROOT, LAYERS = "root", "layers"  # in FOLDER: the sandbox's copy of /, and the changes that its overlays hold
+COVERED = "covered"  # in FOLDER: for each layer, a link of the same name to the folder that it covers
+READY = "ready"  # in FOLDER/shared: created just before the command starts
 UNAVAILABLE = 125  # the exit code if this system does not allow the mode

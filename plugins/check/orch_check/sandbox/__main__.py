@@ -9,7 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
-from orch_check.sandbox import OVERLAY, READ_ONLY, UNAVAILABLE, directory_copy, landlock, libc, overlay
+from orch_check.sandbox import OVERLAY, READ_ONLY, READY, SHARED, UNAVAILABLE, directory_copy, landlock, libc, overlay
 from orch_check.trace_files import FIRST_PID
 
 PR_SET_PDEATHSIG = 1
@@ -32,6 +32,7 @@ def main(mode: str, folder: str, network: str, *command: str) -> None:
         os.environ["PYTHONPATH"] = os.pathsep.join(
             filter(None, [str(Path(__file__).parents[1] / "probe" / "site"), os.environ.get("PYTHONPATH")])
         )
+        Path(folder, SHARED, READY).touch()
         os.execv(command[0], command)
 
 

@@ -6,6 +6,8 @@ import shutil
 from collections import deque
 from pathlib import Path
 
+from orch_check.sandbox import ROOT
+
 MOST_ENTRIES = 5000  # files and folders beyond this many are links
 LARGEST_COPY = 1 << 20
 CACHES = ("TMPDIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "MPLCONFIGDIR")
@@ -13,7 +15,7 @@ CACHES = ("TMPDIR", "TRITON_CACHE_DIR", "TORCHINDUCTOR_CACHE_DIR", "MPLCONFIGDIR
 
 def enter(folder: Path) -> None:
     """Change into a shadow copy of the working directory inside `folder`, and point library caches there too."""
-    cwd, root = Path.cwd(), folder / "root"
+    cwd, root = Path.cwd(), folder / ROOT
     inside = root / cwd.relative_to("/")
     _copy(cwd, inside, folder.parent)
     for parent in cwd.parents:  # for inputs such as ../data

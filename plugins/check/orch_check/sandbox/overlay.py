@@ -16,7 +16,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from orch_check.sandbox import SHARED
+from orch_check.sandbox import COVERED, LAYERS, ROOT, SHARED
 from orch_check.sandbox.libc import call
 
 CLONE_NEWNS, CLONE_NEWUSER, CLONE_NEWNET = 0x20000, 0x10000000, 0x40000000
@@ -50,13 +50,14 @@ class _View:
     """The builder of the sandbox's root directory: a copy-on-write mirror of the file system, in `folder`/root."""
 
     def __init__(self, folder: Path, outputs: Sequence[Path], options: str) -> None:
-        self.root = folder / "root"
+        self.root = folder / ROOT
         self._folder, self._outputs, self._options = folder, outputs, options
-        self._layers = folder / "layers"
+        self._layers = folder / LAYERS
         self._count = 0
         self._mounts = _mount_points()
 
     def build(self) -> None:
+        (self._folder / COVERED).mkdir()
         self._choose_storage()
         self._mirror(Path("/"))
         if SHARED_MEMORY.is_dir() and not SHARED_MEMORY.is_symlink():
@@ -106,6 +107,7 @@ class _View:
         upper, work = self._layers / f"upper{self._count}", self._layers / f"work{self._count}"
         upper.mkdir()
         work.mkdir()
+        (self._folder / COVERED / upper.name).symlink_to(source)
         for output in self._outputs:
             if output.is_relative_to(source):  # the kernel cannot copy up folders whose owner has no id in here
                 (upper / output.relative_to(source)).mkdir(parents=True, exist_ok=True)

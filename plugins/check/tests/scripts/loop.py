@@ -1,7 +1,9 @@
 """A loop over run.loader. Each argument switches on a fault, or something that only looks like one."""
 
+import os
 import sys
 import time
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -23,6 +25,10 @@ if has("kept"):
     run.keep("count")
 private = np.random.default_rng(None if has("unseeded") else 0)
 count = 0
+if has("refuses") and os.path.exists("step-5.pt"):
+    raise FileExistsError("the output folder is not empty")
+if has("saves"):
+    Path(f"{time.time()}-{os.getpid()}.log").write_text(time.ctime())
 for _ in run.epochs(1 if has("short") else 5):
     for x, y in run.loader(data, batch_size=16, shuffle=True):
         optimizer.zero_grad()
@@ -38,6 +44,10 @@ for _ in run.epochs(1 if has("short") else 5):
             model[0].weight.grad += 0.01 * torch.from_numpy(private.standard_normal((16, 8))).float()
         optimizer.step()
         count += 1
+        if has("saves") and run.step >= 5:
+            run.save(f"step-{run.step}.pt", [model.state_dict(), optimizer.state_dict(), time.time()])
+            if has("main-only") and run.is_main:
+                torch.save(model.state_dict(), f"main-{run.step}.pt")
         if has("break") and run.step % 3 == 0:
             break
 run.save("model.pt", model.state_dict())

@@ -1,0 +1,59 @@
+"""The summaries of written files, and their comparison."""
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from orch_check import written_files
+from orch_check.compare_files import compare_files
+from orch_check.written_files import Content
+
+LOG, A, B, C = Content(), *(Content(frozenset([number])) for number in range(3))
+
+
+@pytest.mark.parametrize(
+    ("calm", "again", "killed", "details"),
+    [
+        ({"1.png": LOG, "2.png": LOG}, None, {"1.png": LOG}, ["2.png is missing"]),
+        ({"1.pt": A, "2.pt": B}, None, {"1.pt": B, "2.pt": A}, ["1.pt has other tensors"]),
+        ({"m.csv": Content(rows=10)}, None, {"m.csv": Content(rows=5)}, ["m.csv has 5 rows instead of 10"]),
+        ({"m.csv": Content(rows=10)}, None, {"m.csv": Content(rows=8)}, []),
+        ({"98.log": LOG}, {"120.log": LOG}, {"101.log": LOG, "102.log": LOG}, []),
+        ({"98.log": LOG}, {"120.log": LOG}, {}, ["98.log is missing"]),
+        ({"tfevents.1798488329": LOG}, None, {"tfevents.1798488340": LOG}, []),
+        ({"xq.log": LOG}, {"kz.log": LOG}, {"pw.log": LOG}, []),
+        ({"t1/m.pt": A}, {"t3/m.pt": A}, {"t2/m.pt": A}, []),
+        ({"t1/m.pt": A}, {"t3/m.pt": A}, {"t2/m.pt": B}, ["no file has the tensors of t1/m.pt"]),
+        ({"t1/m.pt": A}, {"t4/m.pt": A}, {"t2/m.pt": B, "t3/m.pt": A}, ["the saves are spread over t2 and t3"]),
+    ],
+)
+def test_only_what_the_kill_has_changed_is_a_difference(calm, again, killed, details):
+    comparison = compare_files(calm, killed, 10, again)
+    assert ([one.detail for one in comparison.differences], comparison.not_compared) == (details, [])
+
+
+def test_tensors_that_differ_without_a_kill_are_reported_as_not_compared():
+    comparison = compare_files({"m.pt": A}, {"m.pt": B}, 10, {"m.pt": C})
+    assert not comparison.differences
+    assert comparison.not_compared == ["m.pt, because it differs between two equal jobs"]
+
+
+WRITERS = {
+    "m.ckpt": lambda path, tensor, note: torch.save([tensor, note], path),
+    "m.safetensors": lambda path, tensor, note: save_file({"w": tensor}, path, {"note": note}),
+    "m.npy": lambda path, tensor, note: np.save(path, tensor.numpy()),
+    "m.npz": lambda path, tensor, note: np.savez(path, tensor.numpy()),
+}
+
+
+@pytest.mark.parametrize("name", WRITERS)
+def test_a_summary_depends_only_on_the_tensors(tmp_path, name):
+    def summary(value, note):
+        WRITERS[name](path, torch.full((100,), value), note)
+        return written_files._content(path)
+
+    path = tmp_path / name
+    assert summary(2.0, "now") != summary(1.0, "now") == (whole := summary(1.0, "a little later"))
+    path.write_bytes(path.read_bytes()[:-30])
+    assert written_files._content(path) != whole
