@@ -89,6 +89,7 @@ class CodeVersion:
     digest: str  # the SHA-256 of their archive in the job's folder
     commit: str = ""  # the git commit that was checked out when they were stored; they may differ from it
     since: int = 0  # the global step from which this run trains with them, and with `JobSpec.args`
+    stored_at: float = 0.0  # Unix time; it identifies the configuration files that are pinned with them. 0: none are
 
 
 @dataclass(frozen=True, slots=True)

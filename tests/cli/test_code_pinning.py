@@ -40,7 +40,9 @@ def test_a_resumed_job_says_how_its_code_differs_from_that_of_the_checkpoint(job
     first, _ = start(job, 1)
     resumed = replace(SPEC, resume=(save(job, 1, first),))
     assert "(changed: train.py)" in start(job, 2, resumed)[1][0]
-    assert start(job, 1, resumed) == (first, [])
+    same, messages = start(job, 1, resumed)
+    assert (replace(same, stored_at=first.stored_at), messages) == (first, [])
+    assert same.stored_at > first.stored_at  # so the configuration is read again
     code_versions.archive_path(job, first.digest).unlink()
     assert f"version {first.digest[:12]} then" in start(job, 3, resumed)[1][0]
 
@@ -57,4 +59,4 @@ def test_versions_stay_only_for_recent_runs_and_for_runs_with_checkpoints(job):
 def test_a_run_takes_the_stored_version_that_the_environment_names(job, monkeypatch):
     first, _ = start(job, 1)
     monkeypatch.setenv(code_archive.VARIABLE, str(code_versions.archive_path(job, first.digest)))
-    assert start(job, 2)[0] == first
+    assert start(job, 2)[0] == replace(first, stored_at=0.0)

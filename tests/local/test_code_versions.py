@@ -100,3 +100,24 @@ def test_only_orchs_files_are_deleted_with_old_versions(tmp_path):
     (tmp_path / "code" / old).mkdir()
     code_versions.keep_only(tmp_path, [], new)
     assert {path.name for path in (tmp_path / "code").iterdir()} == {*mine, old, f"{new}.zip"}
+
+
+def test_only_own_packages_that_the_project_imports_are_stored(tmp_path, job, tmp_path_factory, monkeypatch):
+    outside = tmp_path_factory.mktemp("src")
+    write(outside, "lab/__init__.py", "lab/loss.py", "unused.py", "vendored/__init__.py", "generated/__init__.py")
+    write(outside, "vendored-1.dist-info/RECORD", text="vendored/__init__.py,,\n../bin/tool,,")
+    write(outside, ".gitignore", text="generated/")
+    write(tmp_path, "train.py", text="import os, orch_core as orch, pytest, vendored, generated\nfrom lab.a import b")
+    with monkeypatch.context() as patch:
+        patch.syspath_prepend(outside)
+        version, archive, _ = store(job)
+    assert {*archive.files} == {"train.py", f"{outside}/lab/__init__.py", f"{outside}/lab/loss.py"}
+    assert code_versions.store(job, SPEC, str(tmp_path), archive.packages)[0].digest == version.digest
+
+
+def test_an_archive_without_outside_packages_keeps_its_format(tmp_path):
+    """The digest is the one that commit bc9e95a2 gives."""
+    archive = CodeArchive({"train.py": b"pass"}, "train.py")
+    digest = code_versions.save(tmp_path, archive.encode())
+    assert digest == "19cdf208587e3d187ee5fade44353543dc6f7a7c62ce24fef971901a3f360476"
+    assert CodeArchive.read(code_versions.archive_path(tmp_path, digest)) == archive

@@ -22,7 +22,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
 
-from orch_runtime.local import code_archive, proc
+from orch_runtime.local import code_archive, proc, setup_files
 from orch_runtime.worker import fork_server, forking, script_loader
 from orch_runtime.worker.internals.fork_as_sibling import clone
 from orch_testing import netns
@@ -40,7 +40,7 @@ IMPORTED = (
     *("orch_consensus_raft", "orch_sync_allreduce", "orch_checkpoint_local"),
 )
 UNFLUSHED = 120  # Python's exit code if its output cannot be written
-CODE_VARIABLES = (code_archive.VARIABLE, code_archive.VERSION_VARIABLE)
+CODE_VARIABLES = (code_archive.VARIABLE, code_archive.VERSION_VARIABLE, setup_files.VARIABLE)
 
 
 def enter() -> NoReturn:

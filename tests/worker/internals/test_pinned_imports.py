@@ -26,12 +26,12 @@ class Project:
             (self.folder / name).write_text(textwrap.dedent(text))
             os.utime(self.folder / name, (1, 1))  # so that no file seems to be written by the next process
 
-    def pin(self, files, *target):
+    def pin(self, files, *target, mode=""):
         self.write(files)
         self._target = target or ("train.py",)
-        spec = JobSpec("job", script=self._target[-1], module=len(self._target) > 1)
+        spec = JobSpec("job", script=self._target[-1], module=len(self._target) > 1, mode=mode)
         self.version, _ = code_versions.store(self.job, spec, self.folder)
-        self._variables = code_versions.variables(self.job, self.version)
+        self._variables = code_versions.variables(self.job, self.version, spec)
 
     def run(self, code=0):
         return self.python("-P", "-c", RUN, *self._target, variables=self._variables, code=code)
@@ -169,3 +169,79 @@ def test_tracebacks_show_the_stored_text(project):
     project.run(code=1)
     assert project.errors.count("1 / 0  # stored") == 2
     assert "edited" not in project.errors
+
+
+def test_packages_outside_the_folder_are_pinned_however_they_are_found(project, tmp_path, monkeypatch):
+    script = """
+        import sys, lab.loss, single
+        sys.path.append("../tools")
+        import tool
+        print(lab.loss.V, single.V, tool.V, lab.loss.inner.V)
+    """
+    project.write({"../src/lab/loss.py": "import inner\nV = 1"})
+    monkeypatch.syspath_prepend(tmp_path / "src")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "src"))
+    project.pin({"train.py": script} | {f"../{name}.py": "V = 1" for name in ("src/single", "src/inner", "tools/tool")})
+    project.write({"../src/lab/loss.py": "V = 22", "../src/inner.py": "V = 22"})
+    (tmp_path / "src/single.py").unlink()
+    assert project.run() == ["1"] * 4
+    project.write({"../tools/tool.py": "V = 22"})
+    assert project.run() == ["1"] * 4
+
+
+READS = """
+    import os, pathlib, pickle, shutil, sys
+    from orch_runtime.worker.internals import pinned_imports
+    print(*(pathlib.Path(name).read_text() for name in os.environ["NAMES"].split()))
+    assert open("a.yaml").name == "a.yaml" and pickle.loads(pickle.dumps(open)) is open
+    if os.path.exists("polled.yaml"):
+        os.system("printf new > awaited.json")
+        assert open("awaited.json").read() == "new"
+        pinned_imports.end_setup()
+        open("polled.yaml").read()
+        shutil.copy("a.yaml", "copy.yaml")
+        open("written.json", "w").close()
+        os.replace("copy.yaml", "replaced.json")
+        shutil.rmtree("latest")
+"""
+STATE = "polled.yaml awaited.json written.json replaced.json latest/state.json"
+
+
+@pytest.mark.parametrize(
+    ("mode", "pinned", "present"),
+    [
+        ("", "a.yaml ../b.json tokenizer_config.json", f"{STATE} secrets.yaml .cache/c.json data.csv"),
+        ("torchrun", "a.yaml", "progress.json"),
+    ],
+)
+def test_configuration_is_pinned_but_not_state_or_secrets(project, monkeypatch, mode, pinned, present):
+    expected = dict.fromkeys(pinned.split(), "old") | dict.fromkeys(present.split(), "new")
+    monkeypatch.setenv("NAMES", " ".join(expected))
+    project.pin({"train.py": READS} | dict.fromkeys(expected, "old"), mode=mode)
+    assert {*project.run()} == {"old"}
+    project.write(dict.fromkeys(expected, "new"))
+    assert dict(zip(expected, project.run(), strict=True)) == expected
+    assert "a.yaml has changed on the disk" in project.errors
+    (message,) = code_versions.edited_setup_files(project.job, project.version)
+    assert {name for name in expected if os.path.basename(name) in message} == {*pinned.split()}
+    project.pin(dict.fromkeys(expected, "new"), mode=mode)  # as in an update
+    assert {*project.run()} == {"new"}
+    code_versions.keep_only(project.job, [])
+    assert not [*(project.job / "code").iterdir()]
+
+
+@pytest.mark.parametrize(("home", "text"), [("home", "old"), ("unshared", "new")])
+def test_another_host_gets_the_shared_configuration_or_a_warning(project, tmp_path, home, text):
+    project.pin({"train.py": "print(open('a.yaml').read())", "a.yaml": "old"})
+    project.run()
+    (project.folder / "a.yaml").write_text("new")
+    (host := tmp_path / home / "job@other").mkdir(parents=True)
+    assert code_versions.find_nearby(host, project.version.digest, str(project.job))
+    assert project.python("-c", RUN, "train.py", variables=code_versions.variables(host, project.version)) == [text]
+    assert ("changed after the job's start" in project.errors) == (text == "new")
+
+
+def test_numba_gets_a_cache_for_each_version(project):
+    script = "import numba; print(numba.core.config.CACHE_DIR)"
+    project.pin({"train.py": script, "numba/__init__.py": "import numba.core.config", "numba/core/config.py": ""})
+    assert project.run() == [str(code_versions.setup_folder(project.job, project.version) / "numba")]

@@ -70,7 +70,7 @@ class CodeKeeper:
     @property
     def variables(self) -> dict[str, str]:
         """The environment variables that make a new process run that version."""
-        return code_versions.variables(self._folder, self.spec.code)
+        return code_versions.variables(self._folder, self.spec.code, self.spec)
 
     def follow(self, cluster_state: ClusterState) -> None:
         """Adopt the version and arguments of a new cluster state, and fetch the version if it is missing."""
@@ -143,8 +143,8 @@ class CodeKeeper:
         how = "start it again" if self.spec.mode else "run `orch update`"
         text = (
             f"{code_versions.listed(edited)} changed on the disk; the job keeps its own version of the code "
-            f"({digest[:12]}), also for new workers: to use the present one, {how}. Data and configuration files, and "
-            "Python files outside the script's folder, are not pinned"
+            f"({digest[:12]}), also for new workers: to use the present one, {how}. Data and installed libraries "
+            "are not pinned"
         )
         with suppress(RuntimeError):  # the loop is closed
             loop.call_soon_threadsafe(lambda: stop.is_set() or self._report(Event(time.time(), "code-changed", text)))

@@ -31,6 +31,9 @@ def pin(spec: JobSpec, job_folder: Path, *, tidies: bool = True) -> tuple[JobSpe
         return spec, []
     if spec.resume and (before := _resumed_version(spec, job_folder)) is not None and before.digest != version.digest:
         messages.append(_difference(job_folder, before, version))
+    if spec.resume and (programs := code_versions.history(job_folder)):
+        of_checkpoint = [one for one in programs if spec.resume[-1].startswith(run_id(one.started_at))]
+        messages += code_versions.edited_setup_files(job_folder, (of_checkpoint or programs)[-1].code)
     if tidies:
         with suppress(OrchError, OSError):  # if the store does not answer, everything stays
             _tidy(spec, job_folder, version)
@@ -64,4 +67,5 @@ def _tidy(spec: JobSpec, job_folder: Path, current: CodeVersion) -> None:
         stores = (find_checkpoints.store_of(job_folder, one) for one in {p.checkpoint: p for p in places}.values())
         saved = {manifests.run_of(name) for store in stores for name in manifests.found(store)}
         old -= {at for at in old if run_id(at) in saved}
-    code_versions.keep_only(job_folder, [one for one in programs if one.started_at not in old], current.digest)
+    kept = [one for one in programs if one.started_at not in old]
+    code_versions.keep_only(job_folder, kept, current.digest, code_versions.setup_folder(job_folder, current).name)

@@ -22,11 +22,12 @@ JOB_START = ".start"  # the suffix of a file with the job's start time, on a hos
 
 @dataclass(frozen=True, slots=True)
 class CodeArchive:
-    """The Python files of a project, by their paths relative to its folder."""
+    """The Python files of a project, by their paths relative to its folder, or by absolute ones in `packages`."""
 
     files: Mapping[str, bytes]
     script: str = ""  # the file that runs as ``__main__``; "" for ``-m MODULE``
     is_complete: bool = True  # false if a limit has left files out
+    packages: tuple[str, ...] = ()  # the paths of the packages and modules outside the folder
 
     @classmethod
     def read(cls, path: Path) -> "CodeArchive":
@@ -39,13 +40,16 @@ class CodeArchive:
             raise ConfigurationError(f"the job's code in {path} is damaged: resume the job, which stores it again")
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
             index = json.loads(archive.read(INDEX))
-            files = {name: archive.read(_entry_name(name)) for name in index["files"]}
-        return cls(files, index["script"], index["complete"])
+            files = {name: archive.read(_entry_name(name)) for name in (*index["files"], *index.get("outside", ()))}
+        return cls(files, index["script"], index["complete"], tuple(index.get("packages", ())))
 
     def encode(self) -> bytes:
         """Return the contents of the archive's file."""
         names, out = sorted(self.files), io.BytesIO()
-        index = {"script": self.script, "complete": self.is_complete, "files": names}
+        inside = [name for name in names if not name.startswith("/")]
+        index = {"script": self.script, "complete": self.is_complete, "files": inside}
+        if self.packages:  # in keys of their own, which earlier releases ignore
+            index |= {"packages": sorted(self.packages), "outside": sorted({*names} - {*inside})}
         with zipfile.ZipFile(out, "w") as archive:
             archive.writestr(zipfile.ZipInfo(INDEX), json.dumps(index))
             for name in names:
@@ -55,4 +59,5 @@ class CodeArchive:
 
 def _entry_name(name: str) -> str:
     """Return the name of a file in the zip file, which allows only UTF-8."""
-    return f"project/{name.encode(errors='backslashreplace').decode()}"
+    folder = "outside" if name.startswith("/") else "project/"
+    return f"{folder}{name.encode(errors='backslashreplace').decode()}"

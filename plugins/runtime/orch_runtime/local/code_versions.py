@@ -4,6 +4,7 @@
 
     code/DIGEST.zip       one version: see `code_archive`
     code/DIGEST.*         notes about which other modules a worker may import
+    code/DIGEST-TIME/     what one run or update has read in its set-up (see `setup_files`), and its compiled caches
     code/history.jsonl    a `Program` for each run, and for each update within a run
 
 The folder stays in place from run to run. Only its owner can read it, because script arguments may contain passwords.
@@ -14,6 +15,7 @@ import hashlib
 import os
 import re
 import subprocess
+import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -24,7 +26,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.job import CodeVersion, JobSpec
 from orch_core.filesystem import write_atomically
-from orch_runtime.local import code_archive, own_files
+from orch_runtime.local import code_archive, own_files, setup_files
 from orch_runtime.local.code_archive import CodeArchive
 
 FOLDER, HISTORY = "code", "history.jsonl"
@@ -42,33 +44,39 @@ class Program:
     directory: str  # the working directory
 
 
-def store(job_folder: Path, spec: JobSpec, directory: str) -> tuple[CodeVersion, list[str]]:
+def store(
+    job_folder: Path, spec: JobSpec, directory: str, packages: Iterable[str] = ()
+) -> tuple[CodeVersion, list[str]]:
     """Store the present code of a job that works in `directory`, and return its version and messages for the user.
 
-    Raises ConfigurationError.
+    `packages` are the paths of packages to store even if this process would not find them. Raises ConfigurationError.
     """
-    from orch_runtime.local import project_files  # workers import this module, and do not need pathspec
+    from orch_runtime.local import own_packages, project_files  # workers import this module, and do not need pathspec
 
     folder = project_folder(spec, directory)
     script = "" if spec.module else _script_file(spec, directory).name
     package = spec.script.partition(".")[0]
     home = job_folder.parent.resolve()
+    excluded = {home, Path(spec.checkpoint_url(str(home))).resolve()}
     files, why = project_files.collect(
-        folder,
-        needed=(package, f"{package}.py") if spec.module else (),
-        excluded={home, Path(spec.checkpoint_url(str(home))).resolve()},
+        folder, needed=(package, f"{package}.py") if spec.module else (), excluded=excluded
     )
     if script:
         try:
             files[script] = (folder / script).read_bytes()
         except OSError as error:
             raise ConfigurationError(f"the script {folder / script} cannot be read: {error.strerror}") from error
-    digest = save(job_folder, CodeArchive(files, script, is_complete=not why).encode())
+    outside = own_packages.OwnPackages(folder, excluded)
+    outside.collect([*files.values(), *[os.fsencode(f"import {package}")] * spec.module], packages)
+    digest = save(job_folder, CodeArchive(files | outside.files, script, not why, tuple(outside.paths)).encode())
+    version = CodeVersion(digest, _commit(folder), stored_at=time.time())
+    with suppress(OSError):  # the workers then try, and report it
+        setup_folder(job_folder, version).mkdir(mode=0o700)
     limited = (
         f"only {len(files):,} of the Python files in {folder} are pinned, so an edit of the others reaches new "
         f"workers: {why}; list what the job does not import in {folder / '.gitignore'}"
     )
-    return CodeVersion(digest, _commit(folder)), [limited] if why else []
+    return version, [limited] * bool(why) + outside.messages
 
 
 def save(job_folder: Path, data: bytes) -> str:
@@ -115,11 +123,27 @@ def archive_path(job_folder: Path, digest: str) -> Path:
     return job_folder / FOLDER / f"{digest}.zip"
 
 
-def variables(job_folder: Path, version: CodeVersion | None) -> dict[str, str]:
-    """Return the environment variables that make a process run `version`."""
+def setup_folder(job_folder: Path, version: CodeVersion) -> Path:
+    """Return the folder of a version's `SetupFiles`. Raises ConfigurationError."""
+    return archive_path(job_folder, version.digest).with_name(f"{version.digest}-{version.stored_at * 1e6:.0f}")
+
+
+def edited_setup_files(job_folder: Path, version: CodeVersion) -> list[str]:
+    """Return a message if files that the set-up of `version` has read have changed since."""
+    edited = setup_files.SetupFiles(setup_folder(job_folder, version)).edited()
+    return [f"files that the set-up reads have changed, and apply from now on: {listed(edited)}"] if edited else []
+
+
+def variables(job_folder: Path, version: CodeVersion | None, spec: JobSpec | None = None) -> dict[str, str]:
+    """Return the environment variables that make a process of the job `spec` run `version`."""
     if version is None:
         return {}
+    submitted = [Path(spec.cluster.folder)] if spec and spec.cluster and spec.cluster.folder else []
+    nearby = (*submitted, job_folder.with_name(job_folder.name.partition("@")[0]), job_folder)
+    folders = tuple(str(setup_folder(folder, version)) for folder in nearby)
+    orders = setup_files.SetupOrders(folders, version.stored_at, restarts=bool(spec and spec.mode))
     return {
+        setup_files.VARIABLE: codec.encode(orders).decode(),
         code_archive.VARIABLE: str(archive_path(job_folder, version.digest)),
         code_archive.VERSION_VARIABLE: codec.encode(version).decode(),
     }
@@ -175,11 +199,12 @@ def record(job_folder: Path, program: Program) -> None:
         _write_history(job_folder, [*programs, program])
 
 
-def keep_only(job_folder: Path, programs: Collection[Program], current: str) -> None:
-    """Reduce the history to `programs`, and delete all versions except theirs and `current`. Raises OSError."""
+def keep_only(job_folder: Path, programs: Collection[Program], *current: str) -> None:
+    """Reduce the history to `programs`, and keep only their versions and the names `current`. Raises OSError."""
     if len(programs) < len(history(job_folder)):
         _write_history(job_folder, programs)
-    needed = {current, *(program.code.digest for program in programs)}
+    needed = {*current, *(program.code.digest for program in programs)}
+    needed |= {setup_folder(job_folder, program.code).name for program in programs}
     unneeded = (path for path in (job_folder / FOLDER).iterdir() if path.name != HISTORY and path.stem not in needed)
     own_files.delete(unneeded, own_files.CODE)
 

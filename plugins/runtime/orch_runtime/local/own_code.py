@@ -1,8 +1,13 @@
-"""The packages whose frames and objects belong to orch, and not to the user's script."""
+"""The packages whose frames and objects belong to orch, or to installed libraries, and not to the user's script."""
 
+import functools
 import os
+import sys
+from contextlib import suppress
 from importlib.util import find_spec
+from pathlib import Path
 
+PREFIX = "orch_"  # of the packages of orch and of its plugins
 PACKAGES = frozenset({"orch_core", "orch_runtime", "orch_adapters", "orch_streams", "orch_testing", "orch_replay"})
 _FOLDERS = tuple(f"{os.path.dirname(spec.origin)}/" for spec in map(find_spec, PACKAGES) if spec and spec.origin)
 
@@ -14,3 +19,25 @@ def is_orch_module(name: str) -> bool:
 def is_orch_file(path: str) -> bool:
     """Return whether `path` is inside an installed package of orch. A user's folder may have the same name."""
     return path.startswith(_FOLDERS)
+
+
+def is_installed_file(path: str) -> bool:
+    """Return whether the absolute `path` belongs to Python, to orch or to a library that is not an editable install."""
+    return _is_in_site(path) or f"{path}/".startswith(_library_paths(*map(str, sys.path)))
+
+
+def _is_in_site(path: str) -> bool:
+    return "/site-packages/" in f"{path}/" or "/dist-packages/" in f"{path}/"
+
+
+@functools.lru_cache(1)
+def _library_paths(*search_path: str) -> tuple[str, ...]:
+    """Return the folders of Python and orch, and what `pip install --target` has put on the search path."""
+    paths = {os.path.dirname(os.__file__), *_FOLDERS}
+    for folder in (folder for folder in search_path if not _is_in_site(folder)):
+        with suppress(OSError):
+            for record in Path(folder).glob("*.dist-info/RECORD"):
+                lines = record.read_text("utf-8", errors="replace").splitlines()
+                names = {line.partition(",")[0].partition("/")[0] for line in lines} - {"", ".", ".."}
+                paths |= {os.path.join(folder, name) for name in (*names, record.parent.name)}
+    return tuple(f"{os.path.realpath(path)}/" for path in paths)

@@ -47,7 +47,10 @@ RUN: Names = {  # what belongs to one run, and is moved aside when the next one 
     "stacks": _files(_PROCESS),
     "torchrun": {r".*_\w{8}": {r"attempt_\d+": {r"\d+": _files(r"std(out|err)\.log", r"error\.json")}}},
 }
-CODE = _files(r"history\.jsonl", r"[0-9a-f]{64}\.(zip|part|generated|start)")
+CODE: Names = {
+    **_files(r"history\.jsonl", r"[0-9a-f]{64}\.(zip|part|generated|start)"),
+    r"[0-9a-f]{64}-\d+": {**_files(r"[0-9a-f]{64}(\.path|\.written|\.live)?", "trained"), "numba": PRIVATE},
+}
 RUN_CURVES = _files(r"(open-[0-9a-f]{8}|steps-\d{12})-\d{6,}\.jsonl")
 CURVES: Names = {r"[0-9a-f]{11}": RUN_CURVES}
 # Only for `collisions`: the folders of earlier runs may hold the user's files, too.

@@ -16,9 +16,10 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.local import code_archive, script_location
-from orch_runtime.worker.internals import pinned_imports
+from orch_runtime.local import code_archive, script_location, setup_files
+from orch_runtime.worker.internals import pinned_imports, pinned_reads
 
 Program = Callable[[], None]
 
@@ -28,7 +29,7 @@ def program(argv: Sequence[str]) -> Program:
 
     Raises ConfigurationError or SyntaxError.
     """
-    pin(argv)
+    pin(argv, with_setup=True)
     _allow_full_temporary_folder()
     if argv[:1] == ["-m"] and len(argv) > 1:
         run = _module(argv[1], argv[2:])
@@ -36,23 +37,25 @@ def program(argv: Sequence[str]) -> Program:
         run = _script(script_location.script_path(argv[0]), argv[1:])
     else:
         raise ConfigurationError("there is no script to run: give its path, or -m and a module")
-    for name in (script_location.VARIABLE, code_archive.VARIABLE, code_archive.VERSION_VARIABLE):
+    for name in (script_location.VARIABLE, code_archive.VARIABLE, code_archive.VERSION_VARIABLE, setup_files.VARIABLE):
         os.environ.pop(name, None)  # they do not apply to jobs that the script starts
     return run
 
 
-def pin(argv: Sequence[str]) -> None:
+def pin(argv: Sequence[str], *, with_setup: bool = False) -> None:
     """Make this process read the project of the script or module in `argv` from the version in the environment, if any.
 
-    Raises ConfigurationError.
+    With `with_setup`, the files that the script reads are pinned too. Raises ConfigurationError.
     """
     if not argv or not (archive := os.environ.get(code_archive.VARIABLE)):
         return
-    if argv[0] == "-m":
-        pinned_imports.install(Path(archive), script_location.module_folder())
-    else:
-        script = script_location.script_path(argv[0])
-        pinned_imports.install(Path(archive), os.path.dirname(os.path.realpath(script)), script)
+    script = "" if argv[0] == "-m" else script_location.script_path(argv[0])
+    root = os.path.dirname(os.path.realpath(script)) if script else script_location.module_folder()
+    text = os.environ.get(setup_files.VARIABLE) if with_setup else None
+    orders = codec.decode(setup_files.SetupOrders, text) if text else None
+    pinned_imports.install(Path(archive), root, script, orders.folders[-1] if orders else "")
+    if orders and orders.stored_at:
+        pinned_reads.install(orders, root, argv[1:])
 
 
 def _script(path: str, arguments: Sequence[str]) -> Program:

@@ -116,7 +116,7 @@ class LocalGeneration:
                 error_copy=rank.error_path,
             )
             if not order.executes:  # another program would pass them on to jobs that it starts
-                variables |= code_versions.variables(self._host.folder.path, spec.code)
+                variables |= code_versions.variables(self._host.folder.path, spec.code, spec)
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
             self.group.start(rank.worker, (*environment.PROCESS, *environment.label(spec)), variables, output)
 

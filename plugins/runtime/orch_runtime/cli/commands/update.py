@@ -102,12 +102,16 @@ def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
     if job.spec.wrapper is not None:
         with contextlib.chdir(job.directory):
             wrapped_commands.check_unchanged(job.spec, args)
-    code, messages = code_versions.store(path, job.spec, job.directory)
+    archive = code_versions.archive_path(path, old)
+    packages = CodeArchive.read(archive).packages if archive.exists() else ()  # this shell may lack the PYTHONPATH
+    code, messages = code_versions.store(path, job.spec, job.directory, packages)
     check_syntax(path, job, old, code.digest)
     if code.digest == old:
         messages.append("the code is unchanged; the workers restart all the same, and read other files again")
     elif differences := code_versions.differences(path, old, code.digest):
         messages.append(differences)
+    if programs := code_versions.history(path):
+        messages += code_versions.edited_setup_files(path, programs[-1].code)
     if script_args is not None:
         messages.append(f"the script's arguments are now: {shlex.join(script_args) or 'none'}")
         messages += [REPEATED_COMMAND] if job.spec.auto_resume or job.spec.is_repeated else []

@@ -1,8 +1,8 @@
 """Patches that make Python read a project's files from a stored version, under their original paths.
 
 Everything that reads source code for execution or display is covered: imports, also by path, `runpy`, `linecache` with
-its users `traceback`, `inspect` and `pdb`, and the processes that `multiprocessing` spawns. A plain ``open`` still
-reads the disk.
+its users `traceback`, `inspect` and `pdb`, and the processes that `multiprocessing` spawns. A plain ``open`` is left
+to `pinned_reads`, which also pins the user's modules outside the stored version when they are first imported.
 
 A module that was added to the project since is not found. There are two exceptions, which are read from the disk:
 
@@ -25,7 +25,7 @@ import threading
 import time
 import traceback
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from importlib import machinery
 from importlib.machinery import FileFinder, ModuleSpec, SourceFileLoader
@@ -34,8 +34,13 @@ from types import CodeType, ModuleType
 from typing import IO, Any
 
 from orch_runtime.local.code_archive import GENERATED, JOB_START, CodeArchive
+from orch_runtime.local.own_code import PREFIX, is_installed_file
+from orch_runtime.worker.internals import pinned_reads
+from orch_runtime.worker.internals.import_hooks import ImportHooks
+from orch_runtime.worker.internals.pinned_reads import located
 
 CLOCK_REALTIME_COARSE = 5  # the clock from which Linux takes the times of files
+NUMBA_CONFIG = "numba.core.config"
 INIT = "__init__.py"
 
 _open_code, _get_code, _update_lines = io.open_code, SourceFileLoader.get_code, linecache.updatecache
@@ -45,31 +50,48 @@ _preparation_data = multiprocessing.spawn.get_preparation_data
 class PinnedProject:
     """A stored version of the code, placed in the folder `root`. `script` is the path of its ``__main__``, if any."""
 
-    def __init__(self, archive: Path, root: str, script: str) -> None:
+    def __init__(self, archive: Path, root: str, script: str, caches: str) -> None:
+        self.caches = caches  # the folder for compiled functions
         self._archive, self._script, self.root = archive, script, os.path.realpath(root)
         stored = CodeArchive.read(archive)
         self._is_complete = stored.is_complete
-        self._sources = {os.path.join(self.root, name): source for name, source in stored.files.items()}
+        self._roots = (self.root, *map(os.path.realpath, stored.packages))
+        self._sources = {
+            located(name) if os.path.isabs(name) else os.path.join(self.root, name): source
+            for name, source in stored.files.items()
+        }
+        self._imported: dict[str, bytes] = {}  # the modules that were pinned at their first import
+        tops = {self.root, os.sep, *map(os.path.dirname, self._roots[1:])}
         self.folders: dict[str, set[str]] = defaultdict(set)  # the names in each folder that has a stored file below it
         for path in self._sources:
-            while path != self.root:
+            while path not in tops:
                 path, name = os.path.split(path)
                 self.folders[path].add(name)
         if script and stored.script:
-            self._sources[_located(script)] = self._sources[os.path.realpath(script)] = stored.files[stored.script]
+            self._sources[located(script)] = self._sources[os.path.realpath(script)] = stored.files[stored.script]
         self._file_names = {os.path.basename(path) for path in self._sources}
         self.generates_since: float | None = time.clock_gettime(CLOCK_REALTIME_COARSE)
         self._reported: set[str] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pin the same code in a spawned process, which unpickles this before it runs the script again."""
-        return install, (self._archive, self.root, self._script)
+        return install, (self._archive, self.root, self._script, self.caches, self._imported)
+
+    def add(self, path: str, source: bytes) -> None:
+        self._sources[path] = self._imported[path] = source
+        self._file_names.add(os.path.basename(path))
+
+    def pin_import(self, path: str) -> None:
+        """Pin a module that the script has found by itself, for example after extending `sys.path`."""
+        is_elsewhere = self.source(path) is None and not is_installed_file(path) and not self._root_of(path)
+        if is_elsewhere and (source := pinned_reads.module_source(path)) is not None:
+            self.add(located(path), source)
 
     def source(self, path: object) -> bytes | None:
         """Return the stored contents of a file, or None if it is not pinned."""
         if not isinstance(path, str) or os.path.basename(path) not in self._file_names:
             return None
-        return self._sources.get(_located(path))
+        return self._sources.get(located(path))
 
     def hides(self, path: str) -> bool:
         """Return whether a Python file on the disk was added to the project after the version was stored."""
@@ -77,8 +99,8 @@ class PinnedProject:
 
         if not self._is_complete or not path.endswith(".py") or self.source(path) is not None:
             return False
-        name = os.path.relpath(_located(path), self.root)
-        is_added = not name.startswith("../") and project_files.would_collect(Path(self.root), name)
+        root = self._root_of(path)
+        is_added = bool(root) and project_files.would_collect(Path(root), os.path.relpath(located(path), root))
         return is_added and not self._is_older_than_job(path) and not self._is_generated(path)
 
     def report_hidden(self, path: str) -> None:
@@ -89,6 +111,10 @@ class PinnedProject:
                 "generates that file, list it in .gitignore",
                 file=sys.stderr,
             )
+
+    def _root_of(self, path: str) -> str:
+        """Return the script's folder or the stored package that contains a file, or ""."""
+        return next(filter(Path(located(path)).is_relative_to, self._roots), "")
 
     def _is_older_than_job(self, path: str) -> bool:
         try:
@@ -114,15 +140,20 @@ class PinnedProject:
 _project: PinnedProject | None = None
 
 
-def install(archive: Path, root: str, script: str = "") -> None:
+def install(
+    archive: Path, root: str, script: str = "", caches: str = "", imported: Mapping[str, bytes] | None = None
+) -> None:
     """Make this process read the Python files below `root` from `archive`. Raises ConfigurationError.
 
     A later call replaces the version, for modules that are not imported yet.
     """
     global _project
-    is_first, _project = _project is None, PinnedProject(archive, root, script and os.path.abspath(script))
+    is_first, _project = _project is None, PinnedProject(archive, root, script and os.path.abspath(script), caches)
+    for path, source in (imported or {}).items():
+        _project.add(path, source)
     if is_first:
         _patch()
+    _separate_caches()
     for entry in [entry for entry in sys.path_importer_cache if os.path.realpath(entry) in _project.folders]:
         del sys.path_importer_cache[entry]
     for path in [path for path in linecache.cache if _stored(path) is not None]:
@@ -133,9 +164,22 @@ def end_setup() -> None:
     """Record that training has begun, so that a module which appears from now on is not the script's own work."""
     if _project is not None:
         _project.generates_since = None
+    pinned_reads.end_setup()
+
+
+def _separate_caches() -> None:
+    """Give numba a cache for this version, because it validates its entries by the source file on the disk.
+
+    NUMBA_CACHE_DIR would also reach programs that the script starts, and those run the files on the disk.
+    """
+    if _project is not None and _project.caches and (config := sys.modules.get(NUMBA_CONFIG)) is not None:
+        vars(config)["CACHE_DIR"] = os.path.join(_project.caches, "numba")
 
 
 def _patch() -> None:
+    imports = ImportHooks()
+    imports.after("numba", _separate_caches)
+    sys.meta_path.insert(0, imports)
     sys.path_hooks.insert(0, _PinnedFinder)
     pkgutil.iter_importer_modules.register(_PinnedFinder, _PinnedFinder.iter_modules)  # type: ignore[attr-defined]
     io.open_code = _io.open_code = _open_stored
@@ -151,12 +195,6 @@ def _patch() -> None:
 
 def _stored(path: object) -> bytes | None:
     return None if _project is None else _project.source(path)
-
-
-def _located(path: str) -> str:
-    """Return the absolute path of a file with the links among its folders resolved, but not the file itself."""
-    folder, name = os.path.split(path)
-    return os.path.join(os.path.realpath(folder), name)
 
 
 # ---------------------------------------------------------------- finding modules
@@ -238,8 +276,11 @@ def _stored_code(loader: SourceFileLoader, fullname: str) -> CodeType | None:
     Python's cache file belongs to the source on the disk, so it is neither read nor written.
     """
     path = os.fspath(loader.get_filename(fullname))
+    if _project is not None and not (fullname or "").startswith(PREFIX):
+        _project.pin_import(path)
     if (source := _stored(path)) is None:
         return _get_code(loader, fullname)
+    _separate_caches()  # numba resets its settings when one of its variables changes
     if type(loader).source_to_code is not SourceFileLoader.source_to_code:  # it instruments the code
         return loader.source_to_code(source, path)
     cache = importlib.util.cache_from_source(path, optimization=f"orch{sys.flags.optimize}")

@@ -1,0 +1,229 @@
+"""Patches that give every worker's set-up the configuration that the job's first worker has read.
+
+Only the script knows which files are its configuration, so they are pinned at their first read and not at the job's
+start. Until training begins, ``open`` returns the stored copy. An audit hook (PEP 578) marks the files that the job
+writes or reads during training; those are state and not configuration, so all workers read them from the disk.
+"""
+
+import builtins
+import functools
+import io
+import os
+import pkgutil
+import re
+import socket
+import stat
+import sys
+import time
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from orch_runtime.local.own_code import PREFIX, is_installed_file
+from orch_runtime.local.setup_files import LIVE, TRAINED, WRITTEN, SetupFiles, SetupOrders, differs
+
+AMBIGUOUS = (".json", ".txt")  # scripts also keep their progress in such files
+SUFFIXES = (".yaml", ".yml", ".toml", ".ini", ".cfg", ".conf", ".gin", ".json5", ".jsonnet", ".py", *AMBIGUOUS)
+FILE_BYTES = 256_000
+FILES_PER_SUFFIX = 500  # so that a data set of JSON files leaves room for the YAML files
+MARKS_KEPT = 1000  # by one process, for written files that are not pinned
+SYSTEM = ("/dev/", "/etc/", "/proc/", "/run/", "/sys/")
+# Credentials must not be copied, and a replacement needs the present ones.
+SECRET_NAME = re.compile(r"(?<![a-z])(secrets?|credentials?|passwords?|token(?=\.)|(api)?keys?(?=\.))(?![a-z])", re.I)
+SECRET_TEXT = re.compile(rb"PRIVATE KEY-|(refresh|session)_?token", re.I)
+OF_TOOLS = re.compile(r"/(\.[^/]*|[^/]*cache|torchinductor_[^/]*)/")
+CHANGES = {"os.rename": (0, 1), "os.link": (1,), "os.symlink": (1,), "os.remove": (0,), "shutil.rmtree": (0,)}
+EVENTS = frozenset({"open", *CHANGES})  # CHANGES has the positions of the changed paths among an event's arguments
+
+
+class PinnedReads:
+    """One process's use of the job's set-up files. `root` is the script's folder, and `args` are its arguments."""
+
+    def __init__(self, files: SetupFiles, orders: SetupOrders, root: str, args: Sequence[str]) -> None:
+        self.files, self._orders = files, orders
+        self.is_in_setup = True
+        self._roots = tuple(f"{os.path.realpath(folder)}/" for folder in (root, os.getcwd()))
+        self._named = {located(word.rpartition("=")[2].removeprefix("@")) for word in args if word.endswith(SUFFIXES)}
+        self._process, self._host, self._began_at = os.getpid(), socket.gethostname(), time.time()
+        self._was_edited: dict[str, bool] = {}  # for each pinned file, at this process's first read
+        self._counts: Counter[str] = Counter()
+        self._marked: set[tuple[str, str]] = set()
+        self._reported: set[str] = set()
+
+    def copy_of(self, path: str) -> Path | None:
+        """Return the copy to read in place of `path`, which is made if necessary, or None to read the disk."""
+        if os.getpid() != self._process or not self._is_candidate(path):  # a forked loader never ends its set-up
+            return None
+        if any(self.files.has_mark(name, WRITTEN) for name in {path, os.path.realpath(path)}):
+            return None
+        if (copy := self.files.find(path, self._host) or self._pin(path)) is None:
+            return None
+        is_edited = differs(path, copy)
+        self._counts[Path(path).suffix] += path not in self._was_edited
+        if self._was_edited.setdefault(path, is_edited) != is_edited and not (self.files.folder / TRAINED).exists():
+            self._mark(path, LIVE)  # the first set-up reads it again, so it may be waiting for another program
+        is_live = self._has_own_mark(path) or self.files.has_mark(path, LIVE)
+        if is_edited and is_live:
+            self._report(f"{path} has changed, and is not pinned because the job reads it repeatedly")
+        elif is_edited:
+            self._report(f"{path} has changed on the disk; this worker reads it as the job first did")
+        return None if is_live else copy
+
+    def note_read(self, name: str) -> None:
+        """Stop pinning a file, because the script reads it during training."""
+        if self._counts[os.path.splitext(name)[1]] and (path := located(name)) in self._was_edited:
+            self._mark(path, LIVE)
+
+    def note_change(self, path: str) -> None:
+        """Stop pinning a file, because the script is about to write, replace or delete it."""
+        if self._is_candidate(path) and (len(self._marked) < MARKS_KEPT or self.files.find(path, self._host)):
+            self._mark(path, WRITTEN)
+            self._mark(os.path.realpath(path), WRITTEN)
+
+    def note_folder_change(self, folder: str) -> None:
+        for path, _ in self.files.copies():
+            if path.startswith(f"{folder}/"):
+                self._mark(path, WRITTEN)
+
+    def _is_candidate(self, path: str) -> bool:
+        if not path.endswith(SUFFIXES) or is_installed_file(path):
+            return False
+        below = min((path[len(root) - 1 :] for root in self._roots if path.startswith(root)), key=len, default=path)
+        if SECRET_NAME.search("/".join(below.split("/")[-2:])):
+            return False
+        may_be_state = self._orders.restarts and path.endswith(AMBIGUOUS)
+        is_foreign = (below == path and path.startswith(SYSTEM)) or OF_TOOLS.search(below)
+        return path in self._named or not (may_be_state or is_foreign)
+
+    def _pin(self, path: str) -> Path | None:
+        if self._counts[suffix := Path(path).suffix] >= FILES_PER_SUFFIX:
+            self._report(f"only the first {FILES_PER_SUFFIX} {suffix} files that the set-up reads are pinned")
+            return None
+        try:
+            status = os.stat(path)
+            if not stat.S_ISREG(status.st_mode) or status.st_size > FILE_BYTES:
+                return None
+            data = Path(path).read_bytes()
+        except OSError:  # the script gets this error from its own call
+            return None
+        if SECRET_TEXT.search(data):
+            return None
+        if self._orders.stored_at < status.st_mtime < self._began_at:
+            self._report(f"{path} was changed after the job's start and before it was pinned; it is read as it is now")
+        try:
+            # On another file system, each host may have a file of its own at this path.
+            is_shared = path.startswith(self._roots) or status.st_dev == self.files.folder.stat().st_dev
+            return self.files.add(path, data, "" if is_shared else self._host)
+        except OSError as error:
+            self._report(f"{path} cannot be pinned ({error.strerror}), so do not edit it while the job runs")
+            return None
+
+    def _has_own_mark(self, path: str) -> bool:
+        return (path, LIVE) in self._marked or (path, WRITTEN) in self._marked
+
+    def _mark(self, path: str, mark: str) -> None:
+        if (path, mark) not in self._marked:
+            self._marked.add((path, mark))
+            with suppress(OSError):
+                self.files.mark(path, mark)
+
+    def _report(self, message: str) -> None:
+        if message not in self._reported:
+            self._reported.add(message)
+            print(f"orch: {message}", file=sys.stderr)
+
+
+_reads: PinnedReads | None = None
+
+
+def install(orders: SetupOrders, root: str, args: Sequence[str]) -> None:
+    """Pin what this process reads from now until `end_setup`."""
+    global _reads
+    folder = Path(next(filter(os.path.isdir, orders.folders), orders.folders[-1]))
+    with suppress(OSError):  # reported for each file
+        folder.mkdir(mode=0o700, exist_ok=True)
+    _reads = PinnedReads(SetupFiles(folder), orders, root, args)
+    builtins.open = io.open = _PinnedOpen(builtins.open)
+    sys.addaudithook(_audit)
+
+
+def end_setup() -> None:
+    """Read the disk from now on, because training has begun."""
+    if _reads is None or not _reads.is_in_setup:
+        return
+    _reads.is_in_setup = False
+    for names in (vars(builtins), vars(io)):
+        if isinstance(names["open"], _PinnedOpen):
+            names["open"] = names["open"].original
+    with suppress(OSError):
+        (_reads.files.folder / TRAINED).touch(0o600)
+
+
+def module_source(path: str) -> bytes | None:
+    """Return a module's source as the job has first imported it, or None if it is not pinned."""
+    copy = None if _reads is None else _reads.copy_of(located(path))
+    return None if copy is None else copy.read_bytes()
+
+
+def located(path: str) -> str:
+    """Return the absolute path of a file with the links among its folders resolved, but not the file itself."""
+    folder, name = os.path.split(path)
+    return os.path.join(os.path.realpath(folder), name)
+
+
+class _PinnedOpen:
+    """The replacement of ``open``. Like a built-in function, it does not become a method in a class."""
+
+    def __init__(self, original: Any) -> None:
+        functools.update_wrapper(self, original)
+        self.original = original
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return pkgutil.resolve_name, ("builtins:open",)
+
+    def __call__(self, file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+        is_read = mode in ("r", "rb", "rt") and len(args) < 6 and not options.get("opener")  # the sixth is the opener
+        if is_read and _reads and _reads.is_in_setup and (name := _name(file)).endswith(SUFFIXES):
+            is_own = _caller(sys._getframe().f_back).startswith(PREFIX)
+            if not is_own and (copy := _reads.copy_of(located(name))) is not None:
+                options["opener"] = lambda _, flags: os.open(copy, flags)  # the file object keeps the original name
+        return self.original(file, mode, *args, **options)
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event in EVENTS and _reads is not None:  # keep this function short: even `id()` calls it
+        with suppress(OSError, ValueError):
+            _observe(_reads, event, args, sys._getframe().f_back)
+
+
+def _observe(reads: PinnedReads, event: str, args: tuple[Any, ...], frame: FrameType | None) -> None:
+    if event == "open" and not _name(args[0]).endswith(SUFFIXES):
+        return
+    if (caller := _caller(frame)).startswith(PREFIX):
+        return
+    if event == "open" and not args[2] & (os.O_WRONLY | os.O_RDWR):
+        if not reads.is_in_setup and caller != "shutil":  # a copy beside each checkpoint does not affect training
+            reads.note_read(_name(args[0]))
+    elif event != "os.remove" or args[1] == -1:  # otherwise the name is relative to a descriptor, as in `rmtree`
+        for name in (_name(args[at]) for at in CHANGES.get(event, (0,))):
+            if os.path.isdir(args[0]):
+                reads.note_folder_change(located(name.rstrip("/")))
+            else:
+                reads.note_change(located(name))
+
+
+def _name(file: object) -> str:
+    return os.fsdecode(file) if isinstance(file, str | bytes | os.PathLike) else ""
+
+
+def _caller(frame: FrameType | None) -> str:
+    """Return the name of the module that accesses a file, directly or through pathlib."""
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if not module.startswith("pathlib") and frame.f_code is not _PinnedOpen.__call__.__code__:
+            return module
+        frame = frame.f_back
+    return ""
