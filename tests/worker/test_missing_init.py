@@ -10,6 +10,7 @@ from orch_core import extras
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
+from orch_runtime.local.own_code import is_installed_file
 from orch_runtime.worker import missing_init
 from orch_runtime.worker.session import Session
 from orch_runtime.worker.settings import WorkerSettings
@@ -28,16 +29,17 @@ def execute(tmp_path, monkeypatch):
     """Run STEP and then `rest` as the main module. Returns the weight, and the message if the script was refused."""
     threads, main = torch.get_num_threads(), ModuleType("__main__")
     monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr(missing_init, "_has_imported_init", lambda module: False)  # other tests have
 
-    def run(rest, **spec):
+    def run(rest, step=STEP, **spec):
         setting = WorkerSettings(JobSpec(JobName("test"), seed=7, shards=1, **spec))
         main.session, main.__file__ = Session(setting, standalone_bridge(setting)), str(tmp_path / "train.py")
-        (tmp_path / "train.py").write_text(STEP + rest)
+        (tmp_path / "train.py").write_text(step + rest)
         try:
             with missing_init.refused(main.session):
-                exec(STEP + rest, vars(main))
+                exec(step + rest, vars(main))
         except ConfigurationError as error:
             return main.weight.item(), str(error)
         return main.weight.item(), ""
@@ -83,6 +85,44 @@ def test_a_script_may_step_an_optimizer_before_it_uses_orch(execute, tmp_path, l
     (tmp_path / "own" / "training.py").write_text("from . import job")
     (tmp_path / "own" / "job.py").write_text("from orch_core import init")
     assert execute(f"def later(): {later}\nsession.begin()") == (0.0, "")
+
+
+@pytest.fixture
+def fresh(tmp_path, monkeypatch):
+    """Hide the frameworks, folders and arguments of the test process."""
+    monkeypatch.setattr(missing_init, "_has_framework", lambda: False)
+    monkeypatch.setattr(sys, "path", [str(tmp_path), *filter(is_installed_file, sys.path)])
+    monkeypatch.setattr(sys, "argv", ["train.py"])
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "is_refused"),
+    [("a.py", "import math", True), ("a.py", "import orch_core", False), ("a.yaml", "_target_: l.Trainer", False)],
+)
+def test_a_computed_import_counts_only_if_it_could_lead_to_orch(execute, fresh, tmp_path, file, text, is_refused):
+    (tmp_path / file).write_text(text)
+    weight, message = execute("import importlib; importlib.import_module('MATH'.lower()); session.begin()")
+    assert (weight, bool(message)) == (float(is_refused), is_refused)
+
+
+@pytest.mark.parametrize(
+    ("update", "rest", "weight", "is_refused"),
+    [
+        ("weight.sum().backward(); weight.data += 1", "", 3, True),
+        ("weight.data += torch.autograd.grad(weight.sum(), weight)[0]", "", 3, True),
+        ("weight.sum().backward(); weight.data += 1", "def later(): from orch_core import init", 9, False),
+        ("weight.sum().backward()", "", 0, False),
+    ],
+)
+def test_updates_by_hand_are_training_but_gradients_alone_are_not(execute, fresh, update, rest, weight, is_refused):
+    step = f"import torch\nweight = torch.zeros(1, requires_grad=True)\nfor _ in range(9): {update}\n"
+    found, message = execute(f"{rest}\nsession.begin()", step)
+    assert (found, bool(message)) == (weight, is_refused)
+
+
+def test_a_long_training_that_may_still_use_orch_gets_one_warning(execute, capsys):
+    execute("for _ in range(450): torch.optim.SGD([weight]).step()\ndef never(): from orch_core import init")
+    assert capsys.readouterr().err.count(missing_init.WARNING) == 1
 
 
 def test_a_script_that_could_have_used_orch_is_refused_at_its_end(execute):

@@ -2,7 +2,10 @@
 
 An optimizer step before ``orch.init()`` is not proof, because a script may fit something small first. So at that step
 the source of the script and its own modules is searched for a possible call into orch. If there is none, the step is
-refused. Otherwise the script continues, and fails only if it ends without having used orch.
+refused. Otherwise the script continues, gets a warning after many steps, and fails if it ends without having used orch.
+
+If the script loads code by computed names, all of the user's code and configuration is searched. A script that updates
+its weights without an optimizer is judged in the same way, after a few updates.
 """
 
 import ast
@@ -24,6 +27,8 @@ import orch_core
 from orch_core import extras, plugins
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_runtime.local.own_code import is_orch_module
+from orch_runtime.worker import loadable_code
+from orch_runtime.worker.internals import manual_updates
 from orch_runtime.worker.internals.frame_variables import callers
 from orch_runtime.worker.session import Session
 
@@ -33,6 +38,11 @@ USE_THE_API = (
     "call `run = orch.init()` and `run.prepare(model, optimizer)`, and loop over `run.epochs(n)` and "
     "`run.loader(...)`: see docs/guide/quick-start.md"
 )
+WARNING_STEP = 200
+WARNING = (
+    f"orch: the script has made {WARNING_STEP} optimizer steps without orch, on each worker separately; it will be "
+    f"refused at its end unless it begins to use orch. If this is its training, stop the job and {USE_THE_API}"
+)
 _ADAPTED = re.compile(r"\w*Trainer|Accelerator|LightningCLI")  # classes whose adapters call orch.init()
 _DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "Fabric", "deepspeed"}
 _DYNAMIC = {"__import__", "exec", "exec_module", "import_module", "instantiate", "run_module", "run_path"}
@@ -40,20 +50,31 @@ _DYNAMIC = {"__import__", "exec", "exec_module", "import_module", "instantiate",
 
 @contextmanager
 def refused(session: Session) -> Iterator[None]:
-    """Run the script in this context. Raises ConfigurationError if it steps an optimizer and does not use orch."""
+    """Run the script in this context. Raises ConfigurationError if it trains and does not use orch."""
     process, has_adapters = os.getpid(), session.setting.spec.integrations
     may_begin: bool | None = None  # decided at the first step
+    steps = 0
+
+    def is_without_orch() -> bool:
+        return not session._begun and os.getpid() == process
+
+    def after_manual_updates() -> None:
+        if not (has_adapters and _has_framework()):  # a library may calibrate a model, and then start a Trainer
+            before_step()
 
     def before_step(*_: object) -> None:
-        nonlocal may_begin
-        if session._begun or os.getpid() != process:
+        nonlocal may_begin, steps
+        if not is_without_orch():
             return
         if may_begin is None:
             may_begin = _may_begin(has_adapters=has_adapters and bool(_adapted()) and not _is_in_unadapted_framework())
         if not may_begin:
             raise _refusal(has_adapters=has_adapters)
+        if (steps := steps + 1) == WARNING_STEP:
+            print(WARNING, file=sys.stderr, flush=True)
 
-    with register_optimizer_step_pre_hook(before_step):
+    watch = manual_updates.watched(lambda: may_begin is None and is_without_orch(), after_manual_updates)
+    with register_optimizer_step_pre_hook(before_step), watch:
         try:
             yield
         except ValueError as error:
@@ -67,6 +88,10 @@ def refused(session: Session) -> Iterator[None]:
 def _adapted() -> set[str]:
     """Return the frameworks whose adapters are installed."""
     return {plugin.name for plugin in plugins.installed().available() if plugin.kind == KIND}
+
+
+def _has_framework() -> bool:
+    return any(name in sys.modules for name in _adapted())
 
 
 def _unadapted() -> list[str]:
@@ -105,7 +130,7 @@ def _refusal(*, has_adapters: bool) -> ConfigurationError:
 def _message(*, has_adapters: bool) -> str:
     if missing := [name for name in _unadapted() if name in sys.modules]:
         remedy = plugins.missing(KIND, missing[0])
-    elif not has_adapters and any(name in sys.modules for name in _adapted()):
+    elif not has_adapters and _has_framework():
         remedy = "leave out --no-integrations"
     else:
         return f"{PROBLEM}: {USE_THE_API}"
@@ -120,9 +145,19 @@ def _may_begin(*, has_adapters: bool) -> bool:
     if not vars(sys.modules["__main__"]).get("__file__"):
         return True
     used, defined = _names()
-    if {"orch_core", "init"} <= used or used & _DYNAMIC:
+    if {"orch_core", "init"} <= used:
         return True
-    return has_adapters and any(_ADAPTED.fullmatch(name) for name in used - defined)
+    if has_adapters and any(_ADAPTED.fullmatch(name) for name in used - defined):
+        return True
+    return bool(used & _DYNAMIC) and _may_load_orch(has_adapters=has_adapters)
+
+
+def _may_load_orch(*, has_adapters: bool) -> bool:
+    """Return whether code that the script loads by a computed name may call ``orch.init()``."""
+    if (has_adapters and _has_framework()) or loadable_code.has_library_for_orch():
+        return True
+    classes = r"|(Trainer|Accelerator|LightningCLI)\b" * has_adapters
+    return loadable_code.may_mention(re.compile(f"orch_core{classes}"))
 
 
 def _names() -> tuple[set[str], set[str]]:
@@ -178,6 +213,9 @@ def _imported(tree: ast.Module, package: str) -> Iterator[str]:
         elif isinstance(node, ast.ImportFrom) and node.level <= len(package.split(".")) * bool(package):
             module = importlib.util.resolve_name("." * node.level + (node.module or ""), package)
             yield from (f"{module}.{alias.name}" for alias in node.names)
+        match node:
+            case ast.Call(ast.Name(function) | ast.Attribute(_, function), [ast.Constant(str(name)), *_]):
+                yield from [name] * (function in _DYNAMIC)
 
 
 def _files(name: str) -> Iterator[tuple[Path, str]]:

@@ -1,0 +1,80 @@
+"""Detection of training without an optimizer: a weight that keeps changing between backward passes.
+
+Values are compared, because an update through ``.data`` leaves no other trace. The wrapped function is the last one
+before the autograd engine, so it sees both ``backward`` and ``grad``, and orch's other patches never see its frame.
+"""
+
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+ENGINE = "_engine_run_backward"
+UPDATES = 3  # fewer may be an initialization from gradients
+PASSES_WATCHED = 1000
+
+
+@contextmanager
+def watched(is_wanted: Callable[[], bool], found: Callable[[], None]) -> Iterator[None]:
+    """Call `found` once if a weight is updated repeatedly in this context. The watch ends when `is_wanted` is false."""
+    names, weight = vars(torch.autograd), _WatchedWeight()
+    original: Any = names.get(ENGINE)
+
+    def restore() -> None:
+        if names.get(ENGINE) is run_backward:
+            names[ENGINE] = original
+
+    def run_backward(outputs: Sequence[Any], *args: Any, **options: Any) -> Any:
+        if not is_wanted() or weight.passes >= PASSES_WATCHED:
+            restore()
+        elif weight.count_updates(outputs) == UPDATES:
+            restore()
+            found()
+        return original(outputs, *args, **options)
+
+    if original is not None:
+        names[ENGINE] = run_backward
+    try:
+        yield
+    finally:
+        restore()
+
+
+class _WatchedWeight:
+    """One leaf of the script's autograd graphs, and how often its value has changed."""
+
+    def __init__(self) -> None:
+        self.passes = 0
+        self._leaf: Callable[[], Tensor | None] = lambda: None
+        self._norm, self._updates = "", 0
+
+    def count_updates(self, outputs: Sequence[Any]) -> int:
+        """Record a backward pass from `outputs`, and return the number of updates so far."""
+        self.passes += 1
+        with suppress(RuntimeError):  # not every tensor has a value that can be read
+            if (leaf := self._leaf()) is not None:
+                before, self._norm = self._norm, _norm(leaf)
+                self._updates += before != self._norm
+            elif (leaf := _nearest_leaf(outputs)) is not None:
+                self._leaf, self._norm, self._updates = weakref.ref(leaf), _norm(leaf), 0
+        return self._updates
+
+
+def _norm(tensor: Tensor) -> str:
+    """Return a tensor's norm as text, in which NaN equals itself."""
+    return repr(tensor.detach().norm().item())
+
+
+def _nearest_leaf(outputs: Sequence[Any]) -> Tensor | None:
+    nodes = [output.grad_fn for output in outputs if type(output) is Tensor and output.grad_fn is not None]
+    seen = {None, *nodes}
+    for node in nodes:
+        if type(leaf := getattr(node, "variable", None)) in (Tensor, torch.nn.Parameter):
+            return leaf
+        earlier = [one for one, _ in node.next_functions if one is not None and one not in seen]
+        seen.update(earlier)
+        nodes += earlier
+    return None

@@ -1,0 +1,60 @@
+"""A search of the text that a script could load by a computed name, as with `importlib.import_module` or Hydra."""
+
+import os
+import re
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from importlib import metadata
+from pathlib import Path
+
+from orch_runtime.local.own_code import PREFIX, is_installed_file
+from orch_runtime.worker.internals.pinned_reads import SUFFIXES
+
+ENTRIES_SEARCHED = 200_000
+BYTES_SEARCHED = 50 * 10**6
+DATA_BYTES = 100_000  # a larger file is data, unless it has Python code
+
+
+class _TooLarge(Exception):
+    """The signal that ends an incomplete search."""
+
+
+def may_mention(pattern: re.Pattern[str]) -> bool:
+    """Return whether the arguments, or the user's code or configuration, contain `pattern`; true if that is unknown."""
+    if any(map(pattern.search, sys.argv[1:])):
+        return True
+    room = BYTES_SEARCHED
+    try:
+        for path in _files():
+            with suppress(OSError):
+                if (size := path.stat().st_size) > DATA_BYTES and path.suffix != ".py":
+                    continue
+                if (room := room - size) < 0 or pattern.search(path.read_text("utf-8", errors="replace")):
+                    return True
+    except _TooLarge:
+        return True
+    return False
+
+
+def has_library_for_orch() -> bool:
+    """Return whether a distribution that requires orch is installed, other than orch's parts and plugins."""
+    users = (one for one in metadata.distributions() if any(re.match("orch[-_]", line) for line in one.requires or ()))
+    return any(not one.name.replace("-", "_").startswith(PREFIX) for one in users)
+
+
+def _files() -> Iterator[Path]:
+    """Yield the code and configuration files that the arguments name, and those in the user's folders."""
+    named = (word.rpartition("=")[2] for word in sys.argv[1:])
+    yield from (Path(name) for name in named if name.endswith(SUFFIXES) and os.path.isfile(name))
+    first, *others = map(os.path.realpath, sys.path)
+    own = (folder for folder in others if not any(Path(folder).glob(f"{PREFIX}*/__init__.py")))
+    entries = 0
+    for root in dict.fromkeys((first, os.getcwd(), *own)):
+        for folder, folders, files in os.walk(root, followlinks=True):
+            if (entries := entries + len(folders) + len(files)) > ENTRIES_SEARCHED:
+                raise _TooLarge
+            is_skipped = is_installed_file(folder) or (folder != root and "pyvenv.cfg" in files)
+            folders[:] = [] if is_skipped else [name for name in folders if not name.startswith(".")]
+            paths = () if is_skipped else (Path(folder, name) for name in files if name.endswith(SUFFIXES))
+            yield from filter(os.path.isfile, paths)
