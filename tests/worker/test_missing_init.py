@@ -97,7 +97,12 @@ def fresh(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("file", "text", "is_refused"),
-    [("a.py", "import math", True), ("a.py", "import orch_core", False), ("a.yaml", "_target_: l.Trainer", False)],
+    [
+        ("a.py", "import math  \n# Accelerator-friendly", True),
+        ("a.py", "SFTTrainer(model)", False),
+        ("a.py", "import orch_core", False),
+        ("a.yaml", "_target_: l.Trainer", False),
+    ],
 )
 def test_a_computed_import_counts_only_if_it_could_lead_to_orch(execute, fresh, tmp_path, file, text, is_refused):
     (tmp_path / file).write_text(text)

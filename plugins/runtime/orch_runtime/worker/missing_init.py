@@ -44,6 +44,8 @@ WARNING = (
     f"refused at its end unless it begins to use orch. If this is its training, stop the job and {USE_THE_API}"
 )
 _ADAPTED = re.compile(r"\w*Trainer|Accelerator|LightningCLI")  # classes whose adapters call orch.init()
+_CLASS = "(Trainer|Accelerator|LightningCLI)"
+_ADAPTED_IN_CODE = rf"""(\.\w*|import .*){_CLASS}\b|{_CLASS}([(),'"\n]|$| as )"""  # not within a sentence
 _DISTRIBUTED = {"init_process_group", "init_device_mesh", "DistributedDataParallel", "Fabric", "deepspeed"}
 _DYNAMIC = {"__import__", "exec", "exec_module", "import_module", "instantiate", "run_module", "run_path"}
 
@@ -156,8 +158,7 @@ def _may_load_orch(*, has_adapters: bool) -> bool:
     """Return whether code that the script loads by a computed name may call ``orch.init()``."""
     if (has_adapters and _has_framework()) or loadable_code.has_library_for_orch():
         return True
-    classes = r"|(Trainer|Accelerator|LightningCLI)\b" * has_adapters
-    return loadable_code.may_mention(re.compile(f"orch_core{classes}"))
+    return loadable_code.may_mention(re.compile(f"orch_core|{_ADAPTED_IN_CODE}" if has_adapters else "orch_core"))
 
 
 def _names() -> tuple[set[str], set[str]]:
