@@ -7,7 +7,7 @@ resharding and "made" for global step.
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from enum import StrEnum
+from enum import IntEnum, StrEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
 from typing import Any, Literal, TypeVar
@@ -77,6 +77,14 @@ class Ending(StrEnum):
         return self is Ending.DIED
 
 
+class MainDuties(IntEnum):
+    """The parts of a script in which the main worker does something that no other worker does."""
+
+    NONE = 0
+    END = 1
+    TRAINING = 2  # and the end
+
+
 class Cause(StrEnum):
     """The reason why the leader installed a new view."""
 
@@ -130,6 +138,7 @@ class View:
     shards: int = 0  # the shard count of a fresh view's first batch
     leaving: tuple[WorkerId, ...] = ()  # members that stay until they have handed over state that only they hold
     rereads: bool = False  # if no member holds state, all exit and their replacements read a checkpoint
+    awaits_main: bool = False  # the members begin no training step until the main worker has joined
 
     @cached_property
     def workers(self) -> tuple[WorkerId, ...]:
@@ -201,6 +210,14 @@ class Failure:
     exception: str = ""  # the name of its type, if the script has raised one
     script_exit_code: int | None = None  # the number that the script has given to `sys.exit`
     states_equal: bool | None = None  # whether all members had the same state then; None: not compared
+
+
+@dataclass(frozen=True, slots=True)
+class SetupFailure:
+    """The error of a new worker that has not reached the training loop, while other workers were training."""
+
+    failure: Failure
+    count: int = 1  # of its slot, in a row; 0 once the slot has had a member again
 
 
 @dataclass(frozen=True, slots=True)
@@ -430,6 +447,11 @@ class ClusterState:
     hardware: tuple[str, ...] = ()  # each `WorkerStatus.hardware` of a member so far, if there are several
     silent_hosts: tuple[SilentHost, ...] = ()  # the newest ones
     slow_reports: tuple[tuple[WorkerId, float], ...] = ()  # members reported as slow, with the seconds last reported
+    decisions: tuple[tuple[str, str], ...] = ()  # names and JSON values that the scripts' set-ups have settled
+    main_duties: MainDuties = MainDuties.NONE
+    main_awaited_at: float | None = None  # Unix time, seconds: since when the members wait for a main worker
+    setup_failures: tuple[SetupFailure, ...] = ()  # the newest one of each slot
+    deferred_failure: Failure | None = None  # the job stops in order to save its state, and then fails with this
 
     @property
     def reached_step(self) -> GlobalStep:

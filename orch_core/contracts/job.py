@@ -160,6 +160,7 @@ class JobSpec:
     other_arguments: str = ""  # a sentence about how `args` differ from those of the resumed run
     too_few_shards: int = 0  # with `recut_after_s`: an earlier run has run out of memory with this shard count
     wrapper: Wrapper | None = None  # the command, such as `accelerate launch`, by which the user has named the script
+    main_timeout_s: float = 1800.0  # the longest wait for a new main worker; 0: training never pauses for it
 
     @property
     def coordinators_move(self) -> bool:

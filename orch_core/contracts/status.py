@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Literal, TypeAlias
 
-from orch_core.contracts.cluster_state import Failure, Finished, Recovery, Training
+from orch_core.contracts.cluster_state import Failure, Finished, MainDuties, Recovery, Training
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, Fallback
 from orch_core.contracts.dashboard_messages import DashboardStatus
@@ -99,6 +99,8 @@ class WorkerStatus:
     hardware: str = ""  # its CPU's instruction set and the model of its accelerators
     in_trial: bool = False  # it works for a framework adapter's trial, which the other members wait for
     opened_evaluations: int = 0  # how many of the steps before `opened_step` had no gradients
+    main_duties: MainDuties | None = None  # None until its script is ready
+    proposals: tuple[tuple[str, str], ...] = ()  # for `ClusterState.decisions`, until that has their names
 
     @property
     def global_step(self) -> GlobalStep:

@@ -39,7 +39,7 @@ class MissedReports:
             self._reports.append((self._count, object_changes.detached(report)))
 
     def after_exchange(self) -> None:
-        if self._session.steps.has_main:
+        if self._session.steps.main_worker is not None:
             self._reports.clear()
 
     def catch_up(self) -> None:

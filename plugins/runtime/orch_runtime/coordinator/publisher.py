@@ -149,6 +149,7 @@ def for_workers(cluster_state: ClusterState) -> ClusterState:
         events=(),
         recoveries=(),
         deaths=(),
+        setup_failures=(),
         silent_hosts=(),
         dashboard=None,
     )

@@ -3,6 +3,8 @@
 import atexit
 import functools
 import io
+import os
+import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -11,8 +13,9 @@ import torch
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
+from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import BadStep, OrchError, PluginError
-from orch_core.contracts.ids import GlobalStep
+from orch_core.contracts.ids import GlobalStep, slot_and_incarnation
 from orch_core.contracts.job import JobStatus
 from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.dataplane.device.transport import TransportOptions
@@ -26,6 +29,7 @@ from orch_runtime.worker import accelerator, script_errors
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.save_once import FileSaver
 from orch_runtime.worker.checkpoint.writer import CheckpointWriter
+from orch_runtime.worker.decisions import Decisions
 from orch_runtime.worker.device_guard import DeviceGuard
 from orch_runtime.worker.loops.gathering import Gathering
 from orch_runtime.worker.loops.loop_setup import ONE_TRAINING, LoopSetup
@@ -50,7 +54,7 @@ class Session:
     """The training state of one worker process, which connects the script's API calls to the loops and the job."""
 
     def __init__(self, setting: WorkerSettings, bridge: ControlBridge, guard: DeviceGuard | None = None) -> None:
-        self.setting = setting
+        self.setting, self.pid = setting, os.getpid()
         self.guard = guard  # None under plain Python
         self.seed = setting.spec.seed
         self.prepared = Prepared()
@@ -74,6 +78,10 @@ class Session:
             lambda: bridge.read().told.unwritten,
             setting.worker,
         )
+        self.decisions = Decisions(
+            setting, bridge, self._facts, lambda: self._checkpoints.reader.origin(self._read_start()[0])
+        )
+        self._checkpoints.decisions = self.decisions.for_manifest
         self.carried = CarriedValues(lambda: self.device)
         self.steps = StepDriver(spec, bridge, self.prepared, self._make_engine, self._checkpoints, self.carried, curves)
         self.failure_save = FailureSave(bridge, self.steps, self._checkpoints, FAILING_S)
@@ -116,7 +124,10 @@ class Session:
         """Start the session, for ``orch.init()``. Framework adapters pass `seeds=False` to keep the script's seed."""
         if not self._begun:
             self._begun = True
-            self._facts["source"] = _source()
+            source = _source()
+            self._facts["source"] = None if source is None else manifests.digest(source)
+            if re.search(rb"\.(is_main\b|once\()", source or b""):
+                self.set_main_duties(MainDuties.END)
             torch.set_num_threads(self.setting.spec.threads)
             if self.guard is not None:
                 self.guard.check()
@@ -220,6 +231,15 @@ class Session:
         self._bridge.job_runs()  # waits for the first cluster state
         return self._bridge.main_prepares
 
+    @property
+    def is_late(self) -> bool:
+        """Whether other processes have run the script's set-up for this job before, and may have written files."""
+        return self._bridge.job_runs() or slot_and_incarnation(self.setting.worker)[1] > 1
+
+    def set_main_duties(self, duties: MainDuties) -> None:
+        """Report where the script needs its main worker. Call this before the loops."""
+        self._bridge.tell(main_duties=duties)
+
     def tell_doing(self, activity: str, *, in_trial: bool = False) -> None:
         """Report what the script is doing, until the next step begins. For `in_trial`, see `WorkerStatus`."""
         self._bridge.tell_now(doing=activity, in_trial=in_trial)
@@ -276,10 +296,10 @@ class Session:
         self.reporter.summary.write(status, self.steps.resumed_at)
 
 
-def _source() -> str | None:
-    """Return the digest of the running script's source file, or None if there is no such file."""
+def _source() -> bytes | None:
+    """Return the contents of the running script's source file, or None if there is no such file."""
     try:
         with io.open_code(sys.modules["__main__"].__file__ or "") as file:  # the pinned text, if there is one
-            return manifests.digest(file.read())
+            return file.read()
     except (AttributeError, OSError):
         return None  # for example, Python reads the script from a terminal

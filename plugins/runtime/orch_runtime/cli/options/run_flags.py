@@ -129,6 +129,14 @@ def declared() -> list[click.Parameter]:
             "--check-every", "N", "Check every N steps that all workers have the same state.", checks.from_1, type=int
         ),
         _stored(
+            "--main-timeout",
+            "SECONDS",
+            "How long a job waits for a new main worker, if the script saves or logs only there. After that it fails "
+            "with a checkpoint. 0: keep training meanwhile, and skip that code.",
+            lambda option, value: value and checks.seconds(option, value),
+            field="main_timeout_s",
+        ),
+        _stored(
             "--step-timeout",
             "SECONDS|off",
             "Replace a worker that hangs once the others have waited for it this long. Choose more than the longest "

@@ -15,6 +15,7 @@ from orch_runtime.history.incident import Kind
 from orch_runtime.history.job import History
 from orch_runtime.history.wording import counted, lasted, listed
 from orch_runtime.protocol.step_clock import PATIENCE_S
+from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
 
 FRESH_S = 5.0  # an older report of an agent says nothing about the present
 OVERDUE_INTERVALS, OVERDUE_S = 3, 120.0  # checkpoints are overdue after both
@@ -182,6 +183,8 @@ def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
     job, cluster = history.job_option, history.runs[-1].spec.cluster
     paused = f"; training is paused until there are at least {counted(status.get('min_workers', 1), 'worker')}"
     paused = paused if status["status"] == "waiting" and not status.get("mode") else ""
+    if any(row.get("doing") == AWAITS_MAIN for row in status.get("workers", ())):
+        paused = "; training is paused until there is a main worker"
     incidents = (one for one in history.open_incidents if one.kind is not Kind.PARTITION)  # a problem of its own
     slots = [token[1] for one in incidents for token in one.awaited if token[0] == "slot"]
     if many := status.get("unhosted"):

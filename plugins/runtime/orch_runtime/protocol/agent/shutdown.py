@@ -13,6 +13,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderless_end
 from orch_runtime.protocol.exit_codes import how_it_ended
+from orch_runtime.protocol.leader import setup_failures
 from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
@@ -109,7 +110,10 @@ class Shutdown:
         if cluster_state is None or cluster_state.status.final:
             return
         self.failures = [failure for failure in self.failures if not is_excused(cluster_state, failure)]
-        self._failed_at = self._failed_at if self.failures else None
+        is_fatal = self.own is not None or not all(
+            setup_failures.is_tolerable(cluster_state, one) for one in self.failures
+        )
+        self._failed_at = (self._failed_at or now) if is_fatal and self.failures else None
         if cluster_state.finished is not None:
             if leaderless_s >= FINAL_S - 1:  # before `is_over` ends an idle agent without looking at the exit codes
                 self._end_after([p for p in processes if p.worker in cluster_state.living_members])
@@ -210,7 +214,7 @@ class Shutdown:
             return cluster_state.status
         if self._signals:
             return self.how
-        if failure is not None or cluster_state is None:
+        if failure is not None or cluster_state is None or cluster_state.deferred_failure is not None:
             return JobStatus.FAILED
         if cluster_state.stop:
             return JobStatus.INTERRUPTED if cluster_state.stop == "interrupted" else JobStatus.STOPPED

@@ -9,6 +9,7 @@ exit code 75            evicted: restarted, not counted
 a signal, another code  restarted and counted: more than `max_restarts` within 10 minutes fail the job
 a failed device         restarted, not counted: see `devices`
 a failure record        the script or its configuration is wrong: no restart, the leader fails the job
+a failed set-up         while others train: restarted after a delay, not counted (`leader.setup_failures`)
 0 after "finished"      the slot is done
 0 after leaving         not a failure: restarted if the slot is still wanted
 0 otherwise             an error that names the worker, unless a leader explains it within a few seconds
@@ -27,7 +28,8 @@ How the workers of an earlier generation have ended does not matter. If one that
 returns to the old code (`leader.code_updates`), so its slot waits for that.
 
 After training has finished, a worker that dies in the rest of the script is not restarted while another still runs it.
-If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`).
+If all of them die there, the leader makes the job train again up to the same step (`ClusterState.end_at`). For the
+main worker, see `leader.main_worker`.
 
 Without a leader, workers may agree on the end of training or give up (``protocol.worker.leaderless``). After
 such an end no member is replaced. A worker that has given up is replaced only when there is a leader again.
@@ -48,7 +50,7 @@ from orch_core.contracts.cluster_state import ClusterState, Ending, Failure, Inc
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.protocol.exit_codes import cause_of, how_it_ended, in_local_rank
-from orch_runtime.protocol.leader import bad_hosts
+from orch_runtime.protocol.leader import bad_hosts, setup_failures
 from orch_runtime.protocol.leader.slot_assignment import is_superseded
 from orch_runtime.protocol.worker.leaderless import LeaderlessEnd
 from orch_runtime.protocol.worker.member import EVICTED, is_failure
@@ -100,7 +102,7 @@ class Process:
     generation: int = 0  # see `ClusterState.generation`
     killed_at: float | None = None  # when it was first sent SIGKILL, or seen dying
     why: str = ""  # the error of a collective with which it has aborted
-    is_refunded: bool = False  # its host was set aside after it had failed
+    is_refunded: bool = False  # its host was set aside after it had failed, or only its set-up has failed
 
     @property
     def alive(self) -> bool:
@@ -280,6 +282,8 @@ def prune(processes: Sequence[Process], now: float) -> tuple[Process, ...]:
 def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, now: float) -> Process:
     if process.failed and cluster_state.failure is None and bad_hosts.is_recorded(cluster_state, process.worker):
         process = replace(process, failed=False)
+    if any(one.failure.worker == process.worker for one in cluster_state.setup_failures):
+        process = replace(process, is_refunded=True)
     if not process.alive:
         explained = not process.left and process.exit_code == 0 and _has_left(process.worker, cluster_state)
         return replace(process, left=True) if explained else process
@@ -363,6 +367,9 @@ def _reconcile_slot(
         if cluster_state.is_on_trial and any(p.exit_code != EVICTED for p in incarnations):
             return Reconciliation()
     last = incarnations[-1] if incarnations else None
+    earliest = float("-inf")
+    if cluster_state is not None and last is not None and setup_failures.is_recorded(cluster_state, last.worker):
+        last, earliest = None, (last.exited_at or now) + setup_failures.delay_s(cluster_state, slot)
     if last is not None and last.failed and is_failure(last.exit_code):
         return Reconciliation()  # the leader ends the job
     if (cluster_state is not None and cluster_state.finished is not None) or leaderless_end(incarnations).result:
@@ -381,7 +388,7 @@ def _reconcile_slot(
         return Reconciliation(failure=_restart_limit_failure(last, spec))
     if intent is not Intent.RUN or (cluster_state is not None and cluster_state.stop):
         return Reconciliation()
-    due = _next_start_at(incarnations)
+    due = max(earliest, _next_start_at(incarnations))
     if now < due:
         return Reconciliation(next_look=due)
     return Reconciliation((Start(worker_id(slot, allowed or incarnation)),))

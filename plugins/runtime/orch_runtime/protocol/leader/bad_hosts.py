@@ -30,6 +30,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.host_messages import BadHost, HostFailure
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentStatus
+from orch_runtime.protocol.leader import setup_failures
 from orch_runtime.protocol.leader.failure_detector import SILENCE_S, Observed
 
 REPEATS, KILLS = 2, 4
@@ -100,7 +101,10 @@ def is_recorded(cluster_state: ClusterState, worker: WorkerId) -> bool:
 
 def is_excused(cluster_state: ClusterState, failure: Failure) -> bool:
     """Return whether the leader has let the job continue after a worker's exception."""
-    return failure.kind == "script" and cluster_state.failure is None and is_recorded(cluster_state, failure.worker)
+    is_hosts_fault = failure.kind == "script" and is_recorded(cluster_state, failure.worker)
+    return cluster_state.failure is None and (
+        is_hosts_fault or setup_failures.is_recorded(cluster_state, failure.worker)
+    )
 
 
 def judge(cluster_state: ClusterState, failure: HostFailure, capacity: Capacity, *, is_last: bool = False) -> Judgement:

@@ -82,7 +82,7 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
     for worker, outcome in device_hangs.judge(cluster_state, observed, now):
         if worker not in entries or (entries[worker].device, entries[worker].outcome) != (True, outcome):
             entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=True)
-    if view is not None and cluster_state.formed == view.number:
+    if view is not None and cluster_state.formed == view.number and (cluster_state.stop or not view.awaits_main):
         outcome = Outcome.REPLACED if cluster_state.job.step_timeout_s else Outcome.WAITED_FOR
         reported = {} if outcome.kills else dict(cluster_state.slow_reports)
         for worker, overdue_at, device in _waited_for(cluster_state, view, observed, now):

@@ -21,7 +21,7 @@ from orch_core.contracts.cluster_state import ClusterState, Event, Failure, Inca
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import ProcessReport
-from orch_runtime.protocol.leader import bad_hosts
+from orch_runtime.protocol.leader import bad_hosts, setup_failures
 from orch_runtime.protocol.leader.bad_hosts import Verdict
 from orch_runtime.protocol.leader.failure_detector import Observed, end_of
 from orch_runtime.protocol.leader.slot_assignment import capacity
@@ -37,6 +37,8 @@ def take_in(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     for failure in sorted(reported_failures(cluster_state, observed), key=lambda one: one.at):
         if not bad_hosts.is_excused(cluster_state, failure):
             if (excused := _excuse(cluster_state, failure, observed, now, wall)) is None:
+                if setup_failures.is_tolerable(cluster_state, failure):
+                    continue
                 return cluster_state  # the job fails
             if (cluster_state := excused).failure is not None:
                 return cluster_state
@@ -72,7 +74,8 @@ def _excuse(
     evidence = HostFailure(machine, worker, EXCEPTION, text, wall, failure.exception, step)
     judgement = bad_hosts.judge(cluster_state, evidence, room, is_last=_is_last(cluster_state, evidence))
     if judgement.verdict is Verdict.COUNTS:
-        return replace(judgement.cluster_state, failure=failure)
+        is_fatal = not setup_failures.is_tolerable(cluster_state, failure)
+        return replace(judgement.cluster_state, failure=failure) if is_fatal else judgement.cluster_state
     text = f"{text}; it is replaced, because its host {machine} may be the cause"
     event = Event(wall, "excused", text, worker, step=failure.step, host=machine, cause=EXCEPTION)
     dead = (*cluster_state.dead, worker) if is_member else cluster_state.dead  # nobody waits while it saves the state

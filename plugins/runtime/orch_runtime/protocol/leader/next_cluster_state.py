@@ -2,8 +2,8 @@
 
 :func:`decide` runs on every status and every deadline, and applies these rules in order:
 
-1. record what processes report about their hosts (``host_failures``), themselves (``worker_lifecycle.take_in``) and
-   their devices (``device_faults``);
+1. record what processes report about their hosts (``host_failures``), themselves (``worker_lifecycle.take_in``),
+   their devices (``device_faults``) and their scripts' set-ups (``setup_failures``, ``decisions``);
 2. roll back if the members' states differ (``differences``), take an update to its next stage (``code_updates``),
    and end the job if there is a failure;
 3. if the only coordinator has lost its log, locate all members before anything else (``log_recovery.gather``);
@@ -16,7 +16,8 @@
 10. request a checkpoint if one is due (``checkpoint_schedule.order``);
 11. with several agents, review the hosts (``host_failures.review``) and assign the slots (``slot_assignment.assign``);
 12. choose the agent that starts and replaces hosts (``fleet_placement.choose``);
-13. choose the agent that runs the dashboard (``dashboard_placement.choose``).
+13. choose the agent that runs the dashboard (``dashboard_placement.choose``);
+14. limit a wait for the main worker (``main_worker.limit_wait``).
 
 Rules 5 to 10 are skipped if one of rules 2 to 4 applies.
 
@@ -39,7 +40,7 @@ from orch_core.contracts.cluster_state import (
     amended,
 )
 from orch_core.contracts.cursor import ExchangeKind, Resharding
-from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, slot_and_incarnation, workers_in
+from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
 from orch_runtime.protocol.leader import (
@@ -48,6 +49,7 @@ from orch_runtime.protocol.leader import (
     code_updates,
     commands,
     dashboard_placement,
+    decisions,
     device_faults,
     differences,
     fleet_placement,
@@ -55,8 +57,10 @@ from orch_runtime.protocol.leader import (
     hang_detector,
     host_failures,
     log_recovery,
+    main_worker,
     mixed_hardware,
     recutting,
+    setup_failures,
     slow_exchange,
 )
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Heard, Observed, hear, silent_at
@@ -71,7 +75,7 @@ from orch_runtime.protocol.leader.slot_assignment import (
     unhosted,
 )
 from orch_runtime.protocol.leader.views import form, next_view
-from orch_runtime.protocol.leader.worker_lifecycle import stop, take_in, updated_slots
+from orch_runtime.protocol.leader.worker_lifecycle import reported_failures, stop, take_in, updated_slots
 
 __all__ = [
     "Heard",
@@ -192,6 +196,8 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if cluster_state.status.final:
         return NextClusterState(None)
     new = host_failures.take_in(hang_detector.report_stuck(cluster_state, observed, wall), observed, now, wall)
+    new = setup_failures.take_in(new, reported_failures(new, observed), observed, wall)
+    new = main_worker.take_in(decisions.take_in(new, observed), observed)
     new = checkpoint_schedule.take_in(take_in(new, observed, wall), observed, wall)
     new = differences.respond(device_faults.respond(new, observed, now, wall), observed, now, wall)
     new = guard_events.take_in(new, observed, wall)
@@ -202,9 +208,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     if new.failure is not None and (until := _saves_until(new, new.failure, observed)) > wall:
         new, again = differences.compare_at_failure(new, observed, wall), now + until - wall
     elif new.failure is not None:
-        new = replace(new, status=JobStatus.FAILED).told(
-            wall, "failed", new.failure.message, new.failure.worker, step=new.failure.step, cause=new.failure.kind
-        )
+        new = _failed(new, new.failure, wall)
     elif new.forgotten is not None and (new.finished is None or _end_is_lost(new)):
         new, due = log_recovery.gather(new, observed, wall)
         again = None if due is None else now + due - wall
@@ -220,6 +224,8 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new, due = checkpoint_schedule.order(new, wall)
         next_save, next_recut = (None if at is None else now + at - wall for at in (due, recut_due))
         again = min((t for t in (again, next_stuck, next_save, next_recut) if t is not None), default=None)
+    if new.deferred_failure is not None and new.status is JobStatus.STOPPED:
+        new = _failed(new, new.deferred_failure, wall)
     new = code_updates.contain_failure(new, wall)
     new = amended(new, status=_status(new), places=updated_slots(new, observed))
     gone = {p.worker for p in new.places if p.state is IncarnationState.GONE}
@@ -230,11 +236,17 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new = device_faults.wait_for_main(new, observed, now, wall)
     new = fleet_placement.choose(new, observed, now, wall)
     new = dashboard_placement.choose(new, observed, now, wall)
-    update_due = code_updates.due_at(new)
-    check_times = [at for at in (again, loss_at, update_due and now + update_due - wall) if at is not None]
+    new, main_due = main_worker.limit_wait(new, wall, trained=trained)
+    deadlines = (now + at - wall for at in (code_updates.due_at(new), main_due) if at is not None)
+    check_times = [at for at in (again, loss_at, *deadlines) if at is not None]
     return NextClusterState(
         _next_revision(cluster_state, new) if new != cluster_state else None, min(check_times, default=None)
     )
+
+
+def _failed(cluster_state: ClusterState, failure: Failure, wall: float) -> ClusterState:
+    failed = replace(cluster_state, failure=failure, status=JobStatus.FAILED)
+    return failed.told(wall, "failed", failure.message, failure.worker, step=failure.step, cause=failure.kind)
 
 
 def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
@@ -296,10 +308,10 @@ def _is_main_expected(cluster_state: ClusterState, observed: Observed, now: floa
     The end of training waits for it, because the code after the loops may run only on the main worker.
     """
     view = cluster_state.view
-    if cluster_state.stop or view is None or MAIN not in cluster_state.wanted_slot_set:
+    if cluster_state.stop or view is None or not main_worker.is_missing(cluster_state, view.workers):
         return False
-    if any(slot_and_incarnation(w)[0] == MAIN for w in view.workers):
-        return False
+    if view.awaits_main:
+        return True  # `main_worker.limit_wait` limits this wait
     if main_lacks_device(cluster_state, observed, now):
         return True  # `device_faults.wait_for_main` limits this wait
     return has_agent(MAIN, cluster_state, observed, now) or can_make_room(cluster_state, observed, now)
@@ -341,16 +353,17 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(
         cluster_state.stop, JobStatus.FINISHED
     )
-    if how is JobStatus.STOPPED and (failure := checkpoint_schedule.unsaved_end(cluster_state, wall)) is not None:
-        failed = replace(cluster_state, failure=failure, status=JobStatus.FAILED)
-        return failed.told(wall, "failed", failure.message, failure.worker, step=failure.step, cause=failure.kind)
-    has_main = any(slot_and_incarnation(worker)[0] == MAIN for worker in cluster_state.ended)
-    if how is JobStatus.FINISHED and MAIN in cluster_state.wanted_slot_set and not has_main:
-        text = (
-            f"the main worker, {MAIN}, has not completed the script, so files that only it writes may be missing: run "
-            "the job again with --resume"
-        )
-        cluster_state = cluster_state.told(wall, "incomplete", text)
+    failure = None
+    if how is JobStatus.STOPPED:
+        failure = checkpoint_schedule.unsaved_end(cluster_state, wall) or cluster_state.deferred_failure
+    elif how is JobStatus.FINISHED and main_worker.is_missing(cluster_state, cluster_state.ended):
+        can_start = has_agent(MAIN, cluster_state, observed, now)
+        cluster_state = main_worker.make_up_end(cluster_state, wall, can_start=can_start)
+        failure = cluster_state.failure
+    if failure is not None:
+        return _failed(cluster_state, failure, wall)
+    if cluster_state.finished is None:
+        return cluster_state
     return replace(cluster_state, status=how).told(wall, "ended", f"the job is {how}")
 
 

@@ -14,8 +14,8 @@ network. Results are unaffected, because they depend only on the shards.
 
 The main worker's script may do more than the others', so its slot should not stay empty. But a worker that makes room
 for it has to restart. So the slot waits for another host, as long as one is expected and for at least MAIN_S. After
-that, or as soon as training is over, the worker in the highest slot makes room. MAIN_S does not apply if only the main
-worker's device has failed, and the slot does not wait at all if its host was set aside for its failures.
+that, or once training is over or waits, the worker in the highest slot makes room. MAIN_S does not apply if only the
+main worker's device has failed, and the slot does not wait at all if its host was set aside for its failures.
 
 `incarnations` and `views` decide whether a member is gone. The last holder of the state is never gone merely because it
 is silent: it may be training behind a partition, and a new incarnation elsewhere would wrongly prove it dead. So its
@@ -62,7 +62,7 @@ def assign(
     chosen = _distribute(waiting, cluster_state.wanted_slots, held, offers, load)
     again = _next_loss(observed, now)
     if MAIN in waiting and MAIN not in chosen:
-        is_urgent = trained or _has_main_failed(cluster_state)
+        is_urgent = trained or cluster_state.main_awaited_at is not None or _has_main_failed(cluster_state)
         until = now if is_urgent else _main_waits_until(held, observed, now)
         if now < until:
             again = min(until, math.inf if again is None else again)

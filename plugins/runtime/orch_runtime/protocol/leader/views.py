@@ -55,6 +55,7 @@ from orch_core.contracts.ids import (
 )
 from orch_core.contracts.job import UNHEARD, JobStatus
 from orch_core.contracts.status import Phase, WorkerStatus
+from orch_runtime.protocol.leader import main_worker
 from orch_runtime.protocol.leader.admission import joiners, ready
 from orch_runtime.protocol.leader.failure_detector import (
     SILENCE_S,
@@ -501,6 +502,7 @@ def install(
         shards=(cluster_state.cut.shards if cluster_state.cut else cluster_state.job.shards) if fresh else 0,
         leaving=leaving,
         rereads=rereads,
+        awaits_main=main_worker.is_awaited(cluster_state, workers),
     )
     cluster_state = replace(cluster_state.with_view(view), reached=stands.step, reached_evaluations=stands.evaluations)
     text = f"view {number}: {', '.join(workers)} ({reason})"

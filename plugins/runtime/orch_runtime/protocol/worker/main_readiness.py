@@ -3,6 +3,8 @@
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState
 from orch_core.contracts.ids import MAIN
 
+AWAITS_MAIN = "paused: waits for the main worker"  # the activity of the members meanwhile
+
 
 def main_prepares(cluster_state: ClusterState) -> bool:
     """Return whether the main worker's script has yet to reach its training loop.

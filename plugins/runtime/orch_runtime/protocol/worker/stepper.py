@@ -220,7 +220,7 @@ class Reduce:
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """The task of waiting until something changes. `paused` is true if the view has fewer than `min_workers`."""
+    """The task of waiting until something changes. `paused` is true if the view lacks workers that it needs."""
 
     paused: bool = False
 
@@ -616,6 +616,8 @@ class Stepper:
         is_paused = plan.paused and (step > plan.step or plan.falls_back)
         if self.stage is Stage.BETWEEN and is_paused and self._may_pause and not self.stop_asked:
             return Wait(paused=True)
+        if plan.view.awaits_main and self._may_pause and not self.stop_asked:
+            return Wait(paused=True)  # also within the step, so that the main worker runs the code that follows it
         if self.stage is Stage.BETWEEN and self._stops and self.end_at is None and not self.stop_asked:
             return Wait()
         if moves := self._moves(plan, step):

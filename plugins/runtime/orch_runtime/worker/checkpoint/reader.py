@@ -3,19 +3,20 @@
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
 
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_core.contracts.job import NEWEST
 from orch_runtime.checkpoints import doubts, manifests, runs, starts
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.part_writers import News
-from orch_runtime.protocol.checkpoint.records import Trust
+from orch_runtime.protocol.checkpoint.records import Start, Trust
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.storage_format import OtherModel, Stored, described, load
@@ -102,6 +103,17 @@ class CheckpointReader:
         store, present = self._list()
         name = None if store is None else next(iter(self._candidates(store, present, names)), None)
         return GlobalStep(0 if name is None else manifests.step_of(name) or 0)
+
+    def origin(self, names: Sequence[str]) -> tuple[Mapping[str, Any], bool] | None:
+        """Return the first readable manifest that :meth:`read` would try, and whether this run has gone back to it."""
+        store, present = self._list() if names else (None, ())
+        if store is None:
+            return None
+        for name in self._candidates(store, present, names):
+            with suppress(KeyError, MalformedMessage):  # `read` reports the damage
+                start = starts.read(store, starts.key_of(Start(self._policy.run_id)))
+                return manifests.read(store, name), start is not None and start.goes_back
+        return None
 
     def is_foreign(self, stored: Stored) -> bool:
         """Return whether another run wrote the checkpoint, possibly with another script."""

@@ -92,6 +92,7 @@ class CheckpointWriter:
         self.origins: tuple[str, ...] = ()  # see Snapshot
         self.agreed_at: int | None = None  # see `Comparisons`
         self.comparable: Callable[[], Captured] | None = None  # returns the state that must be equal on all members
+        self.decisions: Callable[[], Mapping[str, Any]] = dict  # returns further entries for a manifest
         self._has_peers = False
         changed = threading.Condition()
         self._connection = StoreConnection(open_store, changed, one_host=policy.one_host)
@@ -350,7 +351,7 @@ class CheckpointWriter:
 
     def _part_of(self, writers: Writers, snapshot: Snapshot, **more: Any) -> tuple[Part, int]:
         """Return this member's uncopied part of `snapshot`, and the size of the whole state in bytes."""
-        facts = {**self._policy.facts, **self._script, **self.measures.take(), **more}
+        facts = {**self._policy.facts, **self._script, **self.decisions(), **self.measures.take(), **more}
         if too_few := self._news().too_few:
             facts["too_few_shards"] = too_few
         if self._is_mean and not (snapshot.owned or snapshot.shards):  # no member has state that the others lack

@@ -32,7 +32,7 @@ from orch_core import failpoints
 from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import Cursor, ExchangeKind
 from orch_core.contracts.errors import ConfigurationError, ViewBroken
-from orch_core.contracts.ids import GlobalStep, Shard, Step, slot_and_incarnation
+from orch_core.contracts.ids import MAIN, GlobalStep, Shard, Step, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
 from orch_runtime.dataplane.reduce.rounds import CursorMismatch
@@ -201,10 +201,10 @@ class StepDriver:
         return 1 if self._stepper.plan is None else len(self._stepper.plan.view.members)
 
     @property
-    def has_main(self) -> bool:
-        """Whether the main worker is a member of the present view."""
-        plan = self._stepper.plan
-        return plan is not None and any(slot_and_incarnation(worker)[0] == "w0" for worker in plan.view.workers)
+    def main_worker(self) -> WorkerId | None:
+        """The main worker, if it is a member of the present view."""
+        workers = () if self._stepper.plan is None else self._stepper.plan.view.workers
+        return next((worker for worker in workers if slot_and_incarnation(worker)[0] == MAIN), None)
 
     @property
     def is_first(self) -> bool | None:

@@ -22,7 +22,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from orch_core import cgroups
-from orch_core.contracts.cluster_state import Failure, Finished, Training
+from orch_core.contracts.cluster_state import Failure, Finished, MainDuties, Training
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
 from orch_core.contracts.guard import Finding
@@ -33,8 +33,9 @@ from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.sharding.shard_assignment import Position
+from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
 from orch_runtime.protocol.worker.member import EVICTED
-from orch_runtime.protocol.worker.stepper import ApplyBeside, End, Instructions, Stepper, Task, Wait
+from orch_runtime.protocol.worker.stepper import ApplyBeside, End, Instructions, Pass, Reduce, Stepper, Task, Wait
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.state_difference import OwnTensors
@@ -106,6 +107,8 @@ class Told(Struct, frozen=True):
     held_digest: str = ""
     findings: tuple[Finding, ...] = ()  # the guard's newest ones
     slow_exchange: str = ""
+    main_duties: MainDuties = MainDuties.NONE
+    decisions: Mapping[str, str] = field(default_factory=dict)  # those that it knows or proposes
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +153,7 @@ class ControlBridge:
         self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
         self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
         self.main_prepares = False  # the main worker's script has yet to reach its training loop
+        self.decided: Mapping[str, str] = {}  # the decisions in the newest cluster state
         self._stepper = Stepper(shards, costs_count=costs_count)
         self._cuts = cuts  # as `--shards` plans them
         self._changed = threading.Condition()
@@ -222,6 +226,8 @@ class ControlBridge:
                         raise Ended
                     case ApplyBeside(step):
                         self._sizes.pop(step, None)
+                    case Pass() | Reduce() if self._told.paused:
+                        self.clear_doing()
                 return task
 
     def agreed(self, place: str, change: Callable[[Stepper], bool]) -> bool:
@@ -246,6 +252,7 @@ class ControlBridge:
         plan = self._stepper.plan
         assert plan is not None
         doing = f"paused: {len(plan.view.members)} of {plan.min_workers} workers"
+        doing = AWAITS_MAIN if plan.view.awaits_main else doing
         if self._told.doing != doing:
             self._told = replace(self._told, doing=doing, in_trial=False, paused=True)
             self.wake()
@@ -259,6 +266,19 @@ class ControlBridge:
             while self._job_runs is None and not self._stepper.ended:
                 self._wait()
             return bool(self._job_runs)
+
+    def wait_until(self, is_so: Callable[[], bool]) -> None:
+        """Wait for a cluster state after which `is_so()` is true, or until training is over."""
+        with self._changed:
+            while not (is_so() or self._stepper.ended):
+                self._wait()
+
+    def add_decisions(self, values: Mapping[str, str], *, are_final: bool) -> None:
+        """Record the leader's decisions, or propose values for names that have none."""
+        with self._changed:
+            known = self._told.decisions
+            self.tell(decisions={**known, **values} if are_final else {**values, **known})
+            self.decided = values if are_final else self.decided
 
     def lose(
         self, view: ViewNumber, peer: int | None, *, silent: bool = False, quiet: frozenset[int] = frozenset()

@@ -576,6 +576,7 @@ class ControlThread:
         self._findings_from = cluster_state.findings_from
         self._last_hours.has_successor = has_successor(cluster_state, me)
         self._bridge.main_prepares = main_prepares(cluster_state)
+        self._bridge.add_decisions(dict(cluster_state.decisions), are_final=True)
         self._bridge.hear(
             Instructions.of(cluster_state),
             job_runs=view is not None or bool(cluster_state.checkpoints),
@@ -629,7 +630,7 @@ class ControlThread:
         position, told = reading.position, reading.told
         last = told.evaluated if told.done is not None else None  # the process may end soon
         stays = self._member.leaving and reading.has_shard_state  # it may exit as soon as it has no shard state
-        warnings = told.warnings, told.findings, told.slow_exchange
+        warnings = told.warnings, told.findings, told.slow_exchange, len(told.decisions)
         saving = told.is_saving, told.held, told.comparisons.open_step
         news = (told.doing, told.done, told.stops, told.saved, saving, told.unsaved, warnings, last, stays)
         where = (position.applied, position.computing, reading.begun, reading.exchanges)
@@ -666,6 +667,8 @@ class ControlThread:
             status,
             doing=told.doing,
             in_trial=told.in_trial,
+            main_duties=told.main_duties if ready else None,
+            proposals=tuple(one for one in told.decisions.items() if one[0] not in self._bridge.decided),
             shards=reading.shards,
             epoch=told.epoch,
             cursor=told.cursor,

@@ -1,0 +1,14 @@
+"""The leader's record of the values that a job decides once, such as its output folder. The first proposal wins."""
+
+from orch_core.contracts.cluster_state import ClusterState, amended
+from orch_runtime.protocol.leader.failure_detector import Observed
+
+
+def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
+    """Add the workers' proposals for names that have no value yet."""
+    decided = dict(cluster_state.decisions)
+    proposers = (heard.status for heard in observed.workers.values() if heard.status.proposals)
+    for status in sorted(proposers, key=lambda status: status.applied is None):  # after a lost log, members know best
+        for name, value in status.proposals:
+            decided.setdefault(name, value)
+    return amended(cluster_state, decisions=tuple(decided.items()))

@@ -1,0 +1,85 @@
+"""The leader's rules for scripts in which only the main worker saves or logs.
+
+If it has such duties in training, a view without it *awaits* it (`View.awaits_main`): the members complete no training
+step that has yet to pass its barrier. So at most the code between two steps runs without a main worker, and its
+successor makes up for that. The end of training always waits for it. If it dies after the end, all workers restart
+from the final checkpoint and run the rest of the script again.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Failure, MainDuties, amended
+from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
+from orch_runtime.protocol.checkpoint.names import step_and_view
+from orch_runtime.protocol.leader import setup_failures
+from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.rollback import roll_back
+
+REPEATS_END = "the main worker has not completed the script"
+END_REPEATS = 3  # at most
+INCOMPLETE = (
+    f"the main worker, {MAIN}, has not completed the script, so files that only it writes may be missing: run the job "
+    "again with --resume"
+)
+
+
+def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
+    """Record the duties that the workers have found in the present version of the script."""
+    statuses = (heard.status for heard in observed.workers.values())
+    found = (s.main_duties for s in statuses if s.main_duties is not None and s.generation == cluster_state.generation)
+    return amended(cluster_state, main_duties=max(found, default=cluster_state.main_duties))
+
+
+def is_missing(cluster_state: ClusterState, workers: Iterable[WorkerId]) -> bool:
+    """Return whether the job should have a main worker, and it is not among `workers`."""
+    return MAIN in cluster_state.wanted_slot_set and all(slot_and_incarnation(one)[0] != MAIN for one in workers)
+
+
+def is_awaited(cluster_state: ClusterState, workers: Iterable[WorkerId]) -> bool:
+    """Return whether a view of `workers` must wait for the main worker."""
+    pauses = cluster_state.main_duties is MainDuties.TRAINING and cluster_state.job.main_timeout_s > 0
+    return pauses and is_missing(cluster_state, workers)
+
+
+def limit_wait(cluster_state: ClusterState, wall: float, *, trained: bool) -> tuple[ClusterState, float | None]:
+    """Announce a wait for the main worker, and give up if none can come. Also return the Unix time of the limit."""
+    view, limit_s = cluster_state.view, cluster_state.job.main_timeout_s
+    waits = view is not None and (view.awaits_main or (trained and is_missing(cluster_state, view.workers)))
+    if not waits or cluster_state.is_ending:
+        return amended(cluster_state, main_awaited_at=None), None
+    if (since := cluster_state.main_awaited_at) is None:
+        cluster_state, since = replace(cluster_state, main_awaited_at=wall), wall
+        if not trained:
+            text = f"training waits for a new {MAIN}, because the script has code that only the main process runs"
+            cluster_state = cluster_state.told(wall, "waiting", f"{text} (see --main-timeout)", cause="main-worker")
+    failed = setup_failures.of_slot(cluster_state, MAIN)
+    if failed is not None and failed.count >= setup_failures.ATTEMPTS:
+        return setup_failures.give_up(cluster_state, failed.failure, "no new main worker can start", wall), None
+    if limit_s and wall >= since + limit_s:
+        why = f"no new main worker has joined within {limit_s:g} s (--main-timeout)"
+        return setup_failures.give_up(
+            cluster_state, Failure(_newest(cluster_state), "exit", why, at=wall), why, wall
+        ), None
+    return cluster_state, since + limit_s if limit_s else None
+
+
+def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) -> ClusterState:
+    """Handle a job whose workers have all exited after training, and whose main worker has not completed the script."""
+    assert cluster_state.finished is not None
+    if not cluster_state.main_duties:
+        return cluster_state.told(wall, "incomplete", INCOMPLETE)
+    finished, final = cluster_state.finished, ("", *cluster_state.named_checkpoints)[-1]
+    repeats = sum(one.reason == REPEATS_END for one in cluster_state.rollbacks)
+    is_saved = bool(final) and step_and_view(final)[0] == finished.steps
+    if not (can_start and is_saved and repeats < min(END_REPEATS, cluster_state.job.max_restarts)):
+        return replace(cluster_state, failure=Failure(_newest(cluster_state), "exit", INCOMPLETE, at=wall))
+    again = roll_back(replace(cluster_state, finished=None, ended=()), final, REPEATS_END, wall)
+    if finished.stopped:  # the script has ended early, which its checkpoint may not show
+        again = replace(again, end_at=0)
+    return again.told(wall, "restart", f"{REPEATS_END}: new workers run its end again, from checkpoint {final}")
+
+
+def _newest(cluster_state: ClusterState) -> WorkerId:
+    slot = cluster_state.slots_by_id.get(MAIN)
+    return WorkerId(f"{MAIN}.1") if slot is None else slot.worker

@@ -1,0 +1,107 @@
+"""The rule that a new worker which fails before its training loop does not end a job that others are training.
+
+The leader records the error and requests a checkpoint, and the agent tries the slot again after a growing delay. A job
+that cannot do without the worker *gives up* after ATTEMPTS: it stops, which saves its state, and then fails. Deaths by
+a signal say nothing about the script, and count against `max_restarts` as usual.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, SetupFailure, amended
+from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
+from orch_core.contracts.status import ProcessState
+from orch_runtime.protocol.leader import checkpoint_schedule
+from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.worker.member import EVICTED
+
+ATTEMPTS = 3
+DELAYS_S = (0.5, 2.0, 10.0, 60.0, 300.0)  # before the next attempt; the last one repeats
+TRACEBACK_KEPT = 2000  # characters, because every commit carries them
+
+
+def of_slot(cluster_state: ClusterState, slot: SlotId) -> SetupFailure | None:
+    """Return the newest set-up failure of a slot."""
+    return next((one for one in cluster_state.setup_failures if _slot(one) == slot), None)
+
+
+def is_recorded(cluster_state: ClusterState, worker: WorkerId) -> bool:
+    """Return whether the job has continued after a set-up failure of this worker, or of a later one in its slot."""
+    slot, incarnation = slot_and_incarnation(worker)
+    known = of_slot(cluster_state, slot)
+    return known is not None and slot_and_incarnation(known.failure.worker)[1] >= incarnation
+
+
+def is_tolerable(cluster_state: ClusterState, failure: Failure) -> bool:
+    """Return whether `failure` comes from the set-up of a new worker, while others hold the training state."""
+    if failure.step is not None or failure.kind not in ("script", "configuration", "exit"):
+        return False
+    slot = cluster_state.slot_of.get(failure.worker)
+    if slot is not None and slot.state in (IncarnationState.MEMBER, IncarnationState.LEAVING):
+        return False
+    if failure.worker in cluster_state.formed_members or cluster_state.is_on_trial:
+        return False
+    has_trained = cluster_state.first_step_at is not None or bool(cluster_state.resumed_at)
+    holders = {*cluster_state.living_members, *cluster_state.ended}.intersection(cluster_state.formed_members)
+    return has_trained and bool(holders)
+
+
+def take_in(cluster_state: ClusterState, failures: list[Failure], observed: Observed, wall: float) -> ClusterState:
+    """Record the tolerable ones of the reported `failures` and exits. Call this before they are recorded as deaths."""
+    if cluster_state.failure is not None:
+        return cluster_state
+    for failure in (*failures, *_exits(cluster_state, observed, wall)):
+        if is_tolerable(cluster_state, failure) and not is_recorded(cluster_state, failure.worker):
+            cluster_state = _record(cluster_state, failure, wall)
+    if not cluster_state.setup_failures:
+        return cluster_state
+    members = dict(map(slot_and_incarnation, cluster_state.living_members))
+    kept = tuple(replace(one, count=0) if _slot(one) in members else one for one in cluster_state.setup_failures)
+    hopeless = [one for one in kept if one.count >= ATTEMPTS and _slot(one) in cluster_state.wanted_slot_set]
+    possible = len(cluster_state.worker_slots) - workers_in(one.failure.worker for one in hopeless)
+    if hopeless and possible < cluster_state.job.min_workers:
+        cluster_state = give_up(cluster_state, hopeless[0].failure, "too few workers can start", wall)
+    return amended(cluster_state, setup_failures=kept)
+
+
+def give_up(cluster_state: ClusterState, failure: Failure, why: str, wall: float) -> ClusterState:
+    """Stop the job, so that it saves its state and then fails with `failure`."""
+    if cluster_state.stop:
+        return cluster_state
+    stopped = replace(cluster_state, stop="stopped", deferred_failure=replace(failure, exit_code=1))
+    return stopped.told(wall, "stop", f"the job saves its state and ends, because {why}", cause="stopped")
+
+
+def delay_s(cluster_state: ClusterState, slot: SlotId) -> float:
+    """Return how long the agent waits after the slot's newest set-up failure. The wait ends if the job needs it."""
+    known = of_slot(cluster_state, slot)
+    if known is None or not known.count or not cluster_state.living_members:
+        return 0.0
+    return DELAYS_S[min(known.count, len(DELAYS_S)) - 1]
+
+
+def _exits(cluster_state: ClusterState, observed: Observed, wall: float) -> Iterator[Failure]:
+    """Yield a failure for each starting worker whose script has just exited by itself, without an exception."""
+    for report, _ in observed.reports():
+        code, slot = report.exit_code, cluster_state.slot_of.get(report.worker)
+        if report.state is not ProcessState.EXITED or code is None or code < 0 or code == EVICTED or report.death:
+            continue
+        status = observed.status(report.worker)
+        is_in_setup = status is not None and status.main_duties is None and not status.leaving
+        is_new = slot is not None and slot.state is IncarnationState.STARTING
+        if is_new and is_in_setup and not (cluster_state.is_ending or cluster_state.sends_away(report.worker)):
+            yield Failure(report.worker, "exit", f"the script ended with exit code {code} before its training", at=wall)
+
+
+def _record(cluster_state: ClusterState, failure: Failure, wall: float) -> ClusterState:
+    before = of_slot(cluster_state, slot_and_incarnation(failure.worker)[0])
+    short = replace(failure, traceback=failure.traceback[-TRACEBACK_KEPT:])
+    record = SetupFailure(short, 1 if before is None else before.count + 1)
+    records = (*(one for one in cluster_state.setup_failures if one is not before), record)
+    text = f"{failure.worker} failed in its set-up, and will be started again: {failure.message}"
+    new = replace(cluster_state, setup_failures=records).told(wall, "setup_failure", text, failure.worker)
+    return checkpoint_schedule.order_now(new, wall) if record.count == 1 and new.job.checkpoint else new
+
+
+def _slot(record: SetupFailure) -> SlotId:
+    return slot_and_incarnation(record.failure.worker)[0]

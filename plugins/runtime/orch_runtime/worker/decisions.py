@@ -1,0 +1,107 @@
+"""The values that a job decides once in its scripts' set-ups, and that all of its workers then use.
+
+The leader keeps them (`protocol/leader/decisions.py`), and every manifest repeats the lasting ones. A resumed job
+inherits those, unless it has other arguments or has gone back: then it is a new experiment, which must not write into
+the folders and tracker runs of the old one.
+"""
+
+import functools
+import json
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar, cast
+
+from orch_runtime.worker.settings import WorkerSettings
+from orch_runtime.worker.view.control_bridge import ControlBridge
+
+T = TypeVar("T")
+
+FACT = "setup"  # the entry in a manifest
+OF_PROGRAM = "@"  # begins the names that hold for one version of the code and the arguments in one run
+
+
+class Decisions:
+    """One worker's access to the job's decisions. Values are JSON data.
+
+    Args:
+        facts: The entries for this run's manifests.
+        read_origin: Returns the manifest of the checkpoint that this run has started from, if this worker can read one,
+            and whether the run has gone back to it.
+    """
+
+    def __init__(
+        self,
+        setting: WorkerSettings,
+        bridge: ControlBridge,
+        facts: Mapping[str, Any],
+        read_origin: Callable[[], tuple[Mapping[str, Any], bool] | None],
+    ) -> None:
+        self._setting, self._bridge, self._facts, self._read_origin = setting, bridge, facts, read_origin
+        self._is_local = setting.alone or setting.spec.procs_per_worker > 1
+
+    @property
+    def began_at(self) -> float:
+        """The Unix time at which the run started that has made the first decisions. It identifies the experiment."""
+        return float(self._inherited["began_at"])
+
+    @property
+    def is_from_earlier_release(self) -> bool:
+        """Whether the job began under a release up to 0.1.1, and so must keep the batches that it had there."""
+        return bool(self._inherited["earlier_release"])
+
+    def get(self, name: str) -> Any:
+        """Return the value of a lasting decision, or None if there is none yet."""
+        return json.loads(self._inherited["decisions"].get(name) or self._known.get(name, "null"))
+
+    def decide(self, name: str, value: T) -> T:
+        """Propose `value`, and return the job's lasting decision: the first value that any worker has proposed."""
+        inherited = self._inherited["decisions"].get(name)
+        return self._settle(name, value) if inherited is None else cast(T, json.loads(inherited))
+
+    def follow_main(self, name: str, value: T) -> T:
+        """Return the value that the first main worker has given, or `value` if that gives none before it trains.
+
+        An update or a resume decides again, because the user may have changed what the value comes from.
+        """
+        name, bridge = f"{OF_PROGRAM}{self._facts['args']}{self._facts.get('code', '')[:8]} {name}", self._bridge
+        if self._setting.place and not self._is_local:
+            bridge.job_runs()
+            bridge.wait_until(lambda: name in bridge.decided or not bridge.main_prepares)
+        return self._settle(name, value)
+
+    def record(self, name: str, value: object) -> None:
+        """Propose a lasting decision without waiting for the leader."""
+        self._bridge.add_decisions({name: json.dumps(value)}, are_final=False)
+        if not self._is_local:
+            self._bridge.wake()
+
+    def for_manifest(self) -> dict[str, Any]:
+        """Return the entries with which a checkpoint passes the decisions on."""
+        if "_inherited" not in vars(self):  # the script uses no framework
+            return {}
+        lasting = {name: text for name, text in self._known.items() if name != FACT and name[0] != OF_PROGRAM}
+        return {FACT: {**self._inherited, "decisions": lasting | self._inherited["decisions"]}}
+
+    @property
+    def _known(self) -> Mapping[str, str]:
+        return self._bridge.read().told.decisions
+
+    def _settle(self, name: str, value: T) -> T:
+        self.record(name, value)
+        if not self._is_local:
+            self._bridge.wait_until(lambda: name in self._bridge.decided)
+        return cast(T, json.loads(self._known[name]))
+
+    @functools.cached_property
+    def _inherited(self) -> Mapping[str, Any]:
+        new = {"began_at": self._setting.started_at, "earlier_release": False, "decisions": {}}
+        self._bridge.job_runs()  # waits for the first cluster state
+        if FACT in self._known:
+            return self._settle(FACT, new)
+        if (origin := self._read_origin()) is None:
+            if self._setting.spec.resume and self._setting.place and not self._is_local:  # another host may have it
+                self._bridge.wait_until(lambda: FACT in self._bridge.decided or not self._bridge.main_prepares)
+            return self._settle(FACT, new)
+        manifest, goes_back = origin
+        before = manifest.get(FACT, new | {"earlier_release": True})
+        continues = manifest.get("args") == self._facts["args"] and not goes_back
+        return self._settle(FACT, before if continues else new | {"earlier_release": before["earlier_release"]})
