@@ -10,6 +10,7 @@ that doubles with each removal. This keeps a flapping link from making views fla
 from orch_core.contracts.cluster_state import ClusterState, IncarnationState, ViewMember
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.status import Phase
+from orch_runtime.protocol.leader import main_worker
 from orch_runtime.protocol.leader.device_faults import may_join
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stale, leaves, steady_since
 from orch_runtime.protocol.worker.probe_targets import ProbeTargets
@@ -55,7 +56,7 @@ def joiners(
 ) -> list[ViewMember]:
     """Select up to `room` ready workers to join the members in `stay`, requiring stable links to them."""
     taken: list[ViewMember] = []
-    if cluster_state.hold is not None and workers_in(m.worker for m in stay) >= max(1, cluster_state.job.min_workers):
+    if cluster_state.hold is not None and _can_train(stay, cluster_state, observed):
         return taken  # a joiner might not stop where the members are held for an update
     if not room or not (candidates := ready(cluster_state, observed)):
         return taken
@@ -76,6 +77,11 @@ def joiners(
             taken.append(candidate)
             members.add(candidate.worker)
     return taken
+
+
+def _can_train(members: list[ViewMember], cluster_state: ClusterState, observed: Observed) -> bool:
+    are_enough = workers_in(m.worker for m in members) >= max(1, cluster_state.job.min_workers)
+    return are_enough and not main_worker.is_paused(cluster_state, observed)
 
 
 def _in_reach(joiner: WorkerId, others: set[WorkerId], observed: Observed) -> bool:

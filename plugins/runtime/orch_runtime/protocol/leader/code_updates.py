@@ -12,7 +12,7 @@ and its generation from one cluster state, and a view has one generation. So no 
 
 The holds (`worker.update_holds`) make the change exact. The old code applies no step after the checkpoint, and the new
 code applies one step, and writes no checkpoint, before the update is done. If a member is lost while it is saving, a
-new request releases the others for one more step. No worker joins meanwhile, unless the members are too few to train.
+new request releases the others for one more step. No worker joins meanwhile, unless the members are paused for one.
 
 During the trial, whatever would fail the job or restart a worker fails the update instead. The cause may be the
 hardware, but the old code is the safe choice then, too.

@@ -42,13 +42,24 @@ def is_awaited(cluster_state: ClusterState, workers: Iterable[WorkerId]) -> bool
     return pauses and is_missing(cluster_state, workers)
 
 
-def limit_wait(cluster_state: ClusterState, wall: float, *, trained: bool) -> tuple[ClusterState, float | None]:
+def is_paused(cluster_state: ClusterState, observed: Observed) -> bool:
+    """Return whether a member has paused for the main worker. In an irregular epoch, none does before its end."""
+    if cluster_state.view is None or not cluster_state.view.awaits_main:
+        return False
+    return any(status is not None and status.paused for status in map(observed.status, cluster_state.living_members))
+
+
+def limit_wait(
+    cluster_state: ClusterState, observed: Observed, wall: float, *, trained: bool
+) -> tuple[ClusterState, float | None]:
     """Announce a wait for the main worker, and give up if none can come. Also return the Unix time of the limit."""
     view, limit_s = cluster_state.view, cluster_state.job.main_timeout_s
     waits = view is not None and (view.awaits_main or (trained and is_missing(cluster_state, view.workers)))
     if not waits or cluster_state.is_ending:
         return amended(cluster_state, main_awaited_at=None), None
     if (since := cluster_state.main_awaited_at) is None:
+        if not (trained or is_paused(cluster_state, observed)):
+            return cluster_state, None
         cluster_state, since = replace(cluster_state, main_awaited_at=wall), wall
         if not trained:
             text = f"training waits for a new {MAIN}, because the script has code that only the main process runs"

@@ -236,7 +236,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         new = device_faults.wait_for_main(new, observed, now, wall)
     new = fleet_placement.choose(new, observed, now, wall)
     new = dashboard_placement.choose(new, observed, now, wall)
-    new, main_due = main_worker.limit_wait(new, wall, trained=trained)
+    new, main_due = main_worker.limit_wait(new, observed, wall, trained=trained)
     deadlines = (now + at - wall for at in (code_updates.due_at(new), main_due) if at is not None)
     check_times = [at for at in (again, loss_at, *deadlines) if at is not None]
     return NextClusterState(
@@ -441,9 +441,16 @@ def _stop(cluster_state: ClusterState, observed: Observed) -> ClusterState:
         return cluster_state
     if all(s is not None and (s.stops == last or (s.phase is Phase.DONE and s.applied == last)) for s in statuses):
         return replace(cluster_state, end_at=last + 1)
-    ahead = [s for s in statuses if s is not None and s.entered is not None and s.entered > last]
+    ahead = [s for s in statuses if s is not None and _continues_after(s, last)]
     aligns = any(s.cursor is not None and s.cursor.kind is ExchangeKind.ALIGNMENT for s in ahead)
     return replace(cluster_state, end_at=last + 2 + aligns) if ahead else cluster_state
+
+
+def _continues_after(status: WorkerStatus, step: int) -> bool:
+    """Return whether a member has entered a later step, or has paused before the next one without asking to stop."""
+    if status.entered is not None:
+        return status.entered > step
+    return status.paused and status.applied == step and status.stops is None
 
 
 def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> WorkerId | None:

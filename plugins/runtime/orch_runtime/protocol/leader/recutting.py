@@ -54,6 +54,8 @@ def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple
         return cluster_state, None
     if not (workers := workers_in(w for w in cluster_state.living_members if not cluster_state.sends_away(w))):
         return cluster_state, None
+    if cluster_state.view is not None and cluster_state.view.awaits_main:  # fewer shards would not shorten the pause
+        return amended(cluster_state, recutting=replace(record, missing_since=None)), None
     wanted = even_shards(record.shards, workers) if workers < record.workers else record.shards
     if record.too_few < wanted < record.shards and _is_irregular(cluster_state, observed):
         record = replace(record, too_few=record.shards)
