@@ -13,7 +13,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderless_end
 from orch_runtime.protocol.exit_codes import how_it_ended
-from orch_runtime.protocol.leader import setup_failures
+from orch_runtime.protocol.leader import main_worker, setup_failures
 from orch_runtime.protocol.leader.bad_hosts import is_excused
 from orch_runtime.protocol.worker.leaderless import GIVE_UP_S, LeaderlessEnd
 
@@ -105,7 +105,8 @@ class Shutdown:
         elif self._leaderless_since is None:
             self._leaderless_since = now  # not `led_at`: this process may have been suspended since
         leaderless_s = 0.0 if self._leaderless_since is None else now - self._leaderless_since
-        self._end = leaderless_end(processes)
+        generation = 0 if cluster_state is None else cluster_state.generation
+        self._end = leaderless_end(p for p in processes if p.generation == generation)
         self._ends_alone, self._last_failure = False, None
         if cluster_state is None or cluster_state.status.final:
             return
@@ -117,6 +118,9 @@ class Shutdown:
         if cluster_state.finished is not None:
             if leaderless_s >= FINAL_S - 1:  # before `is_over` ends an idle agent without looking at the exit codes
                 self._end_after([p for p in processes if p.worker in cluster_state.living_members])
+                has_died = main_worker.is_missing(cluster_state, cluster_state.living_members)
+                if has_died and main_worker.owes_end(cluster_state):
+                    self._last_failure = _no_leader(main_worker.REPEATS_END)
         elif self._end.result is not None:
             members = [p for p in processes if p.worker in self._end.members]
             if leaderless_s > 0 or all(now >= (p.exited_at or now) + FINAL_S for p in members):
@@ -199,9 +203,9 @@ class Shutdown:
         trained = cluster_state is not None and cluster_state.view is not None
         if asked and not trained:
             return True
-        ends = (
-            asked or self._failed_at is not None or (cluster_state is not None and cluster_state.finished is not None)
-        )
+        # If the main worker dies in the script's end, this host's workers are needed again.
+        is_done = cluster_state is not None and bool(cluster_state.finished) and not main_worker.owes_end(cluster_state)
+        ends = asked or self._failed_at is not None or is_done
         return ends and now - self._idle_since >= FINAL_S
 
     def status(self, cluster_state: ClusterState | None, failure: Failure | None) -> JobStatus:

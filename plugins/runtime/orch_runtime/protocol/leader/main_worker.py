@@ -9,11 +9,11 @@ from the final checkpoint and run the rest of the script again.
 from collections.abc import Iterable
 from dataclasses import replace
 
-from orch_core.contracts.cluster_state import ClusterState, Failure, MainDuties, amended
+from orch_core.contracts.cluster_state import ClusterState, Failure, Finished, MainDuties, amended
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader import setup_failures
-from orch_runtime.protocol.leader.failure_detector import Observed
+from orch_runtime.protocol.leader.failure_detector import STALL_S, Observed, silent_at
 from orch_runtime.protocol.leader.rollback import roll_back
 
 REPEATS_END = "the main worker has not completed the script"
@@ -28,7 +28,10 @@ def take_in(cluster_state: ClusterState, observed: Observed) -> ClusterState:
     """Record the duties that the workers have found in the present version of the script."""
     statuses = (heard.status for heard in observed.workers.values())
     found = (s.main_duties for s in statuses if s.main_duties is not None and s.generation == cluster_state.generation)
-    return amended(cluster_state, main_duties=max(found, default=cluster_state.main_duties))
+    duties = max(found, default=cluster_state.main_duties)
+    if not cluster_state.is_rolling_back:  # otherwise the code may have changed
+        duties = max(duties, cluster_state.main_duties)  # the worker that has found them may be gone
+    return amended(cluster_state, main_duties=duties)
 
 
 def is_missing(cluster_state: ClusterState, workers: Iterable[WorkerId]) -> bool:
@@ -73,6 +76,27 @@ def limit_wait(
             cluster_state, Failure(_newest(cluster_state), "exit", why, at=wall), why, wall
         ), None
     return cluster_state, since + limit_s if limit_s else None
+
+
+def owes_end(cluster_state: ClusterState) -> bool:
+    """Return whether training is over, and a main worker with duties has yet to complete the script."""
+    has_duties = cluster_state.finished is not None and bool(cluster_state.main_duties)
+    return has_duties and is_missing(cluster_state, cluster_state.ended)
+
+
+def may_be_running(cluster_state: ClusterState, observed: Observed, now: float) -> bool:
+    """Return whether the main worker may still run the script's end, on a host that a new leader has yet to hear."""
+    is_alive = owes_end(cluster_state) and not is_missing(cluster_state, cluster_state.living_members)
+    return is_alive and now <= max(observed.leading_since + STALL_S, silent_at(_newest(cluster_state), observed))
+
+
+def wrong_end(cluster_state: ClusterState, result: Finished, wall: float) -> Failure | None:
+    """Return a failure if the workers that repeat the end have another step, as after reading an older checkpoint."""
+    last = cluster_state.rollbacks[-1] if cluster_state.rollbacks else None
+    if last is None or last.reason != REPEATS_END or result.steps == last.step:
+        return None
+    message = f"new workers have ended after {result.steps} steps instead of {last.step}, and {INCOMPLETE}"
+    return Failure(_newest(cluster_state), "exit", message, at=wall)
 
 
 def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) -> ClusterState:

@@ -327,6 +327,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         if len({*digests.values()}) > 1:
             new = differences.respond_at_end(cluster_state, digests, result.steps, observed, wall)
             return new if new.failure is None else replace(new, status=JobStatus.FAILED)
+        if (wrong := main_worker.wrong_end(cluster_state, result, wall)) is not None:
+            return _failed(cluster_state, wrong, wall)
         cluster_state = replace(cluster_state, finished=result).told(
             wall,
             "finished",
@@ -350,6 +352,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     )
     if running or not cluster_state.ended or not any(True for _ in observed.reports()):
         return cluster_state
+    if main_worker.may_be_running(cluster_state, observed, now):
+        return cluster_state
     how = {"interrupted": JobStatus.INTERRUPTED, "stopped": JobStatus.STOPPED}.get(
         cluster_state.stop, JobStatus.FINISHED
     )
@@ -364,6 +368,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         return _failed(cluster_state, failure, wall)
     if cluster_state.finished is None:
         return cluster_state
+    if main_worker.owes_end(cluster_state):  # the user has stopped the job
+        cluster_state = cluster_state.told(wall, "incomplete", main_worker.INCOMPLETE)
     return replace(cluster_state, status=how).told(wall, "ended", f"the job is {how}")
 
 

@@ -118,7 +118,8 @@ def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) 
     for report in exits:
         if report.worker in ended:
             continue
-        if report.exit_code == 0 and report.agreed and finished is None and report.worker in members:
+        is_current = report.worker in members and report.generation == cluster_state.generation
+        if report.exit_code == 0 and report.agreed and finished is None and is_current:
             text = f"training ended after {report.agreed.steps} steps, while there was no leader"
             finished = report.agreed
             events.append(Event(wall, "finished", text))
