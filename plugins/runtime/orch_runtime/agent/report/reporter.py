@@ -128,7 +128,7 @@ class Reporter:
             state=ProcessState.EXITED if process.ended else state,
             exit_code=process.code,
             note=words.note,
-            failure=words.failure,
+            failure=words.failure or process.setup_failure,
             saw=words.saw,
             stacks=self._stacks.get(process.worker),
             agreed=process.leaderless.result,
@@ -267,8 +267,8 @@ def write_summary(summary: Summary, path: Path) -> None:
 
 def first_failure(cluster_state: ClusterState | None, found: Iterable[Failure]) -> Failure | None:
     """Return the cluster state's failure, or else the earliest in `found`: later failures usually result from it."""
-    if cluster_state is not None and cluster_state.failure is not None:
-        return cluster_state.failure
+    if cluster_state is not None and (failure := cluster_state.failure or cluster_state.deferred_failure) is not None:
+        return failure
     return min(found, key=lambda f: f.at or float("inf"), default=None)
 
 

@@ -110,11 +110,8 @@ class Shutdown:
         self._ends_alone, self._last_failure = False, None
         if cluster_state is None or cluster_state.status.final:
             return
-        self.failures = [failure for failure in self.failures if not is_excused(cluster_state, failure)]
-        is_fatal = self.own is not None or not all(
-            setup_failures.is_tolerable(cluster_state, one) for one in self.failures
-        )
-        self._failed_at = (self._failed_at or now) if is_fatal and self.failures else None
+        self.failures = [failure for failure in self.failures if self._is_fatal(failure, cluster_state)]
+        self._failed_at = self._failed_at if self.failures else None
         if cluster_state.finished is not None:
             if leaderless_s >= FINAL_S - 1:  # before `is_over` ends an idle agent without looking at the exit codes
                 self._end_after([p for p in processes if p.worker in cluster_state.living_members])
@@ -129,6 +126,12 @@ class Shutdown:
             gave_up = self._end.gave_up
             if gave_up or not self.leaves or spec.cluster is not None:
                 self._ends_alone, self._last_failure = True, _no_leader(gave_up or "it has no live worker", spec.mode)
+
+    def _is_fatal(self, failure: Failure, cluster_state: ClusterState) -> bool:
+        """Return whether a failure ends the job even without a leader. Only a leader judges a failed set-up."""
+        if failure is self.own:
+            return True
+        return not (is_excused(cluster_state, failure) or setup_failures.is_tolerable(cluster_state, failure))
 
     def _end_after(self, members: Sequence[Process]) -> None:
         """End a job that has finished training, once this host's `members` have exited.

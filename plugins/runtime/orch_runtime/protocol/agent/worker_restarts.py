@@ -102,7 +102,9 @@ class Process:
     generation: int = 0  # see `ClusterState.generation`
     killed_at: float | None = None  # when it was first sent SIGKILL, or seen dying
     why: str = ""  # the error of a collective with which it has aborted
-    is_refunded: bool = False  # its host was set aside after it had failed, or only its set-up has failed
+    is_refunded: bool = False  # its host was set aside after it had failed
+    setup_failure: Failure | None = None  # its crash has used up the restarts, and the leader has yet to judge that
+    is_tolerated: bool = False  # a leader has recorded that only its set-up has failed
 
     @property
     def alive(self) -> bool:
@@ -116,7 +118,7 @@ class Process:
     @property
     def counts(self) -> bool:
         """Whether the process has exited in a way that counts against `max_restarts`."""
-        return not self.alive and self._has_crashed and not self.is_refunded
+        return not self.alive and self._has_crashed and not (self.is_refunded or self.is_tolerated)
 
     @property
     def code(self) -> int | None:
@@ -186,7 +188,8 @@ def observe(
         return tuple(processes)
     if machine in bad_hosts.set_aside(cluster_state):
         processes = [replace(p, is_refunded=True) if p.ended and not p.is_refunded else p for p in processes]
-    return tuple(_observe(process, cluster_state, step, now) for process in processes)
+    observed = [_observe(process, cluster_state, step, now) for process in processes]
+    return tuple(_note_setup_crash(process, observed, cluster_state, now) for process in observed)
 
 
 def inherited(cluster_state: ClusterState, agent: AgentId, now: float) -> tuple[Process, ...]:
@@ -283,7 +286,7 @@ def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, no
     if process.failed and cluster_state.failure is None and bad_hosts.is_recorded(cluster_state, process.worker):
         process = replace(process, failed=False)
     if any(one.failure.worker == process.worker for one in cluster_state.setup_failures):
-        process = replace(process, is_refunded=True)
+        process = replace(process, is_tolerated=True, setup_failure=None)
     if not process.alive:
         explained = not process.left and process.exit_code == 0 and _has_left(process.worker, cluster_state)
         return replace(process, left=True) if explained else process
@@ -296,6 +299,23 @@ def _observe(process: Process, cluster_state: ClusterState, step: GlobalStep, no
     if process.doomed_at is None and not process.ended and _is_gone(process.worker, cluster_state):
         process = replace(process, doomed_at=now)
     return process
+
+
+def _note_setup_crash(
+    process: Process, processes: Sequence[Process], cluster_state: ClusterState, now: float
+) -> Process:
+    """Turn the crash that exceeds `max_restarts` into a set-up failure, if the worker has never been a member."""
+    if not process.counts or process.joined is not None or process.failed or process.setup_failure is not None:
+        return process
+    slot, spec = slot_and_incarnation(process.worker)[0], cluster_state.job
+    current = (p for p in processes if p.generation == cluster_state.generation)
+    incarnations = sorted((p for p in current if slot_and_incarnation(p.worker)[0] == slot), key=lambda p: p.started_at)
+    if process not in incarnations[-1:] or _used_restarts(incarnations, now) <= spec.max_restarts:
+        return process
+    message = f"worker {process.worker} {how_it_ended(process.exit_code, guess=True)} before it had joined"
+    failure = Failure(process.worker, "exit", message, local_rank=process.local_rank)
+    is_tolerable = bool(process.pid) and setup_failures.is_tolerable(cluster_state, failure)
+    return replace(process, setup_failure=failure) if is_tolerable else process
 
 
 def _has_left(worker: WorkerId, cluster_state: ClusterState) -> bool:
@@ -368,10 +388,15 @@ def _reconcile_slot(
             return Reconciliation()
     last = incarnations[-1] if incarnations else None
     earliest = float("-inf")
-    if cluster_state is not None and last is not None and setup_failures.is_recorded(cluster_state, last.worker):
-        last, earliest = None, (last.exited_at or now) + setup_failures.delay_s(cluster_state, slot)
-    if last is not None and last.failed and is_failure(last.exit_code):
-        return Reconciliation()  # the leader ends the job
+    if (
+        cluster_state is not None
+        and last is not None
+        and (last.is_tolerated or setup_failures.is_recorded(cluster_state, last.worker))
+    ):
+        earliest = (last.exited_at or now) + setup_failures.delay_s(cluster_state, slot)
+        last = None
+    if last is not None and (last.failed or last.setup_failure) and is_failure(last.exit_code):
+        return Reconciliation()  # the leader judges the failure
     if (cluster_state is not None and cluster_state.finished is not None) or leaderless_end(incarnations).result:
         return Reconciliation()
     if last is not None and last.leaderless.gave_up and (heard_at is None or heard_at < (last.exited_at or now)):

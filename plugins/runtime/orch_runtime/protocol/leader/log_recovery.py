@@ -194,7 +194,7 @@ def _with_history(newest: ClusterState, known: Collection[ClusterState]) -> Clus
     full = next((one for one in same if one.events and one.view == newest.view), None)
     if newest.events or full is None:
         return newest
-    omitted = ("views", "past_views", "events", "recoveries", "deaths", "silent_hosts", "dashboard")
+    omitted = ("views", "past_views", "events", "recoveries", "deaths", "setup_failures", "silent_hosts", "dashboard")
     return replace(newest, **{name: getattr(full, name) for name in omitted})
 
 

@@ -2,7 +2,8 @@
 
 The leader records the error and requests a checkpoint, and the agent tries the slot again after a growing delay. A job
 that cannot do without the worker *gives up* after ATTEMPTS: it stops, which saves its state, and then fails. Deaths by
-a signal say nothing about the script, and count against `max_restarts` as usual.
+a signal say nothing about the script, and count against `max_restarts` as usual. Once those are used up, the agent
+reports each further death before joining as a set-up failure.
 """
 
 from collections.abc import Iterator
@@ -43,7 +44,8 @@ def is_tolerable(cluster_state: ClusterState, failure: Failure) -> bool:
         return False
     has_trained = cluster_state.first_step_at is not None or bool(cluster_state.resumed_at)
     holders = {*cluster_state.living_members, *cluster_state.ended}.intersection(cluster_state.formed_members)
-    return has_trained and bool(holders)
+    is_replacement = slot_and_incarnation(failure.worker)[1] > 1
+    return (has_trained or is_replacement) and bool(holders)
 
 
 def take_in(cluster_state: ClusterState, failures: list[Failure], observed: Observed, wall: float) -> ClusterState:
@@ -66,7 +68,7 @@ def take_in(cluster_state: ClusterState, failures: list[Failure], observed: Obse
 
 def give_up(cluster_state: ClusterState, failure: Failure, why: str, wall: float) -> ClusterState:
     """Stop the job, so that it saves its state and then fails with `failure`."""
-    if cluster_state.stop:
+    if cluster_state.is_ending:
         return cluster_state
     stopped = replace(cluster_state, stop="stopped", deferred_failure=replace(failure, exit_code=1))
     return stopped.told(wall, "stop", f"the job saves its state and ends, because {why}", cause="stopped")
@@ -83,14 +85,23 @@ def delay_s(cluster_state: ClusterState, slot: SlotId) -> float:
 def _exits(cluster_state: ClusterState, observed: Observed, wall: float) -> Iterator[Failure]:
     """Yield a failure for each starting worker whose script has just exited by itself, without an exception."""
     for report, _ in observed.reports():
-        code, slot = report.exit_code, cluster_state.slot_of.get(report.worker)
+        code = report.exit_code
         if report.state is not ProcessState.EXITED or code is None or code < 0 or code == EVICTED or report.death:
             continue
         status = observed.status(report.worker)
-        is_in_setup = status is not None and status.main_duties is None and not status.leaving
-        is_new = slot is not None and slot.state is IncarnationState.STARTING
+        is_in_setup = status is None or (status.main_duties is None and not status.leaving)
+        is_new = report.generation == cluster_state.generation and _is_starting(cluster_state, report.worker)
         if is_new and is_in_setup and not (cluster_state.is_ending or cluster_state.sends_away(report.worker)):
             yield Failure(report.worker, "exit", f"the script ended with exit code {code} before its training", at=wall)
+
+
+def _is_starting(cluster_state: ClusterState, worker: WorkerId) -> bool:
+    """Return whether the worker is its slot's newest and has not been ready. The cluster state may not list it yet."""
+    slot, incarnation = slot_and_incarnation(worker)
+    known = cluster_state.slots_by_id.get(slot)
+    if known is None or slot_and_incarnation(known.worker)[1] < incarnation:
+        return True
+    return known.worker == worker and known.state is IncarnationState.STARTING
 
 
 def _record(cluster_state: ClusterState, failure: Failure, wall: float) -> ClusterState:
