@@ -106,6 +106,8 @@ def _progress(previous: Heard[S], status: S, now: float) -> tuple[float, float]:
     old: WorkerStatus | AgentStatus = previous.status
     if not isinstance(status, WorkerStatus) or not isinstance(old, WorkerStatus):
         return previous.moved_at, 0.0
+    if old.paused != status.paused:  # a pause says nothing about the speed of the script
+        return now, 0.0
     if _POSITION(old) == _POSITION(status):
         return previous.moved_at, previous.longest_s
     stayed = now - previous.moved_at

@@ -82,7 +82,7 @@ def find(cluster_state: ClusterState, observed: Observed, now: float, wall: floa
     for worker, outcome in device_hangs.judge(cluster_state, observed, now):
         if worker not in entries or (entries[worker].device, entries[worker].outcome) != (True, outcome):
             entries[worker] = _entry(observed.workers[worker], outcome, now, wall, device=True)
-    if view is not None and cluster_state.formed == view.number and (cluster_state.stop or not view.awaits_main):
+    if view is not None and cluster_state.formed == view.number:
         outcome = Outcome.REPLACED if cluster_state.job.step_timeout_s else Outcome.WAITED_FOR
         reported = {} if outcome.kills else dict(cluster_state.slow_reports)
         for worker, overdue_at, device in _waited_for(cluster_state, view, observed, now):
@@ -127,7 +127,7 @@ def where(heard: Heard[WorkerStatus], observed: Observed, now: float) -> Where |
     status = heard.status
     if status.phase is not Phase.TRAINING or status.applied is None or status.left is not None:
         return None
-    waits = status.in_collective or (status.computing is None and status.entered is not None)
+    waits = status.paused or status.in_collective or (status.computing is None and status.entered is not None)
     if waits and not _is_unresponsive(status.worker, observed, now):
         return None
     return Step(status.applied + 1), status.computing
@@ -165,6 +165,8 @@ def _waited_for(
 def _has_entered(status: WorkerStatus, view: View, step: Step) -> bool:
     """Return whether a member has begun `step` or a later one, and `view` is intact for it."""
     is_in = status.phase is Phase.TRAINING and status.view == view.number and status.broken != view.number
+    if view.awaits_main and status.paused:  # the main worker can join only when all have paused
+        return is_in
     return is_in and status.entered is not None and status.entered >= step
 
 
