@@ -112,8 +112,11 @@ class _Grouping:
                 incident.events.append(event)
             case "resumed":
                 self._costs.resumed(event)
-            case "first-step" | "finished":
+            case "first-step":
                 self._costs.stepped(event)
+            case "finished":
+                self._costs.stepped(event)
+                self._replaced(event)  # workers that start at the last step finish before their view is formed
             case "waiting" if event.worker in self._suspects:
                 self._suspects[event.worker].events.append(event)
             case "disk-full":
