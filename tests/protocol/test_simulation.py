@@ -1,6 +1,7 @@
 import inspect
 import json
 import os
+import random
 import re
 import subprocess
 import sys
@@ -13,9 +14,10 @@ from tests.simulator import Simulation
 from tests.simulator.__main__ import main
 from tests.simulator.mutants import MUTANTS, Edit, Mutant
 from tests.simulator.scenarios import SCENARIOS
+from tests.simulator.swarm import draw
 from tests.support.intensity import by_intensity
 
-SEEDS = 200
+SEEDS, DUTY_SEEDS = 200, 50
 PARTS = 5
 SCENARIO_SEEDS, ENOUGH = 10, by_intensity(2, high=4)  # a scenario comes about with chance on its side
 MUTANT_SCENARIO_SEEDS = 3
@@ -27,6 +29,12 @@ NOTICED = Path(__file__).with_name("noticed.json")  # saves time, and decides no
 def test_random_jobs_keep_every_promise(part):
     for seed in range(part, SEEDS, PARTS):
         Simulation(seed).run()
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_random_jobs_skip_no_duty_of_the_main_worker(part):
+    for seed in range(part, DUTY_SEEDS, PARTS):
+        Simulation(seed, draw(random.Random(seed), duties=True)).run()
 
 
 @pytest.mark.slow

@@ -85,6 +85,7 @@ class Checks:
             hold(bool(copies), f"a checkpoint counts when it is whole, and {name} is not")
             right = all(self._is_undisturbed(step, snapshot.state) for step, snapshot, _ in copies)
             hold(right, f"checkpoint {name} has the state of an undisturbed run")
+        hold({*old.decisions} <= {*new.decisions} or recalled, "a decision never changes")
         hold(new.lost_steps >= old.lost_steps, "lost steps are never forgotten")
         hold(old.finished is None or new.finished is None or old.finished == new.finished, "the end is committed once")
         hold(not old.status.final, "nothing is written after the end")
@@ -190,13 +191,15 @@ class Checks:
         if swarm.stop_at is None and not new.stop:
             hold(steps == swarm.steps, f"the job has {swarm.steps} steps, and ended after {steps}")
         if new.end_at is not None and not new.stop:
-            there = self.simulation.course.number(new.end_at)
+            there = self.simulation.course.number(new.end_at) if new.end_at else new.rollbacks[-1].step
             hold(steps == there, f"a job that ended once ends there again: {there}, not {steps}")
         hold(steps <= swarm.steps, f"the job has {swarm.steps} steps, and ended after {steps}")
 
     def _taken_back(self, old: ClusterState) -> None:
         assert old.view is not None
         through = [w for w in old.view.workers if self.simulation.workers[w].exit_code == 0]
+        if self.simulation.swarm.duties:
+            through = [w for w in through if slot_and_incarnation(w)[0] == MAIN]
         hold(not through, f"an end is not taken back once {through} went through all of the script")
         living = [w for w in old.view.workers if self.simulation.workers[w].alive]
         hold(not living, f"an end is not taken back while {living} hold it")
@@ -220,7 +223,8 @@ class Checks:
             return
         if self.rollbacks and all(view <= self.rollbacks[-1].view for view in self.plans if view != number):
             back_to = self.rollbacks[-1].step
-            hold(plan.step <= back_to, f"view {number} begins with step {plan.step}, after a rollback to {back_to}")
+            begins = self.simulation.course.number(plan.step)
+            hold(begins <= back_to, f"view {number} begins with step {begins}, after a rollback to {back_to}")
         self._dealt(plan.first_assignment, plan)
         self._dealt(plan.next_assignment, plan)
         said = {w: self.hellos[number, w].position for w in plan.view.workers}
@@ -424,6 +428,8 @@ class Checks:
         """Return whether a store is silent, or the worker in the only slot has fallen back and can save nothing."""
         is_stranded = cluster_state.failure is not None and cluster_state.failure.message == STRANDED
         if is_stranded and len(cluster_state.wanted_slots) == 1 and not self.simulation.swarm.save_every_s:
+            return True
+        if self.simulation.duty_checks.explains_failure(cluster_state):
             return True
         return self.simulation.may_fail or not all(store.answers for store in self.simulation.stores.values())
 

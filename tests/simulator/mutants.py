@@ -46,6 +46,48 @@ only-checkpoint-set-aside: a host stays in service while its folder may have the
 bad-host-keeps-its-members: members move off a host that is set aside when others have room
     leader.host_failures._vacate: if not aside or => if True or
 
+# the main worker's duties, and set-ups
+trains-without-main: no training step is reduced in a view that awaits the main worker
+    worker.stepper.Stepper._next_in_view: if plan.view.awaits_main and => if False and
+pauses-only-between-steps: members also pause for the main worker within a step
+    worker.stepper.Stepper._next_in_view: awaits_main and => awaits_main and self.stage is Stage.BETWEEN and
+waits-for-main-forever: the wait for a main worker has a time limit
+    leader.main_worker.limit_wait: if limit_s and => if False and
+training-counts-as-waiting: the time limit begins when a member has paused
+    leader.main_worker.limit_wait: if not (trained or => if not (True or
+update-keeps-main-out: an awaited main worker joins during an update
+    leader.admission._can_train: and not main_worker.is_paused(cluster_state, observed) =>
+stop-waits-for-the-paused: a member that has paused before the next step has not called run.stop()
+    leader.next_cluster_state._continues_after: return status.paused and => return False and
+pause-is-a-hang: a paused member is not in user code
+    leader.hang_detector.where: status.paused or =>
+hang-outlasts-the-pause: paused members wait for one that hangs
+    leader.hang_detector._has_entered: if view.awaits_main and => if False and
+finishes-without-main: a job with duties finishes only when its main worker has completed the script
+    leader.main_worker.make_up_end: if not cluster_state.main_duties: => if True:
+finishes-alone-without-main: an agent without a leader reports no success after the main worker's death
+    agent.shutdown.Shutdown.watch_workers: if has_died and => if False and
+trains-on-after-early-stop: workers that repeat the end of a stopped training run no step
+    leader.main_worker.make_up_end: if finished.stopped: => if False:
+repeats-an-older-end: a repeated end has the step of the first one
+    leader.main_worker.wrong_end: if last is None or => if True or
+repeats-a-running-end: a new leader waits for the report on the main worker
+    leader.main_worker.may_be_running: return is_alive and => return False and
+old-agreement-ends-again: an end that was agreed without a leader does not outlast a rollback
+    leader.worker_lifecycle._record_exits: and report.generation == cluster_state.generation =>
+agent-leaves-before-main: agents stay until the main worker has completed the script
+    agent.shutdown.Shutdown.is_over: and not main_worker.owes_end(cluster_state) =>
+last-proposal-wins: a decision never changes
+    leader.decisions.take_in: decided.setdefault(name, value) => decided[name] = value
+first-step-tolerates-nothing: a replacement's failed set-up does not end a job in its first step
+    leader.setup_failures.is_tolerable: or is_replacement =>
+setup-crashes-end-the-job: crashes before joining do not end a job that others train
+    agent.worker_restarts._note_setup_crash: if is_tolerable else => if False else
+agent-forgets-the-verdict: a slot is tried again even if the record of its failed set-up is lost
+    agent.worker_restarts._reconcile_slot: last.is_tolerated or =>
+gives-up-without-saving: a job that gives up saves its state first
+    leader.setup_failures.give_up: deferred_failure= => failure=
+
 # rollbacks
 old-generation-joins: a worker that was started before a rollback never joins after it
     leader.admission.ready: status.generation == cluster_state.generation => True

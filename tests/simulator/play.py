@@ -88,6 +88,18 @@ class Play:
 
         self.simulation.expect = check
 
+    def gives_up(self, why: str) -> None:
+        """Expect a failure whose message contains `why`, and a checkpoint that has all steps."""
+
+        def is_so() -> bool:
+            saved = [step for store in self.simulation.stores.values() for step, *_ in store.whole.values()]
+            failure = self.cluster_state.failure
+            return failure is not None and why in failure.message and max(saved, default=0) > self.checks.furthest
+
+        self.simulation.may_fail = True
+        self.when(lambda: self.cluster_state.failure is not None, self.reached)
+        self.expect("the job saves its state and fails", is_so)
+
     def loses_nothing(self) -> None:
         self.expect("no step is lost", lambda: self.checks.lost_steps == 0)
 
@@ -225,6 +237,15 @@ class Play:
             self.after(back_s, lambda: self.simulation.register.restart(self.leader))
 
         return act
+
+    def lose_leader_for_good(self) -> None:
+        self.simulation.is_leaderless_for_good = True
+        self.leader.end()
+
+    def lose_log(self) -> None:
+        """Kill the only coordinator, and start it again without its folder."""
+        self.lose_leader(0.5)()
+        self.simulation.register.forget()
 
     # what there is
 

@@ -79,9 +79,12 @@ class Saves:
         self.worker.simulation.update_checks.writes(self.worker)
         self._open += 1
         shards = frozenset(self.worker.script.shard_state)
-        part = Part(f"{step:04d}-{writers.view}", self.saver.followed, writers, step, snapshot, shards, last)
+        part = Part(self._name(step, writers.view), self.saver.followed, writers, step, snapshot, shards, last)
         swarm = self.worker.simulation.swarm
         self.worker.later(swarm.time(swarm.write_s), self._written, part)
+
+    def _name(self, step: Step, view: ViewNumber) -> str:
+        return f"{self.worker.simulation.course.number(step):04d}-{view}"
 
     def _written(self, part: Part) -> None:
         self.store.parts.setdefault(part.name, {})[part.writers.index] = part
@@ -133,7 +136,7 @@ class Saves:
             return there  # of a member that had to go, too
         if len(snapshot.kept) < len(snapshot.values):
             return ""
-        name = f"{step:04d}-{view}"
+        name = self._name(step, view)
         self.store.whole[name] = (step, snapshot, tuple(sorted(shards)))
         return name
 

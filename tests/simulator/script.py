@@ -71,6 +71,8 @@ class Script:
         self.steps.own(self.ownership.all)
         self.replica = Replica(worker)
         self.phase = Phase.STARTING
+        self.saves_s = 0.0  # set by a scenario: how much longer its code after the loops takes
+        self.is_complete = False  # it has run to its end
         self.paused = False  # it waits for more members
         self.stops: Step | None = None  # it wants no step after this one
         self.starts_anew = False  # it has found no checkpoint
@@ -94,6 +96,7 @@ class Script:
         yield self.swarm.time(self.swarm.start_up_s)
         while self.worker.cluster_state is None:  # it says whether the job runs already, and can be followed
             yield None
+        yield from self.worker.setup.run()
         yield from self.worker.code.run("at start")
         self.worker.point("ready")
         self.phase = Phase.READY
@@ -108,10 +111,11 @@ class Script:
         yield from self._serve()
         self.checks.rest(self.worker)
         self.replica.end()
-        yield self.swarm.time(self.swarm.rest_s)
+        yield self.swarm.time(self.swarm.rest_s) + self.saves_s
         self.worker.point("rest")
         while self.worker.saves.busy:
             yield None
+        self.is_complete = True
         self.worker.exit(0)
 
     def _fall_back(self) -> Incarnation:
@@ -134,6 +138,8 @@ class Script:
         while True:
             task = self.steps.next(self.worker.world.now)
             self.tell()
+            if isinstance(task, stepper.Pass | stepper.Reduce):
+                self._tell_whether_paused(paused=False)
             if not isinstance(task, stepper.Wait):
                 return task
             if task.paused:
@@ -155,7 +161,7 @@ class Script:
     def _begin(self) -> Generator[float | None, None, bool]:
         """The loop over batches asks for the next one. False: there is none."""
         yield from self._stop()
-        self.steps.begin()
+        self.steps.begin(entrance=self.steps.next_step % self.swarm.join_every == 0)
         while not self._is_through:
             match (yield from self._next()):
                 case stepper.Over():
@@ -188,7 +194,7 @@ class Script:
             return
         self.stops = applied
         self.worker.hop(self.worker.report)
-        self.steps.begin(stops=True)
+        self.steps.begin(entrance=False, stops=True)
         while not isinstance(task := (yield from self._next()), stepper.Over | stepper.Open):
             yield from self.attempt(task)
         self.stops = None
@@ -483,6 +489,7 @@ class Script:
         elif self._trip == ExchangeKind.ALIGNMENT:
             yield from self._align(group, step)
         elif not self._trip:
+            self.worker.simulation.duty_checks.reduces(self.worker, group.plan, step)
             parts, others = tuple(self._contributions.values()), self._others(group)
             carriers = [member for member in others if task.deal[member]]  # the others take part in the barrier only
             device = self.worker.device

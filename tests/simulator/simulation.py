@@ -13,6 +13,7 @@ from tests.simulator.checks import Checks
 from tests.simulator.coordinator import Register
 from tests.simulator.faults import Nemesis
 from tests.simulator.history import History
+from tests.simulator.main_worker import DutyChecks
 from tests.simulator.saves import Store
 from tests.simulator.swarm import Swarm, draw
 from tests.simulator.updates import OLD, Code, UpdateChecks
@@ -46,6 +47,7 @@ class Simulation:
         self.course = self.swarm.course()
         self.bits = Bits(self.swarm.shards, self.course, len(SIZES) if self.swarm.owners else 0)
         self.checks, self.update_checks = Checks(self), UpdateChecks(self)
+        self.duty_checks = DutyChecks(self)
         self.history = History(self)
         self.spec = JobSpec(
             JobName("simulated"),
@@ -62,6 +64,7 @@ class Simulation:
             checkpoint_every_s=self.swarm.save_every_s,
             grace_s=self.swarm.grace_s,
             recut_after_s=self.swarm.recut_after_s,
+            main_timeout_s=self.swarm.main_timeout_s,
             code=OLD,
         )
         self.stores: dict[int, Store] = {}
@@ -96,6 +99,7 @@ class Simulation:
             while not self.ended:
                 self._step()
             self.checks.ended()
+            self.duty_checks.ended()
             self.history.check()
             self.expect(self)
         except Violation as violation:

@@ -7,6 +7,7 @@ most kinds of faults and has more of the others: that finds the rest.
 import random
 from dataclasses import dataclass, field, fields
 
+from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.ids import GlobalStep, SlotId
 from orch_runtime.protocol.sharding.member_tree import RADIX
 from tests.simulator.course import Course
@@ -127,6 +128,10 @@ class Swarm:
     memory_slot: SlotId | None = None  # only there; None: anywhere
     memory_step: int = 0  # only from this step on
     max_restarts: int = 1000
+    duties: MainDuties = MainDuties.NONE  # with any, the set-up also makes a decision
+    main_timeout_s: float = 1800.0
+    failing_setups: float = 0.0  # the probability that a worker fails in its set-up while others hold the state
+    join_every: int = 1  # the number of steps in an irregular epoch, within which the members cannot pause
     until_s: float = 4.0  # when faults stop
 
     def time(self, mean: float) -> float:
@@ -167,8 +172,8 @@ class Swarm:
         return step == self.stop_at and self.stop_slot in (None, place) and outside == self.stop_outside
 
 
-def draw(rng: random.Random, *, recuts: bool = False) -> Swarm:
-    """Draw one seed's job. With `recuts` it always has ``--recut-after``."""
+def draw(rng: random.Random, *, recuts: bool = False, duties: bool = False) -> Swarm:
+    """Draw one seed's job. With `recuts` it always has ``--recut-after``. For `duties`, see `main_worker`."""
     workers = rng.choice((1, 2, 2, 3, 3, 3, 4))
     swarm = Swarm(rng, workers=workers)
     swarm.shards = rng.randint(1, 6)
@@ -238,7 +243,20 @@ def draw(rng: random.Random, *, recuts: bool = False) -> Swarm:
             swarm.points[rng.choice(RANK_POINTS)] = rng.choice((0.02, 0.1))
     if recuts or rng.random() < 0.05:
         _draw_recuts(swarm)
+    if duties:
+        _draw_duties(swarm)
     return swarm
+
+
+def _draw_duties(swarm: Swarm) -> None:
+    """Give the main worker duties, and add deaths during and after training, and set-ups that fail."""
+    rng = swarm.rng
+    swarm.duties = rng.choice((MainDuties.TRAINING, MainDuties.TRAINING, MainDuties.END))
+    swarm.failing_setups = rng.choice((0.0, 0.0, 0.5))
+    swarm.faults.setdefault("kill", 1.0)
+    if rng.random() < 0.4:
+        swarm.points["rest"], swarm.kills = 0.5, swarm.kills + 2
+        swarm.save_every_s = swarm.save_every_s or 5.0
 
 
 def _draw_recuts(swarm: Swarm) -> None:

@@ -78,12 +78,15 @@ class Code:
     def wait(self, copied: int) -> Generator[float | None, None, None]:
         """Serve the state for as long as an update holds the worker, as `UpdateHold` does."""
         worker, script = self.worker, self.worker.script
-        steps = script.steps
-        if not self._points.is_new(copied, steps.next_step) or hold_of(steps, copied, steps.next_step) is None:
+        steps, number = script.steps, script.course.number
+        if (
+            not self._points.is_new(copied, number(steps.next_step))
+            or hold_of(steps, copied, number(steps.next_step)) is None
+        ):
             return
         worker.point("held")
         stage = steps.serve()
-        while (held := hold_of(steps, copied, steps.next_step)) is not None:
+        while (held := hold_of(steps, copied, number(steps.next_step))) is not None:
             if held != self.held:
                 self.held = held
                 worker.hop(worker.report)
@@ -108,7 +111,7 @@ class UpdateChecks:
         if update is None or update == old.update:
             return
         if update.stage is UpdateStage.TRYING and not old.is_on_trial:
-            trained = self.simulation.checks.furthest + 1
+            trained = self.simulation.course.number(self.simulation.checks.furthest + 1)
             hold(update.step == trained, f"the new code begins at step {update.step}, and the old has done {trained}")
         if update.stage is UpdateStage.DONE:
             hold(update.code.digest.startswith(GOOD), f"an update to code that {update.code.digest} is done")
@@ -121,12 +124,13 @@ class UpdateChecks:
             return
         versions = {self.simulation.workers[member].code.digest for member in plan.view.workers}
         hold(len(versions) == 1, f"view {plan.view.number} mixes the versions {sorted(versions)}")
-        if update.step is None or step < update.step or cluster_state.forgotten is not None:
+        number = self.simulation.course.number(step)
+        if update.step is None or number < update.step or cluster_state.forgotten is not None:
             return
         if worker.member.generation < update.generation:
             hold(False, f"{worker.name} applies step {step} with the old code, after the checkpoint of the update")
         if worker.member.generation == update.generation and update.stage is not UpdateStage.DONE:
-            is_first = self.simulation.course.number(step) <= self.simulation.course.number(update.step) + 1
+            is_first = number <= update.step + 1
             hold(is_first, f"{worker.name} has reached step {step} with code that is still on trial")
 
     def writes(self, worker: "Worker") -> None:

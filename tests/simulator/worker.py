@@ -26,6 +26,7 @@ from tests.simulator.device import Device
 from tests.simulator.follow import Feeds, Following, Label, Wish
 from tests.simulator.links import Links
 from tests.simulator.local_ranks import LocalRanks, RankLink
+from tests.simulator.main_worker import Setup
 from tests.simulator.saves import Saves
 from tests.simulator.script import Group, Script
 from tests.simulator.updates import Code
@@ -56,6 +57,7 @@ class Worker(Client):
         self.comparisons = Comparisons()  # only scenarios set it
         self.device = Device()
         self.code = Code(self)
+        self.setup = Setup(self)
         self.script = Script(self)
         self.feeds = Feeds(self)
         self.following = Following(self)
@@ -209,6 +211,8 @@ class Worker(Client):
             cursor=self.simulation.course.cursor(0 if status.applied is None else status.applied + 1),
             opened_evaluations=self.simulation.course.cursor(status.opened_step or 0).evaluations,
             paused=script.paused,
+            main_duties=self.simulation.swarm.duties if self._announced else None,
+            proposals=self.setup.proposals,
             stops=script.stops,
             held=self.code.held,
             is_saving=self.code.held is not None and saves.busy,
@@ -245,7 +249,7 @@ class Worker(Client):
         script = self.script
         cursor = self.simulation.course.cursor(script.steps.next_step)
         steps, digest = cursor.global_step(script.steps.next_step), str(script.state)
-        return Finished(steps, digest, digest, {}, TRAINING, cursor=cursor)
+        return Finished(steps, digest, digest, {}, TRAINING, stopped=script.steps.over == "stop", cursor=cursor)
 
     def receive(self, connection: Connection, payload: Any) -> None:
         if connection is self.uplink:

@@ -16,6 +16,7 @@ from tests.simulator.scenarios import (
     leaderless,
     leaving,
     local_ranks,
+    main_worker,
     mixing,
     owning,
     recutting,
@@ -23,6 +24,7 @@ from tests.simulator.scenarios import (
     reporting,
     rolling_back,
     saving,
+    setups,
     updating,
 )
 
@@ -38,6 +40,7 @@ __all__ = [
     "leaderless",
     "leaving",
     "local_ranks",
+    "main_worker",
     "mixing",
     "owning",
     "recutting",
@@ -45,5 +48,6 @@ __all__ = [
     "reporting",
     "rolling_back",
     "saving",
+    "setups",
     "updating",
 ]
