@@ -1,5 +1,6 @@
 """The command line of `orch check`."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -8,6 +9,7 @@ import click
 from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
 from orch_check.isolation import isolation_options, sandbox_in_scratch
+from orch_runtime.api.cli import unwrap
 
 
 @click.command("check", context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS]")
@@ -68,6 +70,14 @@ def command(
     Exit codes: 0 passed or passed in part, 1 failed, 2 the check could not be completed, 3 the script fails under
     plain Python.
     """
+    found = unwrap(script, args, module=is_module)
+    script, args, is_module = found.script, found.args, found.module
+    if found.needs_torchrun:
+        raise click.UsageError(f"{found.needs_torchrun} needs `orch torchrun`, whose jobs this command cannot check")
+    if found.wrapper is not None:
+        os.environ.update(found.wrapper.environment)
+        for message in (*found.messages, "the check uses the batch of one process, whatever the command's count"):
+            click.echo(f"orch: {message}", err=True)
     if not is_module and not Path(script).is_file():
         raise click.UsageError(f"there is no script {script}")
     options = ["--shards", str(shards), *(f"--sync-opt={option}" for option in sync_options)]

@@ -89,6 +89,13 @@ def test_commands_that_orch_cannot_train_are_refused(command):
 
 
 @pytest.mark.live
+def test_orch_check_reads_a_launch_command():
+    Path("train.py").write_text(SHOWS_SETTINGS)
+    refused = orch("check", "accelerate", "launch", "--use_fsdp", "--num_processes", "2", "train.py")
+    assert refused.returncode == 2 and "whose jobs this command cannot check" in refused.stdout, refused.stdout
+
+
+@pytest.mark.live
 def test_the_suggested_command_for_fsdp_runs_with_the_settings_of_the_file():
     Path("train.py").write_text(SHOWS_SETTINGS)
     Path("f.yaml").write_text(yaml.safe_dump(TWO | {"distributed_type": "FSDP", "fsdp_config": {"fsdp_version": 2}}))
