@@ -9,6 +9,7 @@ RUNS    := $(VENV)/.runs
 PAGES   := $(VENV)/.dashboard
 BUILDS  := $(VENV)/.builds
 TOOLS   := $(VENV)/tools
+TRACKERS := $(VENV)/trackers
 STAMP   := $(VENV)/.installed
 COMPILED := $(VENV)/.compiled
 PLUGINS := $(patsubst %/pyproject.toml,%,$(sort $(wildcard plugins/*/pyproject.toml)))
@@ -192,7 +193,12 @@ daemons: | $(MADE)
 	@$(STARTS_SERVICES) || { $(call debian,sshd,openssh-server,jobs on hosts with ssh are tested with it); }
 	@$(STARTS_SERVICES) || { $(call debian,slurmctld,slurm-wlm munge,jobs on a cluster are tested with it); }
 
-install-system-tools: daemons ## Install sshd, Slurm and Chromium
+# Apart from .venv, because Lightning and the Trainer change their default loggers when they find these.
+$(TRACKERS)/.installed: .ci/trackers.txt | $(MADE)
+	$(PIP) install --quiet --no-compile --no-deps --upgrade --target $(TRACKERS) --requirement $<
+	@touch $@
+
+install-system-tools: daemons $(TRACKERS)/.installed ## Install sshd, Slurm, Chromium and experiment trackers
 	@$(call debian,chromium,chromium,the dashboard's pages are tested in it)
 
 install-all-tools: $(STAMP) install-system-tools ## Also install Kubernetes, Ray, Ceph, Azurite, Prometheus and nginx

@@ -33,6 +33,10 @@ PROMISES = (
     "recutting",
     "sharded workers",
     "sent folder",
+    "the main worker's saves",
+    "continued loggers",
+    "failed set-ups",
+    "several devices",
 )
 CORE_COMMANDS = ("orch plugins",)
 MAY_BE_THOROUGH = ("launch_kubernetes", "launch_ray")  # CI does not install their engines

@@ -11,13 +11,20 @@ The adapters do not infer from a script's settings what its batches, losses and 
   :mod:`.shared_evaluation` shares evaluations.
 * :mod:`.custom_loop` runs the steps of a script that has a training loop of its own.
 * :mod:`.logged_values` puts what the script logs into the job's curves.
+* :mod:`.job_setup` gives all workers the same folders and tracker runs, and :mod:`.world_size` the script's world size.
+* :mod:`.main_worker` completes the saves and logs of a main worker that has died.
 """
 
 from orch_adapters.batch_order import Interleaved
 from orch_adapters.batch_streams import as_data_loader
 from orch_adapters.custom_loop import CustomLoop
+from orch_adapters.job_setup import install_setup
+from orch_adapters.job_setup.decisions import decide, is_from_earlier_release, name_here, settle
+from orch_adapters.job_setup.folders import claim_folder
+from orch_adapters.job_setup.hooks import continues_experiment, once_in_setup, run_hook
 from orch_adapters.logged_values import curve_name, record_evaluation, record_logged
 from orch_adapters.main_calls import from_main, main_first, wait_for_main
+from orch_adapters.main_worker.statements import is_repeating, watch
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
 from orch_adapters.script_state import EarlierState, EarlierVariables
@@ -25,6 +32,7 @@ from orch_adapters.script_variables import is_own, is_own_module, script_frames
 from orch_adapters.shared_evaluation import load, share
 from orch_adapters.training import MicroBatchLoader, Training, ranks_of, say, start
 from orch_adapters.variable_liveness import parsed
+from orch_adapters.world_size import show_world_size, world_size_for
 from orch_runtime.api.training import Generators, readers
 
 __all__ = [
@@ -40,21 +48,34 @@ __all__ = [
     "Snapshot",
     "Training",
     "as_data_loader",
+    "claim_folder",
+    "continues_experiment",
     "count_tokens",
     "curve_name",
+    "decide",
     "from_main",
+    "install_setup",
+    "is_from_earlier_release",
     "is_own",
     "is_own_module",
+    "is_repeating",
     "load",
     "main_first",
+    "name_here",
+    "once_in_setup",
     "parsed",
     "ranks_of",
     "readers",
     "record_evaluation",
     "record_logged",
+    "run_hook",
     "say",
     "script_frames",
+    "settle",
     "share",
+    "show_world_size",
     "start",
     "wait_for_main",
+    "watch",
+    "world_size_for",
 ]

@@ -4,13 +4,16 @@ import functools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
+from operator import length_hint
 from typing import Any
 
 import torch
 from torch.utils.data import BatchSampler, RandomSampler
 
+from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Generators, split_by_rank
 
+MOST = 1_000_000  # batches of a sampler without a length, which may be endless
 _FOLLOW_FROM_EPOCH = ("SeedableRandomSampler", "DistributedSampler", "SequentialSampler")
 
 
@@ -43,6 +46,7 @@ class EpochOrder:
         self._generators = generators or Generators.now()
         self._epoch, self._loops = first - 1, 0
         self._batches: list[Any] = []
+        self.limit: int | None = None  # the most batches that are needed of a sampler without a length
 
     def __len__(self) -> int:
         return len(self.batch_sampler)
@@ -76,7 +80,15 @@ class EpochOrder:
                 return []
             if type(parts[1]).__name__ in _FOLLOW_FROM_EPOCH:
                 return []
-        return [[*batch] for batch in self.batch_sampler]
+        if length_hint(self.batch_sampler):
+            return [[*batch] for batch in self.batch_sampler]
+        batches = [[*batch] for batch in islice(self.batch_sampler, min(self.limit or MOST + 1, MOST + 1))]
+        if len(batches) > MOST:
+            raise ConfigurationError(
+                f"the sampler has no len() and gives more than {MOST:,} batches, which orch draws before each epoch: "
+                "give it a length or an end"
+            )
+        return batches
 
     @contextmanager
     def _own_generators(self) -> Iterator[None]:

@@ -11,7 +11,7 @@ from torch.utils.data import IterableDataset
 
 from orch_adapters.batch_order import EpochOrder, OpaqueOrder
 from orch_adapters.evidence import Division, Span, divide
-from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
     Generators,
@@ -65,7 +65,10 @@ class MicroBatches:
 
     def spans(self, start: int, shards: int) -> list[list[Span]]:
         """Return, for each shard, the sample ranges that it computes in the step that begins at `start`."""
-        return divide(self.sizes(start), shards, self.division(start, shards))
+        if not self.ranks:
+            return divide(self.sizes(start), shards, self.division(start, shards))
+        of_ranks = divide(self.sizes(start), self.ranks, Division.RANKS)
+        return [[*chain(*of_ranks[first:last])] for first, last in pairwise(cut(self.ranks, shards, 0))]
 
     def cuts(self, start: int, shards: int) -> tuple[int, ...]:
         return 0, *accumulate(sum(len(span.positions) for span in own) for own in self.spans(start, shards))
@@ -90,16 +93,19 @@ class IndexedMicroBatches(MicroBatches, IndexedLoader):
 
     @property
     def micro_batches(self) -> int:
-        """The number of micro-batches in an epoch, for each rank."""
-        count = len(self._epoch_order) // (self.ranks or 1)
+        """The number of micro-batches in an epoch, for each rank. 0: the sampler does not know its length."""
+        count = length_hint(self._epoch_order) // (self.ranks or 1)
         return count if self.limit is None else min(count, self.limit)
 
     def __len__(self) -> int:
+        if not self.micro_batches:
+            raise TypeError("this sampler does not know its length")
         return -(-self.micro_batches // self.accumulation)
 
     def order_of(self, epoch: int, turn: int) -> ReadingOrder:
         ranks = self.ranks or 1
-        batches = self._epoch_order.of(epoch)[: None if self.limit is None else self.limit * ranks]
+        limit = self._epoch_order.limit = None if self.limit is None else self.limit * ranks
+        batches = self._epoch_order.of(epoch)[:limit]
         if not batches or not all(batches):
             raise ConfigurationError("the training data give an empty batch, or none: each needs at least one sample")
         samples: list[Any] = []
@@ -151,6 +157,9 @@ class IndexedMicroBatches(MicroBatches, IndexedLoader):
         """
         sizes, found = self.sizes(start), set()
         divisions = [Division.NONE, Division.WHOLE, *([Division.SPLIT] if len(sizes) < shards else [])]
+        if self.ranks:
+            self.load(self.task(start, shards, shard))
+            found.add(self.data_checksum)
         for division in divisions:
             self.load(self._task(start, shard, divide(sizes, shards, division)[shard]))
             found.add(self.data_checksum)
@@ -258,6 +267,8 @@ def make_loader(
         size = 1 if loader.batch_sampler is None else loader.batch_sampler.batch_size * size_factor
         result = StreamMicroBatches(session, loader.dataset, size, accumulation, ranks, **options)
     elif is_plain and loader.batch_sampler is not None:
+        if batch_sampler not in (None, loader.batch_sampler) and not length_hint(loader.batch_sampler):
+            raise NeedsTorchrun("orch cannot make the batches of several processes with a sampler that has no len()")
         sampler = loader.batch_sampler if batch_sampler is None else batch_sampler
         order = EpochOrder(sampler, generator=loader.generator, **order_options)
         result = IndexedMicroBatches(session, loader.dataset, order, limit, **_options_of(loader))

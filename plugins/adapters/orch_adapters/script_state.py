@@ -59,6 +59,10 @@ class ScriptState:
         """Return whether `path` had a value when training began."""
         return path in self._initial
 
+    def is_original(self, path: Path, value: object) -> bool:
+        """Return whether `value` is the object that `path` had when training began."""
+        return path in self._initial and self._initial[path][1] == id(value)
+
     def hold(self) -> Snapshot:
         """Take and return a snapshot of the script's objects, which `state_dict` uses until :meth:`release`.
 

@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import functools
 import json
+import os
 import random
 import sys
 import weakref
@@ -37,7 +38,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from orch_runtime.api.training import frame_variables
+from orch_runtime.api.training import frame_variables, is_installed_file
 
 #: A scope's name, then attribute or variable names (str) and keys of items (a tuple of one key).
 Path: TypeAlias = tuple[Any, ...]
@@ -424,7 +425,7 @@ def _is_own_module(name: str) -> bool:
     package, file = name.partition(".")[0], getattr(sys.modules.get(name), "__file__", None)
     if file is None or package in sys.stdlib_module_names or package in _FRAMEWORKS or package.startswith("orch_"):
         return False
-    return package == _main_package() or not any(part in file for part in ("/site-packages/", "/dist-packages/"))
+    return package == _main_package() or not (is_installed_file(file) or is_installed_file(os.path.realpath(file)))
 
 
 def _main_package() -> str:

@@ -8,7 +8,8 @@ all later ones.
 """
 
 import dataclasses
-from collections.abc import Callable, Mapping
+import math
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,7 +17,10 @@ import torch
 from orch_adapters.evidence import Evidence
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import Selection, StepPass, TrialPasses, TrialRun
+from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import Session
+
+NOISE_PASSES, NOISE_FACTOR = 3, 4  # so that a loss with random numbers of its own is hardly ever refused
 
 
 class _NotComputedError(Exception):
@@ -42,6 +46,35 @@ class SharedTrial:
             return Evidence(**found)
         finally:
             self._session.tell_doing("")
+
+    def compare_workers(self, *, is_new: bool) -> None:
+        """Check that all workers get one loss for the same samples, if one of them `is_new`. All must call this.
+
+        Raises:
+            ConfigurationError: The losses differ by more than rounding, and by more than two passes on one worker do.
+        """
+        gather, selection = self._session.gathering.gather, self._trial.whole[:1]
+        if len(news := gather(is_new)) < 2 or not any(news):
+            return
+
+        def measure() -> tuple[float, float]:
+            try:
+                run = self._compute(selection)
+            except torch.OutOfMemoryError:
+                return math.nan, 0.0
+            return run.loss, run.tolerance * abs(run.loss) + 1e-7
+
+        loss, rounding = measure()
+        if not _differ(gather((loss, rounding))):
+            return
+        noise = max(abs(loss - measure()[0]) for _ in range(NOISE_PASSES))
+        if _differ(found := gather((loss, max(rounding, NOISE_FACTOR * noise)))):
+            losses = ", ".join(f"{loss:.6g}" for loss in sorted({loss for loss, _ in found})[:4])
+            raise ConfigurationError(
+                f"the workers differ: with the same weights, samples and seeds their losses are {losses}. Each worker "
+                "runs the script's set-up, so choose settings such as a search's trial outside it, and pass them "
+                "as arguments"
+            )
 
     def _compute_in_advance(
         self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]
@@ -111,6 +144,12 @@ class SharedTrial:
         samples = sum(len(positions) for _, positions in selection)
         self._session.tell_doing(f"trial: pass {self._begun}, over {samples} of the step's samples", in_trial=True)
         return self._passes.run(selection, intercepts=intercepts)
+
+
+def _differ(measured: Sequence[tuple[float, float]]) -> bool:
+    """Return whether finite losses, each given with its tolerance, are further apart than the largest tolerance."""
+    finite = [one for one in measured if math.isfinite(one[0])]
+    return bool(finite) and max(finite)[0] - min(finite)[0] > max(tolerance for _, tolerance in finite)
 
 
 def _has_dropout(model: torch.nn.Module) -> bool:

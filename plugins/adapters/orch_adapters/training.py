@@ -22,10 +22,12 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from orch_adapters import merge_rules, object_changes
-from orch_adapters.evidence import FIRST_TRIALS, Division, Evidence, Span, graph_checksum
+from orch_adapters.evidence import FIRST_TRIALS, MAX_ATTEMPTS, Division, Evidence, Span, graph_checksum
+from orch_adapters.job_setup import end_setup
+from orch_adapters.main_worker.reports import MissedReports
+from orch_adapters.main_worker.statements import MainStatements
 from orch_adapters.merge_rules import ADD, CONCATENATE, MEANS, SAMPLES, Parts
 from orch_adapters.micro_batches import IndexedMicroBatches, StreamMicroBatches, make_loader
-from orch_adapters.missed_reports import MissedReports
 from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens, declared_rules, in_sequence, joined, summed
 from orch_adapters.script_state import ScriptState, listed
@@ -82,6 +84,8 @@ class Training:
         self.run, self.session, self.ranks = run, run._session, ranks_of(run)
         self.objects = ScriptObjects(scopes_of(frame))
         self.state, self.reports = ScriptState(self.objects), MissedReports(self.session)
+        self.main_statements = MainStatements(self.session, self.objects, self.state)
+        self._is_compared = False  # this process's loss with those of the other workers
         self.count: Callable[[Any], Mapping[str, float]] = count_tokens
         self.weigh_rank: Callable[[Sequence[Piece]], float] = lambda pieces: 1.0
         self.declared: dict[str, list[str]] = {}
@@ -146,9 +150,18 @@ class Training:
         objects.extend(scopes or {}, ignored, owners, [*prepared, *prepared.loose, *prepared.kept.values(), *parts])
         objects.add_modules_of([*owners, *prepared.models, *(scopes or {}).get("", {}).get("callbacks", ())])
         self.state.begin()
-        self.run.keep(script=self.state, division=self, reports=self.reports)
+        self.run.keep(script=self.state, division=self, reports=self.reports, main_statements=self.main_statements)
+        self.main_statements.begin()
+        end_setup(self.session)
         self._carried = self.run.carry(outcomes=None)
-        prepared.internal |= {"keep(script)", "keep(division)", "keep(reports)", "carry()", "variables"}
+        prepared.internal |= {
+            "keep(script)",
+            "keep(division)",
+            "keep(reports)",
+            "keep(main_statements)",
+            "carry()",
+            "variables",
+        }
         self.session.loops.context.partial_values.is_wanted = False
 
     def epochs(
@@ -156,7 +169,7 @@ class Training:
     ) -> Generator[int]:
         """Return the job's loop over epochs. See :meth:`Run.epochs`."""
         yield from self.session.loops.make_epochs(count, steps, start, samples_read)
-        self.report_arrival()
+        self.report_arrival(is_end=True)
 
     @property
     def is_stopped(self) -> bool:
@@ -207,15 +220,19 @@ class Training:
         self.report_arrival()
         return self.state.hold()
 
-    def report_arrival(self) -> None:
-        """Warn about variables that a newly loaded state could not restore, and send missed reports to the trackers."""
+    def report_arrival(self, *, is_end: bool = False) -> None:
+        """Warn about variables that a newly loaded state could not restore, and complete the main worker's duties."""
         self.state.report_losses(lambda text: self.warn(text, on_any_worker=True))
-        self.reports.catch_up()
+        if self.run.is_main:
+            self.reports.catch_up()
+            self.main_statements.catch_up(self.warn, is_end=is_end and not self.is_stopped)
+            self.main_statements.pass_step()
 
     def close_step(self) -> None:
         """Release the snapshot of the step's start and drop delivered tracker reports, after the gradient exchange."""
         self.state.release()
         self.reports.after_exchange()
+        self.main_statements.after_exchange()
 
     @property
     def sizes(self) -> Sequence[int]:
@@ -264,7 +281,8 @@ class Training:
             self._piece(one, len(span.positions), span.micro_batch) for one, span in zip(inputs, spans, strict=True)
         ]
         if division is Division.RANKS:
-            weight = self.weigh_rank(pieces)
+            ranks = sum(not piece.micro_batch for piece in pieces)  # several, if there are fewer shards than ranks
+            pieces, weight = [piece._replace(scale=1 / ranks) for piece in pieces], ranks * self.weigh_rank(pieces)
         elif division is not Division.NONE and (count := self.evidence.count(division)) != SAMPLES:
             weight = sum(piece.counts.get(count, 0.0) for piece in pieces)
         else:  # orch weights a pass by its samples, and a single process adds its micro-batches up
@@ -403,14 +421,14 @@ class Training:
         """
         loader, evidence, step = self._loader, self.evidence, self.run.step
         assert loader is not None
-        if self.run.shards == 1 or not evidence.wants_trial(step):
+        if max(self.run.shards, self.ranks) == 1 or not evidence.wants_trial(step):
             return []
         is_late = evidence.trials >= FIRST_TRIALS
         if not evidence.can_divide(loader.accumulation) and (is_late or not self.ranks):
             return []
         if is_late and step > LAST_STREAM_TRIAL and isinstance(loader, StreamMicroBatches):
             return []
-        sizes = [len(span.positions) for span in self._spans()[0]] if self.ranks else self.sizes
+        sizes = [len(span.positions) for span in self._spans()[0][: self.micro_batches]] if self.ranks else self.sizes
         if len(sizes := sizes[:2]) < min(2, loader.accumulation):
             return []
         if not evidence.attempts:
@@ -448,7 +466,10 @@ class Training:
             self.session, samples, lambda own, number: self._piece(loader.collated(own), len(own), number), run_pieces
         )
         shared = SharedTrial(self.session, trial, passes, lambda text: self.warn(text, on_any_worker=True))
+        self.main_statements.is_in_trial = True
+        shared.compare_workers(is_new=not self._is_compared)
         after = self._evidence[self.site] = shared.run(before, self._step_passes)
+        self.main_statements.is_in_trial, self._is_compared = False, True
         self._step_passes = {}
         if (took_s := time.monotonic() - began) >= REPORTED_TRIAL_S:
             say(self.run, f"trial {after.attempts} took {took_s:.1f} s")
@@ -462,6 +483,10 @@ class Training:
             )
         if after.obstacle and not after.uses_all(len(self.sizes), self.run.shards):
             self.report_obstacle(after.obstacle)
+        elif after.trials <= FIRST_TRIALS and (size := sum(self.sizes)) < self.run.shards:
+            self.report_obstacle(f"a step has {size} sample{'s' * (size > 1)} for {self.run.shards} shards")
+        elif after.trials < FIRST_TRIALS and after.attempts == MAX_ATTEMPTS:
+            self.report_obstacle(f"{MAX_ATTEMPTS} trials had no finite gradient other than zero")
 
     def report_obstacle(self, obstacle: str, remedy: str = "--per-worker-batches would use all of them") -> None:
         """Warn that batches are not split and some workers are idle, giving `obstacle` as the reason."""

@@ -93,6 +93,7 @@ def test_saves_that_the_main_worker_misses_are_found_and_other_files_are_not_bla
         ("counter", ["kill"], "counter"),
         ("counter short", ["kill"], "counter"),
         ("generator", ["kill"], "private random generator"),
+        ("saves refuses", ["kill"], "set-up"),
     ],
 )
 def test_faults_are_found(check, switches, kinds, cause):

@@ -9,6 +9,7 @@ import inspect
 import os
 import sys
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from orch_core.hookspecs import hookimpl
@@ -18,6 +19,9 @@ from orch_integration_lightning import unsupported_settings
 @hookimpl
 def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) -> None:
     """Patch the Trainer of `lightning` and of `pytorch_lightning` on import. Each package has its own copy."""
+    from orch_adapters import install_setup
+
+    install_setup(after_import)
     after_import("lightning.pytorch.trainer.trainer", lambda: adopt("lightning.pytorch"))
     after_import("pytorch_lightning.trainer.trainer", lambda: adopt("pytorch_lightning"))
     after_import("lightning.fabric.fabric", lambda: _guard_fabric("lightning.fabric.fabric"))
@@ -27,6 +31,8 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
 @functools.cache
 def adopt(framework: str) -> None:
     """Patch the `Trainer` class of the module `framework`, so that Trainers created from now on use orch's strategy."""
+    import orch_adapters
+    from orch_integration_lightning import loggers
     from orch_integration_lightning.strategy import OnOrch, strategy_of
 
     module = importlib.import_module(framework)
@@ -41,8 +47,14 @@ def adopt(framework: str) -> None:
     def make(self: Any, *args: Any, strategy: Any = "auto", plugins: Any = None, **options: Any) -> None:
         if not isinstance(strategy, OnOrch):
             unsupported_settings.check_strategy(strategy)
-            strategy = strategy_of(framework)()
-        strategy.devices = _count(options.pop("devices", "auto")) * int(options.pop("num_nodes", 1))
+            parts = ("accelerator", "checkpoint_io", "precision_plugin")
+            strategy = strategy_of(framework)(**{name: getattr(strategy, f"_{name}", None) for name in parts})
+        strategy.nodes = int(options.pop("num_nodes", 1))
+        strategy.devices = _count(options.pop("devices", "auto")) * strategy.nodes
+        folders = SimpleNamespace(root=options.get("default_root_dir"))
+        orch_adapters.settle(folders, "root")
+        orch_adapters.claim_folder(folders.root)
+        options["default_root_dir"] = folders.root
         given = plugins if isinstance(plugins, list | tuple) else [plugins]
         kept = [one for one in given if one is not None and not isinstance(one, environment)]
         plain_init(self, *args, strategy=strategy, plugins=kept or None, devices=1, num_nodes=1, **options)
@@ -50,12 +62,24 @@ def adopt(framework: str) -> None:
     @functools.wraps(plain_fit)
     def fit(self: Any, *args: Any, **options: Any) -> Any:
         given = inspect.getcallargs(plain_fit, self, *args, **options)
-        self.strategy.continues_other = given.get("ckpt_path") is not None
-        if self.strategy.continues_other and self.strategy.goes_on():
+        own = None if given["ckpt_path"] is None else os.fspath(given["ckpt_path"])
+        given["ckpt_path"] = orch_adapters.decide("ckpt_path", own)
+        self.strategy.continues_other = given["ckpt_path"] is not None
+        if (own or given["ckpt_path"]) and self.strategy.goes_on():
             given["ckpt_path"] = None
         return plain_fit(**given)
 
     kind.__init__, kind.fit = make, fit
+    loggers.adopt(framework)
+    orch_adapters.watch(kind, "is_global_zero", "global_rank")
+    orch_adapters.watch(module.LightningModule, "global_rank")
+    orch_adapters.show_world_size(kind, "world_size", lambda trainer: trainer.strategy.processes)
+    orch_adapters.show_world_size(kind, "num_nodes", lambda trainer: trainer.strategy.nodes)
+    orch_adapters.show_world_size(
+        kind, "num_devices", lambda trainer: trainer.strategy.processes // trainer.strategy.nodes
+    )
+    strategy.world_size = property(lambda _: 1, lambda *_: None)
+    orch_adapters.show_world_size(strategy, "world_size", lambda own: own.processes)
 
 
 def _count(devices: Any) -> int:

@@ -15,7 +15,7 @@ import functools
 import importlib
 import os
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -24,7 +24,7 @@ import torch
 import orch_adapters
 from orch_adapters import APPEND, EarlierState, Outcome, Piece, Snapshot, Training, curve_name, say
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_integration_lightning import log_replay, unsupported_settings
+from orch_integration_lightning import device_batches, log_replay, loggers, setup_hooks, unsupported_settings
 from orch_integration_lightning.logged_curves import LoggedCurves
 from orch_integration_lightning.trainer_checkpoints import Files
 from orch_integration_lightning.trainer_state import Callbacks, Counters, Results, load_earlier_metrics
@@ -32,6 +32,7 @@ from orch_integration_lightning.training_data import JobEpochs, Placeholder, Tra
 from orch_integration_lightning.validation import Row, SharedBatches
 
 OUTPUT, STOPS = "the output of training_step()", "trainer.should_stop"
+STATISTICS = "the running statistics of BatchNorm"
 BATCH_HOOKS = ("on_train_batch_start", "on_train_batch_end")
 IGNORED = ("_trainer", "_current_fx_name", "_metric_attributes")  # attributes of the module that the Trainer sets
 
@@ -48,7 +49,7 @@ class OnOrch:
 
     strategy_name = "orch"
     framework: str
-    devices = 1  # the number of devices that the script asks for
+    devices = nodes = 1  # as the script asks for them; the devices are those of all nodes
     continues_other = False  # the script passed a Lightning checkpoint as `ckpt_path`
     lightning_module: Any
     precision_plugin: Any
@@ -73,6 +74,7 @@ class OnOrch:
         self._grads: list[tuple[torch.nn.Parameter, torch.Tensor | None]] = []
         self._replaced: list[tuple[Any, str]] = []
         self._in_pass = False
+        self._has_statistics = False  # of BatchNorm layers, which differ between ranks
         self._lock: int | None = None
 
     def _part(self, name: str) -> Any:
@@ -98,7 +100,21 @@ class OnOrch:
 
     @property
     def is_global_zero(self) -> bool:
-        return self.run.is_main
+        return self.run.is_main and self.global_rank == 0
+
+    @property
+    def processes(self) -> int:
+        """The number of processes that the script would have without orch."""
+        return orch_adapters.ranks_of(self.run) or self.devices
+
+    @contextlib.contextmanager
+    def _in_epoch(self, epoch: int) -> Iterator[None]:
+        progress = self._trainer.fit_loop.epoch_progress.current
+        before, progress.completed = progress.completed, epoch
+        try:
+            yield
+        finally:
+            progress.completed = before
 
     @property
     def is_shared(self) -> bool:
@@ -106,7 +122,8 @@ class OnOrch:
 
         This is false before an epoch's first batch, after training, and while an exception is being handled.
         """
-        return self._is_training and self.batches is not None and self.batches.given > 0 and sys.exc_info()[1] is None
+        is_alone = sys.exc_info()[1] is not None or orch_adapters.is_repeating()
+        return self._is_training and self.batches is not None and self.batches.given > 0 and not is_alone
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         return self.run.gather(obj)[0] if self.is_shared else obj
@@ -118,17 +135,21 @@ class OnOrch:
         return False not in said if all else True in said
 
     def all_gather(self, tensor: torch.Tensor, group: Any = None, sync_grads: bool = False) -> torch.Tensor:
-        """Return `tensor` unchanged, as on a single process.
+        """Return `tensor`, which covers all samples. A script for several processes gets it as their only row.
 
         Raises:
             NeedsTorchrun: Called in `training_step` with several shards, where it would miss the others' samples.
         """
-        if self._in_pass and self.run.shards > 1:
+        if self._in_pass and max(self.run.shards, self.training.ranks) > 1:
             raise NeedsTorchrun(
                 "self.all_gather() in training_step() cannot see the other workers' samples on orch: start the job "
                 "with --shards 1, or leave it out"
             )
-        return tensor
+        if self.processes == 1 or orch_adapters.is_from_earlier_release():
+            return tensor
+        if hasattr(self, "training"):
+            self.training.warn("all_gather() returns one row, which covers all devices: do not divide it by world_size")
+        return tensor.unsqueeze(0)
 
     def setup_environment(self) -> None:
         """Set up the environment, and lock the Trainer's root folder until the next `barrier`.
@@ -136,6 +157,7 @@ class OnOrch:
         Lightning calls `prepare_data()` next, and several workers must not download the same files at once.
         """
         super().setup_environment()  # type: ignore[misc]
+        setup_hooks.adopt(self._trainer, self.framework)
         with contextlib.suppress(OSError):
             self._lock = os.open(self._trainer.default_root_dir, os.O_RDONLY)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
@@ -159,7 +181,9 @@ class OnOrch:
             unsupported_settings.check(trainer, self.lightning_module)
             self._replace(self.lightning_module, "_on_before_batch_transfer", self._before_transfer)
             self.training = Training(self.run, sys._getframe())
-            self.training.merges_results = not self.training.ranks
+            statements = self.training.main_statements
+            statements.in_epoch = self._in_epoch
+            statements.framework_objects = lambda: [trainer, trainer.datamodule, *self.optimizers, *trainer.callbacks]
         super().setup(trainer)  # type: ignore[misc]
         if trainer.state.fn == "fit":
             unsupported_settings.check_optimizers(self.optimizers)
@@ -203,13 +227,16 @@ class OnOrch:
         if not run.step:
             batch = self.training.batch_message(self.batches.batch_size)
             say(run, f"the Trainer trains on orch: {batch}; --no-integrations leaves it alone")
-        plain = [logger.log_metrics for logger in trainer.loggers]
-        self.training.reports.deliver = lambda report: plain[report[0]](report[1], report[2])
+            for remark in self.batches.remarks:
+                say(run, remark)
+        self._plain_logs = [logger.log_metrics for logger in trainer.loggers]
+        self.training.reports.deliver = lambda report: self._deliver(*report)
         for number, logger in enumerate(trainer.loggers):
             self._replace(logger, "log_metrics", functools.partial(self._log_metrics, number))
         if trainer.loggers:
             self._replace(trainer.logger, "log_metrics", self.curves.log_directly)
-        self._is_training = True
+        has_ranks = self.training.ranks > 1 and not orch_adapters.is_from_earlier_release()
+        self._is_training, self._has_statistics = True, has_ranks and bool(device_batches.running_statistics(module))
         self._epochs = JobEpochs(self.training, trainer, self.batches, continues_other=self.continues_other)
         self._replace(trainer.fit_loop, "on_advance_end", self._end_epoch)
         self._replace(trainer.fit_loop, "on_run_end", self._end_training)
@@ -221,8 +248,13 @@ class OnOrch:
         self._replaced.append((owner, name))
 
     def _log_metrics(self, number: int, log: Callable[..., None], metrics: Any, step: int | None = None) -> None:
-        self.training.reports.record((number, dict(metrics), step))
-        log(metrics, step)
+        with self.training.reports.sending((number, dict(metrics), step), [number, *metrics]) as is_new:
+            if is_new:
+                self._deliver(number, metrics, step)
+
+    def _deliver(self, number: int, metrics: Any, step: int | None) -> None:
+        self._plain_logs[number](metrics, step)
+        loggers.flush(self._trainer.loggers[number])
 
     def _begin_batch(self, begin: Callable[..., None], batch: Any, *args: Any) -> None:
         """Call Lightning's `begin` for a batch, then set the batch size if `batch` is only a stand-in for the data.
@@ -318,6 +350,10 @@ class OnOrch:
             self._outcomes = self.training.compute(given.batch, functools.partial(self._compute, rest))
         finally:
             self._in_pass = False
+        if self._has_statistics and not self.run.step_is_skipped:
+            device_batches.unpack(
+                self._outcomes[-1].results[STATISTICS], device_batches.running_statistics(self.lightning_module)
+            )
         self._grads = [(parameter, parameter.grad) for parameter in parameters]
         for parameter in parameters:
             parameter.grad = None
@@ -337,6 +373,8 @@ class OnOrch:
                 loss = loss / trainer.accumulate_grad_batches
                 scaled, scaler = loss * piece.scale, getattr(self.precision_plugin, "scaler", None)
                 self.precision_plugin.backward(scaled if scaler is None else scaler.scale(scaled), module, None)
+        if self._has_statistics:
+            results[STATISTICS] = device_batches.packed(device_batches.running_statistics(module))
         if trainer.should_stop != stopped:
             results[STOPS], trainer.should_stop = True, stopped
         if isinstance(output, Mapping) and len(output) > 1 and self.overrides("on_train_batch_end"):

@@ -99,6 +99,7 @@ class Results:
             "seen": {name: dict(getattr(connector, name)) for name in SEEN},
             "is_first": connector._first_loop_iter,
             "hook": connector._current_fx,
+            "validated": dict(self._loop.val_loop._seen_batches_per_dataloader),  # the steps of its logged values
         }
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
@@ -118,6 +119,7 @@ class Results:
         for name in SEEN:
             getattr(connector, name).update(saved["seen"][name])
         connector._first_loop_iter, connector._current_fx = saved["is_first"], saved["hook"]
+        self._loop.val_loop._seen_batches_per_dataloader.update(saved.get("validated", {}))
 
 
 def _row(result: Any) -> dict[str, Any]:

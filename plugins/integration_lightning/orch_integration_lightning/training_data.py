@@ -7,15 +7,14 @@ the whole step.
 
 import functools
 import math
-import os
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, NoReturn
 
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, SequentialSampler
-from torch.utils.data.distributed import DistributedSampler
+from torch.utils.data import DataLoader, IterableDataset
 
-from orch_adapters import Training, as_data_loader
+from orch_adapters import Training, as_data_loader, is_from_earlier_release
 from orch_core.contracts.errors import ConfigurationError
+from orch_integration_lightning import device_batches
 
 ENDLESS = 2**48  # batches
 MOST = 2**31 - 1  # epochs, where the script sets no limit
@@ -44,7 +43,8 @@ class TrainBatches:
     """A replacement for the script's training DataLoader, which yields a :class:`Placeholder` for each batch.
 
     Args:
-        devices: The number of devices that the script asks for, by which the batch is multiplied. It is ignored with
+        devices: The number of devices that the script asks for, each of which has batches of its own. It is ignored
+        with
             per-worker batches.
         next_epoch: Begins the job's next epoch, and returns False if there is none.
     """
@@ -57,7 +57,9 @@ class TrainBatches:
         self.accumulate = int(trainer.accumulate_grad_batches)
         is_plain = isinstance(loader, DataLoader) and type(loader).__iter__ is DataLoader.__iter__
         self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
-        devices = 1 if training.ranks else devices
+        self.remarks: list[str] = []  # differences from Lightning's own run
+        devices = self._joined_devices(training.ranks or devices)
+        training.merges_results = not training.ranks
         if devices > 1 and loader is not self._plain and loader.batch_sampler is None:
             raise ConfigurationError(
                 f"orch cannot join the batches of a {type(self._plain).__name__} for {devices} devices: start the job "
@@ -68,7 +70,9 @@ class TrainBatches:
             loader,
             self.accumulate,
             is_plain=is_plain,
-            batch_sampler=_batch_sampler(trainer, loader, training.ranks, devices) if is_indexed else None,
+            batch_sampler=device_batches.batch_sampler(trainer, loader, training.ranks, devices)
+            if is_indexed
+            else None,
             size_factor=devices,
             other_loops=functools.partial(_validations, trainer),
         )
@@ -76,7 +80,9 @@ class TrainBatches:
         self._length, limit = self.steps.micro_batches, trainer.limit_train_batches
         self._limit = limit if isinstance(limit, int) else ENDLESS if limit == 1.0 else int(limit * self._length)
         if not self.is_stream:
-            self.steps.limit = self._limit = min(self._limit, self._length)
+            needed = trainer.max_steps * self.accumulate + 1 if trainer.max_steps >= 0 else ENDLESS
+            self._limit = min(self._limit, self._length or ENDLESS)
+            self.steps.limit = min(self._limit, self._length or needed)
         elif self._limit < ENDLESS and (not self._limit or self._limit % self.accumulate):
             raise ConfigurationError(
                 f"limit_train_batches={limit} makes no whole number of steps of this stream: give it a multiple of "
@@ -85,6 +91,26 @@ class TrainBatches:
         self._open: Generator[Any] | None = None
         self._is_whole = False  # the newest step is its epoch's last one
         self.given = 0  # steps of the present epoch, by the job
+
+    def _joined_devices(self, devices: int) -> int:
+        """Return how many devices' batches are computed as one. Otherwise each device becomes a rank."""
+        training = self._training
+        if devices == 1 or is_from_earlier_release():
+            return 1 if training.ranks else devices
+        if device_batches.synchronizes_batch_norm(self._trainer):
+            why, training.ranks = "sync_batchnorm needs their samples together", 0
+        elif self.is_stream and not training.ranks:
+            why = f"they come from a stream (--per-worker-batches --shards {devices} keeps them apart)"
+        else:
+            training.ranks = devices
+            if training.run.shards > devices:
+                self.remarks.append(f"the script has {devices} devices, so any further workers are idle spares")
+            return 1
+        self.remarks.append(
+            f"the batches of {devices} devices are computed as one, because {why}. The result is "
+            "Lightning's if the loss is a mean over the samples"
+        )
+        return devices
 
     def __len__(self) -> int:
         if not self._length:
@@ -193,55 +219,6 @@ class JobEpochs:
 
     def close(self) -> None:
         self._epochs.close()
-
-
-class RankBatches:
-    """The batches that Lightning gives to torchrun's processes: the first of each rank, then the second, and so on."""
-
-    def __init__(self, loader: Any, ranks: int, *, shuffle: bool) -> None:
-        self.sampler, self._loader, self._ranks = loader.sampler, loader, ranks
-        self._options: dict[str, Any] = {"shuffle": shuffle, "seed": int(os.environ.get("PL_GLOBAL_SEED", "0"))}
-        self._epoch = 0
-
-    def set_epoch(self, epoch: int) -> None:
-        self._epoch = epoch
-
-    def _of_rank(self, samples: Any, rank: int) -> BatchSampler:
-        sampler: DistributedSampler[int] = DistributedSampler(samples, self._ranks, rank, **self._options)
-        sampler.set_epoch(self._epoch)
-        return BatchSampler(sampler, self._loader.batch_sampler.batch_size, self._loader.batch_sampler.drop_last)
-
-    @property
-    def _is_replaced(self) -> bool:
-        return isinstance(self.sampler, RandomSampler | SequentialSampler)
-
-    def __len__(self) -> int:
-        return self._ranks * len(self._of_rank(self._loader.dataset if self._is_replaced else self.sampler, 0))
-
-    def __iter__(self) -> Iterator[list[Any]]:
-        samples = range(len(self._loader.dataset)) if self._is_replaced else [*self.sampler]
-        rows = zip(*(self._of_rank(samples, rank) for rank in range(self._ranks)), strict=True)
-        return ([samples[position] for position in batch] for row in rows for batch in row)
-
-
-def _batch_sampler(trainer: Any, loader: Any, ranks: int, devices: int) -> Any:
-    """Return the batch sampler for several ranks or devices, or the loader's own. Raises ConfigurationError."""
-    own = loader.batch_sampler
-    if not ranks and devices == 1:
-        return own
-    if type(own) is not BatchSampler:
-        raise ConfigurationError(
-            f"orch cannot make the batches of several devices out of those of a {type(own).__name__}: give the "
-            f"DataLoader a batch_size and a sampler, or leave out `devices` and --per-worker-batches"
-        )
-    if not ranks:
-        return BatchSampler(own.sampler, own.batch_size * devices, own.drop_last)
-    if isinstance(own.sampler, DistributedSampler) or not trainer._accelerator_connector.use_distributed_sampler:
-        raise ConfigurationError(
-            "with --per-worker-batches orch divides the data itself: leave out the DistributedSampler and "
-            "use_distributed_sampler=False"
-        )
-    return RankBatches(loader, ranks, shuffle=not trainer.overfit_batches)
 
 
 def _validations(trainer: Any, epoch: int) -> int:

@@ -23,6 +23,8 @@ def check_strategy(strategy: Any) -> None:
             f"strategy={name!r} does more than share out batches, and orch needs the whole model on each worker: "
             f"leave strategy out, or write the loop by hand and shard the model over run.mesh()"
         )
+    if getattr(strategy, "_ddp_comm_hook", None) is not None:
+        raise NeedsTorchrun("orch has no DDP for a ddp_comm_hook: leave it out, and choose a compression with --sync")
 
 
 def check_fabric(processes: int) -> None:
@@ -55,6 +57,10 @@ def _reasons(trainer: Any, module: Any) -> Iterator[str]:
         )
     if trainer.reload_dataloaders_every_n_epochs:
         yield "reload_dataloaders_every_n_epochs changes the data on the way; leave it out"
+    if getattr(trainer, "_val_check_time_interval", None) is not None:
+        yield "with a time as val_check_interval the workers would validate at different steps; give a number"
+    if type(trainer.strategy.checkpoint_io).__name__ == "AsyncCheckpointIO":
+        yield "with AsyncCheckpointIO a checkpoint is lost if its writer dies; leave it out"
     for callback in trainer.callbacks:
         name = type(callback).__name__
         if name in SECOND_MODEL:

@@ -9,6 +9,7 @@ import functools
 import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -17,6 +18,7 @@ import torch
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
 from accelerate.scheduler import AcceleratedScheduler
+from accelerate.tracking import TensorBoardTracker
 from torch import Tensor
 from torch.utils.data import IterableDataset
 
@@ -25,7 +27,7 @@ from orch_adapters import is_own_module, say
 from orch_core import Run
 from orch_core.contracts.errors import ConfigurationError
 from orch_integration_transformers import process_identity, state_folders, unsupported_accelerate
-from orch_integration_transformers.accelerate_loop_steps import CustomLoops
+from orch_integration_transformers.accelerate_loop_steps import LOADS, CustomLoops
 from orch_integration_transformers.per_worker_batches import CountsRanks, mix_in
 from orch_integration_transformers.training_loop_detection import is_for_main, reader_of
 
@@ -47,10 +49,20 @@ def adopt() -> None:
         run = orch_adapters.start()
         _plain_init(self, *args, **options)
         unsupported_accelerate.check_device(self.device, run.device)
+        unsupported_accelerate.check_settings(self)
+        orch_adapters.settle(self.project_configuration, "project_dir", "logging_dir")
+        orch_adapters.claim_folder(self.project_dir)
         mix_in(self, OnOrch)
         self._attach(run)
 
     Accelerator.__init__ = make
+    orch_adapters.watch(Accelerator, "is_main_process", "is_local_main_process", "save")
+    orch_adapters.watch(OnOrch, "process_index")
+    orch_adapters.show_world_size(Accelerator, "num_processes")
+    store = TensorBoardTracker.store_init_configuration  # it makes a new folder each time
+    TensorBoardTracker.store_init_configuration = lambda self, values: orch_adapters.once_in_setup(
+        "hyperparameters", lambda: store(self, values)
+    )
     for kind in (DataLoaderShard, DataLoaderDispatcher):
         kind.__iter__, kind.__len__ = _reading(kind.__iter__), _counting(kind.__len__)
 
@@ -102,7 +114,7 @@ def _counting(plain: Callable[[Any], int]) -> Callable[[Any], int]:
 
 
 def _note_evaluation(loader: Any, frame: FrameType) -> None:
-    if _active is not None and not process_identity.runs_for_main and not is_for_main(frame):
+    if _active is not None and not process_identity.is_alone() and not is_for_main(frame):
         _active.loops.other_loops.count()  # all workers count the same
     if _active is not None and vars(loader).pop("was_counted", False) and not vars(loader).get("is_evaluated"):
         _active.warn(
@@ -176,15 +188,17 @@ class OnOrch(CountsRanks, Accelerator):
 
     def load_state(self, *args: Any, **options: Any) -> None:
         """Load an Accelerate checkpoint. If the job has already made steps, orch's own state replaces it later."""
+        self.loops.was_loaded = True
         if self.run.step and self.loops.training is None:
             say(self.run, f"training continues from orch's own state of step {self.run.step}, not from load_state()")
-        self.loops.was_loaded = True
+            if not orch_adapters.decide(LOADS, True):
+                return  # the checkpoint is this job's own, and may be incomplete
         with process_identity.as_main():
             super().load_state(*args, **options)
 
     @property
     def process_index(self) -> int:
-        if self.ranks and _is_script(sys._getframe(1)):
+        if self.ranks and _is_script(sys._getframe(2)):  # behind the descriptor that watches it
             self.warn(
                 "the script reads accelerator.process_index: with --per-worker-batches do not choose data or seeds by "
                 "it, because any worker may compute the batch of any process"
@@ -213,12 +227,13 @@ class OnOrch(CountsRanks, Accelerator):
         """
 
         def log(whole: Any) -> None:
-            if self.loops.training is not None:
-                self.loops.training.reports.record((whole, step, log_kwargs or {}))
+            report, training = (whole, step, log_kwargs or {}), self.loops.training
             orch_adapters.record_logged(self.run, whole)
-            self.send_to_trackers((whole, step, log_kwargs or {}))
+            with nullcontext(True) if training is None else training.reports.sending(report, whole) as is_new:
+                if is_new:
+                    self.send_to_trackers(report)
 
-        if self.loops.loop is None:
+        if self.loops.loop is None or orch_adapters.is_repeating():
             log(dict(values))
         else:
             self.loops.loop.defer("accelerator.log()", dict(values), log)
@@ -235,7 +250,7 @@ class OnOrch(CountsRanks, Accelerator):
         return super().reduce(tensor, reduction, scale)
 
     def wait_for_everyone(self) -> None:
-        if not (self.loops.counted is not None or self._is_writing or process_identity.runs_for_main):
+        if not (self.loops.counted is not None or self._is_writing or process_identity.is_alone()):
             orch_adapters.wait_for_main()
             self.run.once(lambda: None)
 
@@ -251,6 +266,8 @@ class OnOrch(CountsRanks, Accelerator):
         if config.automatic_checkpoint_naming:
             folders = Path(self.project_dir, "checkpoints")
             while self._began_late and (taken := folders / f"checkpoint_{number}").exists():
+                if orch_adapters.is_repeating() and state_folders.is_unfinished(taken, self.run.name):
+                    break
                 if not (is_for_main(sys._getframe(1)) or state_folders.is_foreign(taken, self.run.name)):
                     break
                 number += 1  # the worker that numbered the earlier checkpoints has died, or they are another job's
@@ -284,7 +301,7 @@ class OnOrch(CountsRanks, Accelerator):
             finally:
                 self._is_writing = False
 
-        if not (self.loops.counted is not None or process_identity.runs_for_main or is_for_main(frame)):
+        if not (self.loops.counted is not None or process_identity.is_alone() or is_for_main(frame)):
             self.run.once(write)
         elif self.run.is_main:
             write()

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch.utils.data import IterableDataset
 
-from orch_adapters import CustomLoop, EarlierVariables, Generators, MicroBatchLoader, Training, say
+from orch_adapters import CustomLoop, EarlierVariables, Generators, MicroBatchLoader, Training, decide, say
 from orch_core import Run
 from orch_core.contracts.errors import LoopError
 from orch_integration_transformers import training_loop_detection, unsupported_accelerate
@@ -23,6 +23,7 @@ from orch_integration_transformers.per_worker_batches import batches_of_ranks
 from orch_integration_transformers.resumable_range import OtherLoops, Sized, Watch, tracked
 from orch_integration_transformers.training_loop_detection import Reader
 
+LOADS = "load_state()"  # the job's decision whether it has begun with that call
 ENDLESS = 2**31 - 1  # epochs
 # The instructions of `break` and `return` that drop an iterator. They cannot raise.
 LEAVES_LOOP = ("POP_TOP", "POP_ITER")
@@ -82,7 +83,13 @@ class CustomLoops:
 
     def _begin(self, frame: FrameType, loop: ast.For | ast.While, first: int) -> None:
         accelerator, run = self._accelerator, self._run
+        self.was_loaded = decide(LOADS, self.was_loaded)
         self.training = training = Training(run, frame)
+        training.main_statements.framework_objects = lambda: [
+            accelerator,
+            *accelerator._optimizers,
+            *accelerator._schedulers,
+        ]
         run.prepare(*accelerator._models, *(one.optimizer for one in accelerator._optimizers))
         run.prepare(*(one.scheduler for one in accelerator._schedulers), *accelerator._custom_objects)
         run.prepare(*training.with_state_dict(training_loop_detection.names_in(loop), but=_is_accelerates))
@@ -93,7 +100,7 @@ class CustomLoops:
         self._first_loaders = [*accelerator._dataloaders]
         # After load_state() the generators depend on the checkpoint, and a worker that joins may find another one.
         generators = Generators.seeded(run.seed) if self.was_loaded else Generators.now()
-        first = 0 if self.was_loaded else first
+        first = 0 if self.was_loaded else min(first, decide("the first epoch", first))
         self._order = {"generators": generators, "first": first, "other_loops": self.other_loops.before}
         self.other_loops.begin(first)
         if not run.step:
@@ -102,7 +109,7 @@ class CustomLoops:
             say(
                 run,
                 f"this main worker takes over at step {run.step}, and may lack what the script keeps only on the main "
-                f"process (line {', '.join(map(str, lines))}), such as a best score or a moving average: compute those "
+                f"process (line {', '.join(map(str, lines))}), such as a list or a moving average: compute those "
                 f"on every process, and only write files on the main one",
             )
 

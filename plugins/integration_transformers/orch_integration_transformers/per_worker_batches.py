@@ -4,12 +4,19 @@ import sys
 from typing import Any
 
 from accelerate.data_loader import BatchSamplerShard
+from torch.utils.data import IterableDataset
 
-from orch_adapters import Interleaved
+from orch_adapters import Interleaved, is_from_earlier_release, is_own_module, ranks_of, start, world_size_for
+from orch_core.contracts.errors import ConfigurationError
 
 
 def batches_of_ranks(loader: Any, ranks: int, accelerator: Any) -> Interleaved | None:
     """Return the batches that Accelerate would give to `ranks` processes, or None without per-worker batches."""
+    is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+    if ranks > 1 and is_stream and accelerator.split_batches and not is_from_earlier_release():
+        raise ConfigurationError(
+            "split_batches keeps a stream's global batch, as orch does by default: leave out --per-worker-batches"
+        )
     if not ranks or getattr(loader, "batch_sampler", None) is None:
         return None
     options = {"split_batches": accelerator.split_batches, "even_batches": accelerator.even_batches}
@@ -30,8 +37,10 @@ class CountsRanks:
 
     @property
     def num_processes(self) -> int:
-        is_accelerate = sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] == "accelerate"
-        return 1 if is_accelerate else self.ranks or 1
+        module = (frame := sys._getframe(1)).f_globals.get("__name__", "")
+        if is_own_module(module) and (ranks := ranks_of(start())) > 1 and not is_from_earlier_release():
+            return world_size_for(frame, ranks)
+        return 1 if module.partition(".")[0] == "accelerate" else self.ranks or 1
 
 
 def mix_in(instance: Any, mixin: type) -> None:

@@ -3,13 +3,18 @@
 import functools
 import sys
 from collections.abc import Callable
+from typing import Any
 
 from orch_core.hookspecs import hookimpl
 
 
 @hookimpl
 def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) -> None:
+    from orch_adapters import install_setup
+
+    install_setup(after_import)
     after_import("accelerate.accelerator", _adopt_loops)
+    after_import("transformers.integrations.integration_utils", _keep_log_folder)
     after_import("transformers.training_args", _adopt_arguments)
     after_import("transformers.trainer", _adopt_trainers)
     after_import("trl.trainer.dpo_trainer", lambda: _keep_own_caches("trl.trainer.dpo_trainer", "DPOTrainer"))
@@ -33,13 +38,19 @@ def _adopt_trainers() -> None:
 
 @functools.cache
 def _adopt_arguments() -> None:
-    from transformers.training_args import TrainingArguments
+    from orch_integration_transformers import training_arguments
 
-    from orch_adapters import main_first
+    training_arguments.adopt()
 
-    TrainingArguments.main_process_first = lambda self, *args, **options: main_first()
-    # These may ask for local process 0, but the local index names a device: see `process_identity`.
-    TrainingArguments.should_log = TrainingArguments.should_save = property(lambda self: self.process_index == 0)
+
+@functools.cache
+def _keep_log_folder() -> None:
+    """Decide TensorBoard's folder once. Its name has the time and the host."""
+    from orch_adapters import decide
+
+    module: Any = sys.modules["transformers.integrations.integration_utils"]
+    plain = module.default_logdir
+    module.default_logdir = lambda: decide("TensorBoard's folder", plain())
 
 
 @functools.cache

@@ -16,7 +16,7 @@ import accelerate.utils
 from accelerate.state import AcceleratorState, PartialState, do_nothing
 from torch import Tensor
 
-from orch_adapters import from_main, main_first, wait_for_main
+from orch_adapters import from_main, is_repeating, main_first, show_world_size, wait_for_main, watch
 
 HIDDEN = "LOCAL_RANK"
 INDEX = "process_index"
@@ -49,6 +49,11 @@ def stand_alone() -> None:
     PartialState.is_local_main_process = PartialState.is_main_process
     PartialState.wait_for_everyone = lambda self: wait_for_main()
     PartialState.main_process_first = PartialState.local_main_process_first = lambda self: main_first()
+    watch(PartialState, "is_main_process", "is_local_main_process")
+    PartialState.num_processes = property(lambda self: 1, lambda self, count: vars(self).update(num_processes=count))
+    AcceleratorState.num_processes = PartialState.num_processes
+    for kind in (PartialState, AcceleratorState):
+        show_world_size(kind, "num_processes")
     for name in DECORATORS:
         setattr(PartialState, name, _for_main(getattr(PartialState, name)))
     _replace("set_seed", _same_everywhere(accelerate.utils.set_seed))
@@ -115,6 +120,11 @@ def _marked(function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def is_alone() -> bool:
+    """Return whether the running code is known to run on no other worker."""
+    return runs_for_main or is_repeating()
+
+
 def _same_everywhere(set_seed: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(set_seed)
     def seed(seed: int, device_specific: bool = False, *args: Any, **options: Any) -> None:
@@ -124,12 +134,12 @@ def _same_everywhere(set_seed: Callable[..., None]) -> Callable[..., None]:
 
 
 @contextlib.contextmanager
-def as_main() -> Iterator[None]:
-    """Make Accelerate treat this worker as process 0 within the context, so that it writes the main process's files."""
+def as_main(*, is_main: bool = True) -> Iterator[None]:
+    """Make Accelerate treat this worker as process 0 within the context, or else as process 1."""
     states = [state for state in (PartialState._shared_state, AcceleratorState._shared_state) if INDEX in state]
     before = states[0][INDEX]
     for state in states:
-        state[INDEX] = 0
+        state[INDEX] = 0 if is_main else 1
     try:
         yield
     finally:

@@ -21,6 +21,11 @@ def is_foreign(folder: Path, job: str) -> bool:
     return folder.is_symlink() or (bool(entries) and _marker(folder, job) not in entries)
 
 
+def is_unfinished(folder: Path, job: str) -> bool:
+    """Return whether `job` has begun `folder`, and has not written the generators' states, which come near its end."""
+    return not is_foreign(folder, job) and not any(folder.glob("random_states_*.pkl"))
+
+
 def delete_own(folder: Path, job: str) -> None:
     """Delete `folder` unless it is foreign. The marker goes last, so that another worker can finish the deletion."""
     if folder.exists() and not is_foreign(folder, job):

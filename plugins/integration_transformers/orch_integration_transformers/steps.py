@@ -5,8 +5,9 @@ The Trainer's loop runs as ever, with the script's own gradient accumulation. In
 then gives the loop the loss of its micro-batch.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from operator import length_hint
 from typing import Any
 
 import torch
@@ -17,7 +18,7 @@ from orch_adapters import Outcome, Piece, Training, as_data_loader, count_tokens
 from orch_integration_transformers import trl_token_count
 from orch_integration_transformers.per_worker_batches import batches_of_ranks
 
-ITEMS, FLOPS = "items", "floating-point operations"
+ITEMS, FLOPS, PADDED = "items", "floating-point operations", "padded"
 TOKENS_SEEN, LOGGED = "num_input_tokens_seen", "what compute_loss() logs"
 
 
@@ -43,12 +44,13 @@ class TrainLoader:
         loader = as_data_loader(loader, training.ranks)
         is_plain = type(loader) in (DataLoader, DataLoaderShard, DataLoaderDispatcher)
         self.is_stream = is_plain and isinstance(loader.dataset, IterableDataset)
+        most = max(0, trainer.args.max_steps) * trainer.args.gradient_accumulation_steps
         self.steps = training.loader(
             loader,
             trainer.args.gradient_accumulation_steps,
             is_plain=is_plain,
             batch_sampler=batches_of_ranks(loader, training.ranks, trainer.accelerator),
-            limit=None if self.is_stream else -(-len(loader) // (training.ranks or 1)),
+            limit=None if self.is_stream else -(-length_hint(loader) // (training.ranks or 1)) or most,
         )
         self.newest: Any = None  # the present epoch's last batch on this worker
 
@@ -106,16 +108,25 @@ class Steps:
         if not placeholder.is_padding:
             outcome = self._outcomes[placeholder.number]
             self._training.apply(outcome)
-            trainer.current_flos += outcome.counts[FLOPS]
+            trainer.current_flos += self._flops_of(outcome)
             trainer.state.num_input_tokens_seen += outcome.results.get(TOKENS_SEEN, 0)
             trl_token_count.put_token_count(trainer, "train", outcome.results)
             for logs in outcome.results.get(LOGGED, ()):
                 trainer.log(dict(logs))
         return torch.tensor(outcome.loss or 0.0, device=trainer.args.device)
 
+    def _flops_of(self, outcome: Outcome) -> float:
+        """Return the operations of a micro-batch, in which one process would have padded all parts to the longest."""
+        if self._training.ranks or not outcome.counts[PADDED] or len(outcome.parts) < 2:
+            return outcome.counts[FLOPS]
+        return outcome.size * max(part.counts[FLOPS] / part.size for part in outcome.parts)
+
     def _count(self, inputs: Any) -> dict[str, float]:
         items = self._trainer._get_num_items_in_batch([inputs], self._trainer.args.device)
-        counts = count_tokens(inputs) | {FLOPS: self._floating_point_ops(inputs)}
+        counts = count_tokens(inputs) | {
+            FLOPS: self._floating_point_ops(inputs),
+            PADDED: float(isinstance(inputs, Mapping) and "attention_mask" in inputs),
+        }
         return counts if items is None else counts | {ITEMS: float(items)}
 
     def _floating_point_ops(self, inputs: Any) -> float:

@@ -5,18 +5,22 @@ step together with the other workers. Clipping, the optimizer, the scheduler and
 everywhere. One worker writes checkpoints while the others wait. :mod:`.evaluation` shares evaluations.
 """
 
+import contextlib
 import copy
 import functools
+import inspect
+import json
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from operator import length_hint
 from types import FrameType
 from typing import Any
 
 import torch
 from transformers import Trainer
-from transformers.trainer_callback import CallbackHandler
+from transformers.trainer_callback import CallbackHandler, TrainerState
+from transformers.trainer_utils import get_last_checkpoint
 
 import orch_adapters
 from orch_adapters import EarlierState, Training, say
@@ -30,6 +34,9 @@ from orch_integration_transformers.trainer_state import OWN, Callbacks, Counters
 #: Attributes of the Trainer that are no state of the script's, or that :mod:`.trainer_state` restores.
 IGNORED: tuple[str, ...] = (*OWN, "state", "control", "_tr_loss", "is_in_train", "current_gradient_accumulation_steps")
 IGNORED += ("train_dataset", "eval_dataset", "_eval_dataloaders", "_signature_columns", "accelerator")
+
+EVALUATING = ("evaluate", "evaluation_loop")  # a library's Trainer may write results there on the main process
+IDENTITY = ("is_world_process_zero", "is_local_process_zero")
 
 _plain_train = Trainer.train
 
@@ -46,6 +53,20 @@ def adopt() -> None:
 
     Trainer.train = train
     Trainer.is_local_process_zero = Trainer.is_world_process_zero  # the local index names a device
+    orch_adapters.watch(Trainer, *IDENTITY)
+    orch_adapters.watch(TrainerState, *IDENTITY)
+
+
+@contextlib.contextmanager
+def _acting(state: Any, *, is_main: bool) -> Iterator[None]:
+    """Make the Trainer and its callbacks see the main process within the context, or else another one."""
+    before = {name: getattr(state, name) for name in IDENTITY}
+    vars(state).update(dict.fromkeys(IDENTITY, is_main))
+    try:
+        with process_identity.as_main(is_main=is_main):
+            yield
+    finally:
+        vars(state).update(before)
 
 
 class Job:
@@ -71,6 +92,12 @@ class Job:
         run.keep(trainer=Counters(trainer), callbacks=Callbacks(trainer), log_history=History(trainer))
         if "train" in getattr(trainer, "_metrics", ()):
             run.keep(collected=EarlierState(functools.partial(trl_token_count.load_earlier, trainer)))
+        statements, kinds = self.training.main_statements, type(trainer).__mro__
+        methods = (vars(kind).get(name) for kind in kinds[: kinds.index(Trainer)] for name in EVALUATING)
+        statements.library_methods = [
+            inspect.unwrap(method).__code__ for method in methods if inspect.isfunction(method)
+        ]
+        statements.framework_objects = self._hook_arguments
         self.training.begin(
             scopes={"": {"trainer": trainer, "callbacks": trainer.callback_handler.callbacks}},
             ignored=[("", "trainer", name) for name in IGNORED],
@@ -84,6 +111,18 @@ class Job:
         else:
             self._epochs = self.training.epochs(steps=state.max_steps)
         self.epoch = next(self._epochs, None)
+
+    def _hook_arguments(self) -> list[Any]:
+        trainer = self._trainer
+        names = ("args", "state", "control", "optimizer", "lr_scheduler", "processing_class", "accelerator")
+        own = [one for one in trainer.callback_handler.callbacks if orch_adapters.is_own(type(one))]
+        return [
+            trainer,
+            self.loader,
+            trainer.callback_handler.eval_dataloader,
+            *(getattr(trainer, name) for name in names),
+            *own,
+        ]
 
     def _report(self, report: tuple[int, dict[str, Any]]) -> None:
         """Send a log entry that was missed while there was no main worker to the callbacks that come from libraries."""
@@ -103,7 +142,7 @@ class Job:
         }
         if evaluated and self._trainer.is_shared:
             self.run.log(**evaluated)
-            orch_adapters.record_evaluation(self.run, logs, logged=evaluated)
+            orch_adapters.record_evaluation(self.run, logs, logged=evaluated, shown=evaluated)
         else:
             orch_adapters.record_logged(self.run, logs)
 
@@ -149,8 +188,14 @@ class Handler(CallbackHandler):
 
     job: Job
 
-    def on_train_begin(self, *args: Any, **options: Any) -> Any:
-        control = super().on_train_begin(*args, **options)
+    def on_train_begin(self, args: Any, state: Any, control: Any, **options: Any) -> Any:
+        as_other = functools.partial(_acting, state, is_main=False)
+        with contextlib.ExitStack() as undo:
+            for one in self.callbacks:
+                if orch_adapters.is_own(type(one)) and "on_train_begin" not in vars(one):
+                    one.on_train_begin = functools.partial(orch_adapters.run_hook, as_other, one.on_train_begin)
+                    undo.callback(delattr, one, "on_train_begin")
+            control = super().on_train_begin(args, state, control, **options)
         self.job.begin()
         return control
 
@@ -163,8 +208,9 @@ class Handler(CallbackHandler):
 
     def on_log(self, args: Any, state: Any, control: Any, logs: Any, **options: Any) -> Any:
         given = dict(logs)  # callbacks may add and remove entries
-        self.job.training.reports.record((state.global_step, given))
-        control = super().on_log(args, state, control, logs, **options)
+        with self.job.training.reports.sending((state.global_step, given), given) as is_new:
+            with contextlib.nullcontext() if is_new else _acting(state, is_main=False):
+                control = super().on_log(args, state, control, logs, **options)
         self.job.record(given | logs)
         return control
 
@@ -204,6 +250,14 @@ class OnOrch(Evaluates):
         run = orch_adapters.start()
         training = Training(run, frame)
         steps = Steps(self, super(), training)
+        if resume_from_checkpoint is True and not run.step:
+            resume_from_checkpoint = get_last_checkpoint(self.args.output_dir) or True
+        own = (
+            os.fspath(resume_from_checkpoint)
+            if isinstance(resume_from_checkpoint, os.PathLike)
+            else resume_from_checkpoint
+        )
+        resume_from_checkpoint = orch_adapters.decide("resume_from_checkpoint", own)
         self._orch = job = Job(self, training, steps, continues_other=bool(resume_from_checkpoint))
         mix_in(self.callback_handler, Handler)
         mix_in(self.accelerator, ScalesLoss)
@@ -211,7 +265,7 @@ class OnOrch(Evaluates):
         if not run.step:
             size = self._train_batch_size * self.args.gradient_accumulation_steps
             say(run, f"the Trainer trains on orch: {training.batch_message(size)}; --no-integrations leaves it alone")
-        elif resume_from_checkpoint:
+        elif resume_from_checkpoint or own:
             say(run, f"training continues from orch's own state of step {run.step}, not from resume_from_checkpoint")
             resume_from_checkpoint = None
         return _plain_train(self, resume_from_checkpoint, trial, *args, **options)
@@ -230,7 +284,15 @@ class OnOrch(Evaluates):
 
     def _evaluate(self, *args: Any, **options: Any) -> Any:
         """Evaluate, except for the `eval_on_start` evaluation on a worker that joins or resumes a job after step 0."""
-        return super()._evaluate(*args, **options) if self._orch.has_begun or not self._orch.run.step else None
+        job, history = self._orch, self.state.log_history
+        if job.run.step and not job.has_begun:
+            return None
+        before, metrics = len(history), super()._evaluate(*args, **options)
+        if self.is_shared and type(self).evaluate is not Trainer.evaluate:  # it may compute and log on the main only
+            found = job.run.gather(json.dumps(history[before:], default=float) if job.run.is_main else "")
+            if any(found) and not job.run.is_main:
+                history[before:] = json.loads(max(found))
+        return metrics
 
     def _run_epoch(self, *, epoch: int, **options: Any) -> None:
         job = self._orch
@@ -270,23 +332,23 @@ class OnOrch(Evaluates):
     @property
     def is_shared(self) -> bool:
         job = self._orch
-        return job.has_begun and job.epoch is not None and job.loader.newest is not None and not job.is_writing
+        is_alone = job.is_writing or orch_adapters.is_repeating()
+        return job.has_begun and job.epoch is not None and job.loader.newest is not None and not is_alone
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         """Have one worker write the Trainer's checkpoint, and send the best checkpoint's path to all workers."""
         self.store_flos()
         job, state, save = self._orch, self.state, super()._save_checkpoint
-        identity = {name: getattr(state, name) for name in ("is_world_process_zero", "is_local_process_zero")}
 
         def write() -> Any:
             job.is_writing = True
-            state.__dict__.update(dict.fromkeys(identity, True))
             try:
-                with process_identity.as_main():
+                with _acting(state, is_main=True):
+                    if self.args.push_to_hub and self.hub_model_id is None:  # only the main worker has done this
+                        self.init_hf_repo()
                     save(model, trial)
             finally:
                 job.is_writing = False
-                state.__dict__.update(identity)
             return state.best_model_checkpoint, state.stateful_callbacks
 
         if written := job.run.once(write):

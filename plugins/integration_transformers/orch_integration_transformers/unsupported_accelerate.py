@@ -7,17 +7,19 @@ from typing import Any
 
 import torch
 
-from orch_adapters import readers
+from orch_adapters import ranks_of, readers, say, start
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 
 BACKWARD = (
     "accelerator.backward() was called outside a training loop that orch knows: take the batches from a loader that "
     "accelerator.prepare() has returned, in a loop in one of the script's own files, with the model in train() mode"
 )
+ONE_HOST = "save_on_each_node has no effect: the script runs as on one node, so one host writes each checkpoint"
 SHARES_OUT = {
     "deepspeed": "DEEPSPEED",
     "fsdp": "FSDP",
     "megatron_lm": "MEGATRON_LM",
+    "torch_tp": "TP",
     "parallelism": "PARALLELISM_CONFIG",
 }
 
@@ -34,6 +36,14 @@ def check_accelerator(options: Mapping[str, Any], environment: Mapping[str, str]
                 f"Accelerate cannot train on orch with {name}: it shares a model out, and orch needs all of it on each "
                 f"worker; a loop that is written by hand can shard it over run.mesh()"
             )
+
+
+def check_settings(accelerator: Any) -> None:
+    """Raise an error for an Accelerator with settings that orch would otherwise ignore."""
+    if accelerator.project_configuration.save_on_each_node:
+        say(start(), ONE_HOST)
+    if (handler := accelerator.ddp_handler) is not None and handler.comm_hook.value != "no" and ranks_of(start()) > 1:
+        raise NeedsTorchrun("orch has no DDP for a comm_hook: leave it out, and choose a compression with --sync")
 
 
 def check_device(wanted: torch.device, own: torch.device) -> None:

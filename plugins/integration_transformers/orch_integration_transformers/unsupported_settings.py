@@ -8,9 +8,12 @@ import transformers
 from packaging.requirements import Requirement
 from transformers import Trainer
 
+from orch_adapters import ranks_of, say, start
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
+from orch_integration_transformers.unsupported_accelerate import ONE_HOST
 
 DIST = "orch-integration-transformers"
+ORDERS = ("random", "sequential", "group_by_length")
 BY_HAND = "or write the loop by hand and shard the model over run.mesh()"
 
 
@@ -21,6 +24,8 @@ def check(trainer: Any, trial: Any) -> None:
         raise NeedsTorchrun(f"the Trainer cannot train on orch: {why}")
     for why in _reasons(trainer, trial):
         raise ConfigurationError(f"the Trainer cannot train on orch: {why}")
+    if getattr(trainer.args, "save_on_each_node", False):
+        say(start(), ONE_HOST)
 
 
 def check_version(version: str) -> None:
@@ -43,6 +48,10 @@ def _reasons_for_torchrun(trainer: Any) -> Iterator[str]:
             yield f"{name} shares a model out, and orch needs all of it on each worker; leave {name} out, {BY_HAND}"
     if getattr(args, "parallelism_config", None) is not None:
         yield f"parallelism_config shares a model out, and orch needs all of it on each worker; leave it out, {BY_HAND}"
+    if getattr(args, "enable_jit_checkpoint", False):
+        yield "enable_jit_checkpoint takes over SIGTERM, at which orch saves the job itself; leave it out"
+    if getattr(args, "train_sampling_strategy", "random") not in ORDERS and ranks_of(start()) > 1:
+        yield f"train_sampling_strategy={args.train_sampling_strategy!r} divides data by rank; choose another"
     if type(trainer)._prepare_inputs is not Trainer._prepare_inputs:
         yield f"{type(trainer).__name__} makes its own data while it trains, in groups that orch would cut"
 

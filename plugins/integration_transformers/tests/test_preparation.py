@@ -19,8 +19,9 @@ def test_workers_wait_for_the_main_workers_files_and_then_share_the_trials(tmp_p
     assert ended.code == 0, ended.output[-4000:]
     assert ended.output.count("orch: trials check whether workers may share a batch") == 1
     main, other = (json.loads((tmp_path / f"{rank}.json").read_text()) for rank in (0, 1))
-    assert main == [[True] * 3, [6, 2] * 3 + [3]]  # three whole steps with a part of their trials, and a half
-    assert other == [[False] * 3, [4] * 3 + [3]]
+    compared = [6]  # the one pass by which the workers compare their losses
+    assert main == [[True] * 3, [6, *compared, 2] + [6, 2] * 2 + [3]]  # three whole steps with trials, and a half
+    assert other == [[False] * 3, compared + [4] * 3 + [3]]
 
 
 @pytest.mark.thorough

@@ -2,7 +2,7 @@
 
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
 from orch_runtime.local import local_ranks
-from orch_runtime.local.own_code import is_orch_module
+from orch_runtime.local.own_code import is_installed_file, is_orch_module
 from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
 from orch_runtime.worker import accelerator
 from orch_runtime.worker.data import loader_process

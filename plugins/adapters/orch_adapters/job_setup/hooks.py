@@ -1,0 +1,78 @@
+"""The frameworks' set-up hooks on a new main worker, which must not repeat what its predecessor has written there.
+
+A hook that has completed runs as on any other worker. The exception is a hook that has left something in its process,
+such as an open writer, because the successor needs that, too.
+"""
+
+import inspect
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from itertools import islice
+from pathlib import Path
+from typing import Any, TypeVar
+
+from torch.utils.hooks import RemovableHandle
+
+from orch_adapters.job_setup import trackers
+from orch_adapters.job_setup.decisions import name_here, session_in_setup
+from orch_adapters.main_worker.journal import journal_of
+from orch_adapters.script_variables import is_own
+
+T = TypeVar("T")
+
+MOST_ITEMS = 1000
+IGNORED = ("__builtins__", "already_saved", "__warningregistry__")
+
+AsOther = Callable[[], AbstractContextManager[object]]
+
+
+def run_hook(as_other: AsOther, hook: Callable[..., T], *args: Any, **options: Any) -> T:
+    """Call the bound method `hook`. `as_other` returns a context in which the framework shows another rank than 0."""
+    if (session := session_in_setup()) is None or not session.is_main:
+        return hook(*args, **options)
+    journal, name = journal_of(session), name_here(hook.__qualname__)
+    owners = [getattr(hook, "__self__", None), *args, *options.values()]
+    if name in journal.hooks:
+        with as_other():
+            return hook(*args, **options)
+    before = _state(hook, owners)
+    result = hook(*args, **options)
+    if before == _state(hook, owners):
+        journal.hooks.append(name)
+        journal.write()
+    return result
+
+
+def once_in_setup(label: str, act: Callable[[], object]) -> None:
+    """Call `act`, unless this is the set-up and an earlier main worker has completed the same call."""
+    if (session := session_in_setup()) is None or not session.is_main:
+        act()
+    elif (name := name_here(label)) not in (journal := journal_of(session)).hooks:
+        act()
+        journal.hooks.append(name)
+        journal.write()
+
+
+def continues_experiment() -> bool:
+    """Return whether this is the set-up of a worker that continues a training, whose logs must therefore stay."""
+    session = session_in_setup()
+    return session is not None and (session.step > 0 or journal_of(session).passed >= 0)
+
+
+def _state(hook: Callable[..., Any], owners: list[Any]) -> list[object]:
+    """Return marks of what a hook may leave behind. The flag of Lightning's callback for configurations is not one."""
+    holders = [getattr(inspect.unwrap(hook), "__globals__", {}), *(getattr(owner, "__dict__", {}) for owner in owners)]
+    values = [item for holder in holders for item in holder.items() if item[0] not in IGNORED]
+    inner = (
+        value if isinstance(value, dict) else getattr(value, "__dict__", {})
+        for _, value in values
+        if type(value) is dict or is_own(type(value))
+    )
+    values += [item for holder in inner for item in islice(holder.items(), MOST_ITEMS) if item[0] not in IGNORED]
+    marks = [(name, id(value), len(value) if isinstance(value, list | dict | set) else 0) for name, value in values]
+    return [*marks, trackers.opened, RemovableHandle.next_id, _open_files()]
+
+
+def _open_files() -> set[str]:
+    return {os.path.realpath(path) for path in Path("/proc/self/fd").iterdir() if path.is_file()}

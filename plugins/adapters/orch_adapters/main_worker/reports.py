@@ -1,0 +1,73 @@
+"""A buffer of reports to experiment trackers, so that each arrives once although the main worker is replaced."""
+
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+from orch_adapters import object_changes
+from orch_adapters.main_worker.journal import Duty, journal_of
+from orch_runtime.api.training import Session
+
+MOST = 10_000  # reports; older ones are dropped
+REPORT_BYTES = 64 << 10
+
+
+class MissedReports:
+    """The tracker reports that the main worker may not have sent yet. They are part of the job's state.
+
+    Every worker records each report. Once the main worker has taken part in a later step it has sent them, and they are
+    dropped.
+
+    Attributes:
+        deliver: Sends a recorded report to the trackers. The adapter sets it.
+    """
+
+    changes_in_passes = False
+    may_differ = True
+
+    def __init__(self, session: Session) -> None:
+        self._session, self._journal = session, journal_of(session)
+        self.deliver: Callable[[Any], None] = lambda report: None
+        self._reports: deque[tuple[Duty, Any]] = deque(maxlen=MOST)
+        self._has_arrived = False
+
+    @contextmanager
+    def sending(self, report: Any, names: Iterable[object]) -> Iterator[bool]:
+        """Record a report of the values called `names`, and yield whether the block has to send it.
+
+        It does not if an earlier main worker has. Only small reports of plain data are kept for a successor.
+        """
+        steps, loop = self._session.steps, self._session.loops.batch_loop
+        if steps.started and steps.repeats:
+            yield False
+            return
+        self.catch_up()
+        is_before_passes = loop.batch is not None and not loop.inner_done
+        duty = self._journal.next_duty(f"{zlib.crc32(repr((sorted(map(str, names)), is_before_passes)).encode()):x}")
+        if object_changes.can_send(report, REPORT_BYTES):
+            self._reports.append((duty, object_changes.detached(report)))
+        yield not self._journal.has_ever(duty)
+        if self._session.is_main:
+            self._journal.complete(duty)
+
+    def after_exchange(self) -> None:
+        if self._session.steps.main_worker is not None:
+            self._reports.clear()
+
+    def catch_up(self) -> None:
+        """Send the reports that the trackers have missed, if this worker has replaced the main worker."""
+        has_arrived, self._has_arrived = self._has_arrived, False
+        is_unknown = self._session.steps.resumed_at and self._journal.passed < 0  # these may be other trackers
+        if has_arrived and self._session.is_main and not is_unknown:
+            for duty, report in [one for one in self._reports if self._journal.is_missing(one[0])]:
+                self.deliver(report)
+                self._journal.complete(duty)
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"due": [(*duty, report) for duty, report in self._reports]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._reports = deque(((Duty(step, name), report) for step, name, report in state.get("due", ())), MOST)
+        self._has_arrived = True

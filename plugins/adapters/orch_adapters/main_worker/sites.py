@@ -1,0 +1,228 @@
+"""The places at which the script's own source asks whether it is the main process.
+
+A test that guards nothing but console output does not count, and neither does code that the set-up has passed.
+"""
+
+import ast
+import builtins
+import linecache
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from types import CodeType, FrameType
+from typing import Any
+
+from orch_adapters.script_variables import is_own_module, script_frames
+from orch_adapters.variable_liveness import parsed, scope_of
+
+#: Attributes whose use the adapters observe.
+WATCHED = frozenset(
+    [
+        "is_main_process",
+        "is_local_main_process",
+        "process_index",
+        "is_world_process_zero",
+        "is_local_process_zero",
+        "should_save",
+        "should_log",
+        "is_global_zero",
+        "global_rank",
+        "accelerator.save",
+    ]
+)
+UNWATCHED = frozenset(
+    {"on_main_process", "on_local_main_process", "on_process", "rank_zero_only", "get_tracker", "logger.experiment"}
+)
+RANKS = frozenset({"local_process_index", "local_rank", "RANK", "LOCAL_RANK"})  # these count only in tests for 0
+SAVERS = frozenset({"save_model", "save_metrics"})  # the Trainer's, which are duties only in hooks
+SETUP_HOOKS = frozenset(
+    ["__init__", "setup", "prepare_data", "on_fit_start", "on_train_start", "on_init_end", "on_train_begin"]
+)
+END_HOOKS = re.compile(r"on_(train_end|fit_end|test_|predict|exception|sanity)")
+CONSOLE = frozenset(
+    ["print", "pprint", "info", "debug", "warning", "error", "set_description", "set_postfix", "tqdm", "trange"]
+)
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+@dataclass(frozen=True, eq=False)
+class Site:
+    """A statement that depends on being the main process.
+
+    Attributes:
+        name: The file's name in its package, which is the same on all hosts.
+        lines: The lines on which it asks.
+        is_watched: Whether the adapters notice when it runs.
+        statement: What the main process runs for it, or None if that cannot run out of its context.
+        in_training: Whether it certainly belongs to the training loop or to one of its hooks.
+        hook_of: The name of the class in whose hook it is, or "".
+        decorates: The name of that hook, if the site is its decorator.
+    """
+
+    file: str
+    name: str
+    lines: range
+    is_watched: bool
+    statement: ast.stmt | None
+    in_training: bool
+    hook_of: str
+    decorates: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.name}:{self.lines.start}"
+
+
+def find(frame: FrameType | None, methods: Iterable[CodeType] = ()) -> list[Site]:
+    """Return the sites that may run from now on, in a script that begins its training at `frame`.
+
+    `methods` belong to libraries, and are searched in addition to the script's files.
+    """
+    running = {scope_of(one.f_code): one.f_lineno for one in script_frames(frame)}
+    files, found = own_files(), list[Site]()
+    for file, module in sorted(files.items()):
+        if mentions(file, WATCHED | UNWATCHED | RANKS | SAVERS) and (tree := parsed(file)) is not None:
+            found += _sites_in(tree, file, module.count("."), running)
+    for code in methods:
+        if code.co_filename not in files and (function := scope_of(code)) is not None:
+            found += _sites_in(function, code.co_filename, 2, running)
+    return found
+
+
+def _sites_in(tree: ast.AST, file: str, depth: int, running: Mapping[Any, int]) -> Iterator[Site]:
+    """Yield the outermost sites of `tree`. `running` has the present line of each function that is on the stack."""
+    aliases, short, covered = {*_aliases(tree)}, "/".join(file.split("/")[-1 - depth :]), range(0)
+    for node, outer in statements(tree):
+        scope = next((one for one in reversed((*outer, node)) if isinstance(one, Function)), tree)
+        line, name = running.get(scope), getattr(scope, "name", "")
+        in_loop = any(line in lines_of(one) for one in outer if line and isinstance(one, ast.For | ast.While))
+        is_past = (not name or name in SETUP_HOOKS) if line is None else node.lineno <= line
+        is_hook = name.startswith("on_") and not END_HOOKS.match(name)
+        asked = _asked(node, aliases) | (names_in(header(node)) & SAVERS if is_hook else set())
+        if not asked or (is_past and not in_loop) or is_output(node) or node.lineno in covered:
+            continue
+        lines = range(node.lineno, max(node.lineno + 1, *(lines_of(part).stop for part in header(node))))
+        owner = next((one.name for one in reversed(outer) if is_hook and isinstance(one, ast.ClassDef)), "")
+        site = Site(file, short, lines, bool(asked & WATCHED), _by_itself(node, outer[-1]), in_loop or is_hook, owner)
+        if owner and isinstance(node, ast.FunctionDef) and node.args.args:
+            site = replace(site, is_watched=True, statement=_call_of(node), decorates=name)
+        if site.is_watched and site.statement is not None:
+            covered = lines_of(node if site.decorates else site.statement)
+        yield site
+
+
+def _call_of(method: ast.FunctionDef) -> ast.stmt:
+    """Return a statement that calls `method` with variables that are named after its parameters."""
+    given = method.args
+    first, *others = (one.arg for one in (*given.posonlyargs, *given.args))
+    others += [f"*{given.vararg.arg}"] if given.vararg else []
+    others += [f"{one.arg}={one.arg}" for one in given.kwonlyargs] + ([f"**{given.kwarg.arg}"] if given.kwarg else [])
+    return ast.parse(f"{first}.{method.name}({', '.join(others)})").body[0]
+
+
+def own_files() -> dict[str, str]:
+    """Return the files of the script's own modules, each with its module's name."""
+    own = filter(is_own_module, {*sys.modules} - {"sitecustomize", "usercustomize", "__mp_main__"})
+    return {getattr(sys.modules[module], "__file__", None) or "": module for module in sorted(own)}
+
+
+def mentions(file: str, words: Iterable[str]) -> bool:
+    """Return whether a file's text has one of `words`, which is far quicker than parsing a large project."""
+    text = "".join(linecache.getlines(file))
+    return any(word in text for word in words)
+
+
+def statements(node: ast.AST, outer: tuple[ast.AST, ...] = ()) -> Iterator[tuple[ast.stmt, tuple[ast.AST, ...]]]:
+    """Yield each statement below `node` with the nodes around it, outermost first."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.stmt):
+            yield child, (*outer, node)
+        if not isinstance(child, ast.expr):
+            yield from statements(child, (*outer, node))
+
+
+def header(node: ast.stmt) -> list[ast.expr]:
+    """Return a statement's own expressions, without those of the statements in it."""
+    children = (one.context_expr if isinstance(one, ast.withitem) else one for one in ast.iter_child_nodes(node))
+    return [child for child in children if isinstance(child, ast.expr)]
+
+
+def lines_of(node: ast.stmt | ast.expr) -> range:
+    return range(node.lineno, (node.end_lineno or node.lineno) + 1)
+
+
+def names_in(nodes: Sequence[ast.AST]) -> set[str]:
+    """Return the variables, attributes and strings in `nodes`."""
+    return {name_of(inner) for node in nodes for inner in ast.walk(node)} - {""}
+
+
+def name_of(node: ast.AST) -> str:
+    match node:
+        case ast.Attribute(owner, "save") if name_of(owner) == "accelerator":
+            return "accelerator.save"
+        case ast.Attribute(owner, "experiment") if name_of(owner) == "logger":
+            return "logger.experiment"
+        case ast.Name(name) | ast.Attribute(_, name) | ast.Constant(str(name)):
+            return name
+    return ""
+
+
+def is_output(node: ast.stmt) -> bool:
+    """Return whether a statement does no more than write to the console or handle a progress bar."""
+    match node:
+        case ast.Raise() | ast.Pass():
+            return True
+        case ast.If(_, body, otherwise):
+            return all(map(is_output, [*body, *otherwise]))
+        case ast.Expr(ast.Call() as call) | ast.Assign(_, ast.Call() as call) | ast.For(_, ast.Call() as call):
+            is_bar = re.search(r"bar\.(update|close)$", ast.unparse(call.func)) is not None
+            inner = (one.func for part in call.args for one in ast.walk(part) if isinstance(one, ast.Call))
+            has_effects = any(isinstance(one, ast.Name) and not hasattr(builtins, one.id) for one in inner)
+            has_effects |= any(one.arg == "file" for one in call.keywords)
+            return (is_bar or name_of(call.func) in CONSOLE) and not has_effects
+    return False
+
+
+def _asked(node: ast.stmt, aliases: set[str]) -> set[str]:
+    if isinstance(node, ast.Assign | ast.Return) and names_in(header(node)) & {"world_size", "num_processes"}:
+        return set()  # see `world_size`
+    names = names_in(header(node)) - (set() if isinstance(node, Function | ast.If | ast.Expr) else {"rank_zero_only"})
+    tests_rank = names & RANKS and re.search(
+        r"([=!<]=|>|in) [^<>=]{0,6}0|not ", ", ".join(map(ast.unparse, header(node)))
+    )
+    return names & (
+        WATCHED | UNWATCHED | (RANKS if tests_rank else set()) | (aliases if isinstance(node, ast.If) else set())
+    )
+
+
+def _aliases(tree: ast.AST) -> Iterator[str]:
+    """Yield the names that hold the answer, or that are None except on the main process."""
+    assignments = [(node, outer) for node, outer in statements(tree) if isinstance(node, ast.Assign)]
+    empty = {name_of(one) for node, _ in assignments if ast.unparse(node.value) == "None" for one in node.targets}
+    for node, outer in assignments:
+        targets = {name_of(one) for target in node.targets for one in getattr(target, "elts", [target])}
+        if (
+            (_asked(node, set()) or (names_in([node.value]) & RANKS and "rank" in targets))
+            and not is_output(node)
+            and not getattr(node.value, "keywords", ())
+        ):
+            yield from targets
+        elif any(isinstance(one, ast.If) and _asked(one, set()) for one in outer):
+            yield from targets & empty
+
+
+def _by_itself(node: ast.stmt, parent: ast.AST) -> ast.stmt | None:
+    """Return a statement with the effect that `node` has on the main process, or None if there is none."""
+    match node:
+        case ast.If(test, [ast.Return()], []) if isinstance(parent, Function) and node is not parent.body[-1]:
+            guard = ast.If(test, [ast.Pass()], parent.body[parent.body.index(node) + 1 :])
+            node = ast.fix_missing_locations(ast.copy_location(guard, node))
+            node.end_lineno = parent.end_lineno
+    if not isinstance(node, ast.If | ast.Expr):
+        return None
+    try:
+        compile(ast.Module([node], []), "", "exec")
+    except SyntaxError:  # it returns, or leaves a loop
+        return None
+    return node

@@ -1,0 +1,392 @@
+"""The repetition, by a new main worker, of main-only statements that its predecessor has not completed.
+
+Where the script asks for the main process, the other workers note the values of its variables. The successor receives
+the weights with which the next step begins. If these are the weights that the statement would have seen, it runs the
+statement with the noted values. Otherwise it names the statement, and the job fails if training has ended there.
+"""
+
+import ast
+import functools
+import inspect
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass
+from itertools import product
+from types import CodeType, FrameType
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_adapters import object_changes
+from orch_adapters.job_setup.folders import without_checkpoints_after
+from orch_adapters.main_worker import sites
+from orch_adapters.main_worker.journal import Duty, journal_of
+from orch_adapters.main_worker.sites import Site
+from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, Snapshot, can_send
+from orch_adapters.script_state import ScriptState
+from orch_adapters.script_variables import Kind, Path, ScriptObjects, scope_name, shown
+from orch_core.contracts.cluster_state import MainDuties
+from orch_core.contracts.errors import OrchError
+from orch_runtime.api.training import Generators, Session, accelerator, frame_variables
+
+MOST = 64  # statements between two steps
+JOURNALED = (bool, int, float, str, type(None))
+SAMPLED = 256  # elements of the first and the last trained parameter, which show whether the weights have changed
+
+_active: "MainStatements | None" = None
+
+
+class MissingSaves(OrchError):
+    """The error of a job whose main-only code could not be completed."""
+
+
+@dataclass(frozen=True)
+class _Noted:
+    """A site that this worker has passed, with what the statement would have seen."""
+
+    duty: Duty
+    site: Site
+    module: str
+    scope: str
+    context: Mapping[str, Any]  # the epoch, and the modes of the models and of autograd
+    variables: Mapping[str, Any]
+    objects: Snapshot
+    weights: list[Tensor]
+
+
+def watch(owner: type, *names: str) -> None:
+    """Observe the script's use of these attributes of a framework's class, all of which are in `sites.WATCHED`."""
+    for name in names:
+        setattr(owner, name, _Watched(name, inspect.getattr_static(owner, name)))
+
+
+def is_repeating() -> bool:
+    """Return whether the main worker is repeating a statement, in which it must not wait for other workers."""
+    return _active is not None and _active.is_repeating
+
+
+class _Watched:
+    """A descriptor that reports its reader, in place of a property, a method or a field."""
+
+    def __init__(self, name: str, plain: Any) -> None:
+        self._name, self._plain, self._read = name, plain, getattr(plain, "fget", None)
+
+    def __get__(self, instance: Any, owner: type | None = None) -> Any:
+        if not torch.compiler.is_compiling() and _active is not None and _active.sites:
+            _active.note(sys._getframe(1))
+        if self._read is not None and instance is not None:
+            return self._read(instance)
+        if self._name not in getattr(instance, "__dict__", ()):
+            return self._plain.__get__(instance, owner) if hasattr(self._plain, "__get__") else self._plain
+        return vars(instance)[self._name]
+
+    def __set__(self, instance: Any, value: Any) -> None:
+        vars(instance)[self._name] = value
+
+
+class MainStatements:
+    """The script's main-only statements since the last step with a main worker. They are part of the job's state.
+
+    Attributes:
+        framework_objects: Returns the objects that hooks get as arguments, in the same order on every worker.
+        library_methods: The methods of other libraries that may have main-only code for the training loop.
+        in_epoch: Returns a context in which the framework shows the given epoch.
+    """
+
+    changes_in_passes = False
+    may_differ = True
+
+    def __init__(self, session: Session, objects: ScriptObjects, state: ScriptState) -> None:
+        self._session, self._objects, self._state, self._journal = session, objects, state, journal_of(session)
+        self.sites = list[Site]()
+        self.library_methods: Sequence[CodeType] = ()
+        self.framework_objects: Callable[[], Sequence[Any]] = tuple
+        self.in_epoch: Callable[[int], AbstractContextManager[object]] = nullcontext
+        self.is_repeating = self.is_in_trial = False
+        self._at: dict[tuple[str, int], Site] = {}
+        self._noted: deque[_Noted] = deque(maxlen=MOST)
+        self._asked_at: dict[Site, int] = {}  # the instruction with which each site asks first
+        self._skipped: dict[str, list[int]] = {}  # by site: the first and the last step after which it was due
+        self._main: str | None = None  # of the last step
+        self._assigned: list[Path] = []  # such as a best score
+        self._received: Mapping[str, Any] | None = None
+
+    def begin(self) -> None:
+        """Report the duties to the job, and start observing. Frameworks always leave their last saves to the main."""
+        global _active
+        _active = self
+        kinds = {kind for one in self._known_objects().values() for kind in type(one).__mro__}
+        in_use = {"", *(kind.__name__ for kind in kinds)}
+        found = [] if self._session.setting.folder is None else sites.find(sys._getframe(), self.library_methods)
+        self.sites = [site for site in found if site.hook_of in in_use or (site.is_watched and not site.decorates)]
+        self._at = {(site.file, line): site for site in self.sites if site.is_watched for line in site.lines}
+        for site, kind in product(self.sites, kinds):
+            if kind.__name__ == site.hook_of and site.decorates in vars(kind):
+                setattr(kind, site.decorates, self._observed(site, vars(kind)[site.decorates]))
+        nodes = (node for site in self.sites for node in ast.walk(site.statement or ast.Pass()))
+        stored = {sites.name_of(node) for node in nodes if isinstance(getattr(node, "ctx", None), ast.Store)}
+        entries = self._objects.table().entries if stored else {}
+        self._assigned = [path for path, one in entries.items() if path[-1] in stored and type(one.value) in JOURNALED]
+        self._session.set_main_duties(MainDuties.TRAINING if self.sites else MainDuties.END)
+
+    # ---------------------------------------------------------------- while the script runs
+
+    def note(self, frame: FrameType) -> None:
+        """Handle a question for the main process that `frame` asks."""
+        site = self._at.get((frame.f_code.co_filename, frame.f_lineno))
+        if (
+            site is None
+            or not self._is_between_steps
+            or self._asked_at.setdefault(site, frame.f_lasti) != frame.f_lasti
+        ):
+            return
+        duty = self._journal.next_duty(str(site))
+        if self._session.is_main:
+            _after(frame, site, functools.partial(self._complete, duty))
+        else:
+            variables = frame_variables.seen(frame, _variables_of(site))
+            self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables)
+
+    def _observed(self, site: Site, hook: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap a hook that a decorator restricts to the main process, so that each call is noted like a statement."""
+        signature = inspect.signature(hook)
+
+        @functools.wraps(hook)
+        def call(*args: Any, **options: Any) -> Any:
+            if not self._is_between_steps:
+                return hook(*args, **options)
+            duty, result = self._journal.next_duty(str(site)), hook(*args, **options)
+            if self._session.is_main:
+                self._complete(duty)
+            else:
+                (given := signature.bind(*args, **options)).apply_defaults()
+                self._keep(duty, site, hook.__module__, hook.__qualname__, given.arguments)
+            return result
+
+        return call
+
+    @property
+    def _is_between_steps(self) -> bool:
+        """Whether the script is in code that a successor would not run by itself."""
+        loops = self._session.loops
+        is_in_step = loops.batch_loop.batch is not None and not loops.batch_loop.inner_done
+        return loops.position.in_epochs and not (is_in_step or self.is_in_trial or self.is_repeating)
+
+    def _keep(self, duty: Duty, site: Site, module: str, scope: str, variables: Mapping[str, Any]) -> None:
+        modes = [model.training for model in self._session.prepared.models]
+        context = {
+            "epoch": self._session.loops.position.epoch,
+            "modes": modes,
+            "has_gradients": torch.is_grad_enabled(),
+        }
+        self._noted.append(
+            _Noted(duty, site, module, scope, context, variables, Snapshot(self._objects), self._weights())
+        )
+
+    def pass_step(self) -> None:
+        """Record, on the main worker, that all code before the present step has run."""
+        self._note_variables()
+        self._journal.pass_step()
+
+    def _complete(self, duty: Duty) -> None:
+        self._note_variables()
+        self._journal.complete(duty)
+
+    def _note_variables(self) -> None:
+        if self._assigned and self._received is None:
+            entries = self._objects.table().entries
+            values = ((path, entries[path].value) for path in self._assigned if path in entries)
+            plain = ((path, one.item() if getattr(one, "shape", None) == () else one) for path, one in values)
+            self._journal.variables = [(path, one) for path, one in plain if type(one) in JOURNALED]
+
+    def after_exchange(self) -> None:
+        """Forget the statements before this step. If it had no main worker, nobody can run them any more."""
+        self._main = self._session.steps.main_worker
+        for noted in self._noted:
+            self._skipped.setdefault(str(noted.site), [noted.duty.step, 0])[1] = noted.duty.step
+        self._noted.clear()
+        self._received = None
+        if self._main is not None:
+            self._skipped = {}
+
+    def _weights(self) -> list[Tensor]:
+        trained = [one for one in self._session.prepared.parameters if one.requires_grad]
+        return [
+            one.detach().reshape(-1)[:: one.numel() // SAMPLED | 1].nan_to_num() for one in trained[:1] + trained[-1:]
+        ]
+
+    # ---------------------------------------------------------------- the state for a successor
+
+    def state_dict(self) -> dict[str, Any]:
+        if self._received is not None:
+            return dict(self._received)
+        if not self.sites or self._session.is_main or (self._main and self._main == self._session.steps.main_worker):
+            return {}
+        return {"due": [*map(self._packed, self._noted)], "skipped": {**self._skipped}}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._received = state or None
+        self._skipped = {**state.get("skipped", {})}
+
+    def _packed(self, noted: _Noted) -> dict[str, Any]:
+        """Return a noted statement as plain data, with the reason why it cannot be repeated, if there is one."""
+        known = {id(value): key for key, value in self._known_objects().items() if value is not None}
+        obstacles = [] if noted.site.statement else ["it cannot run by itself"]
+        if not all(map(torch.equal, noted.weights, self._weights())):
+            obstacles.append("the weights have changed since")
+        earlier, entries = {}, noted.objects.table.entries
+        for path, (operation, _) in noted.objects.changes().items():
+            if (
+                path in entries
+                and entries[path].kind is Kind.VALUE
+                and can_send(noted.objects.before(path), SENT_BYTES)
+            ):
+                earlier[path] = OVERWRITE if operation == OVERWRITE else BIND, noted.objects.before(path)
+            elif path in entries and noted.site.statement and path[-1] in sites.names_in([noted.site.statement]):
+                obstacles += [] if path[-1] in noted.variables else [f"{shown(path)} has changed since"]
+        values: dict[str, Any] = {}
+        objects: dict[tuple[str, Any], str] = {}
+        for name, value in noted.variables.items():
+            if (path := (noted.scope, name)) in earlier:
+                values[name] = earlier[path][1]
+            elif id(value) in known:
+                objects[name, None] = known[id(value)]
+            elif self._is_restored(noted, name):
+                continue
+            elif can_send(value, SENT_BYTES):
+                values[name] = object_changes.detached(value)
+            elif type(value) is dict and all(id(one) in known or can_send(one, SENT_BYTES) for one in value.values()):
+                values[name] = {key: one for key, one in value.items() if id(one) not in known}  # a hook's keywords
+                objects |= {(name, key): known[id(one)] for key, one in value.items() if id(one) in known}
+        where = {"duty": (*noted.duty,), "site": str(noted.site), "module": noted.module, "scope": noted.scope}
+        return where | {**noted.context, "earlier": earlier, "values": values, "objects": objects, "why": obstacles}
+
+    def _is_restored(self, noted: _Noted, name: str) -> bool:
+        """Return whether the successor has its own value for a variable, such as a writer where others have None."""
+        is_global = vars(sys.modules[noted.module]).get(name, self) is noted.variables[name]
+        scope = noted.module if is_global else noted.scope
+        return self._state.existed((scope, name)) or (is_global and scope not in self._objects.scopes)
+
+    def _known_objects(self) -> dict[str, Any]:
+        """Return the objects that every worker has built in its set-up, by keys that are the same on all of them."""
+        found = {
+            f"{scope} {name}": value
+            for scope, holder in self._objects.scopes.items()
+            for name, value in [*holder.items()]
+            if self._state.is_original((scope, name), value) and hasattr(value, "__dict__")
+        }
+        others = (*self._session.prepared.models, *self.framework_objects())
+        return found | {str(number): one for number, one in enumerate(others)}
+
+    # ---------------------------------------------------------------- on the successor
+
+    def catch_up(self, warn: Callable[[str], None], *, is_end: bool) -> None:
+        """Run the statements that the last main worker has not completed, and `warn` of those that cannot run."""
+        if self._received is None or not self._session.is_main:
+            return
+        received, self._received, step = self._received, None, self._session.steps.global_step
+        table = self._objects.table()
+        own = [(tuple(path), value) for path, value in self._journal.variables if tuple(path) in table.entries]
+        unshared = {path: (BIND, one) for path, one in own if self._state.is_original(path, table.entries[path].value)}
+        object_changes.apply(table, unshared)
+        if self._journal.passed >= step:
+            return
+        for site, (first, last) in received["skipped"].items():
+            if last > self._journal.passed:
+                warn(f"{site} had no main worker after steps {first} to {last}: what it saves or logs there is missing")
+        unwatched = [site for site in self.sites if not site.is_watched]
+        lost = dict.fromkeys(map(str, unwatched), "orch cannot see whether it was due")
+        certain = [str(site) for site in unwatched if site.in_training]
+        for due in [one for one in received["due"] if self._journal.is_missing(Duty(*one["duty"]))]:
+            weights = self._weights()
+            why = "; ".join(due["why"]) or self._repeat(due)
+            if not all(map(torch.equal, weights, self._weights())):
+                raise MissingSaves(f"{due['site']} has left other weights on the main worker: {why or 'run it on all'}")
+            if why:
+                lost[due["site"]] = why
+                certain.append(due["site"])
+            else:
+                self._complete(Duty(*due["duty"]))
+                warn(f"{due['site']} has run now: the last main worker had not completed it after step {step}")
+        if lost:
+            listed = ", ".join(f"{site} ({why})" for site, why in lost.items())
+            warn(f"the last main worker ended after step {step}; saves or logs may be missing or torn: {listed}")
+        if certain and is_end:
+            self._session.at_script_end.append(functools.partial(_fail, certain))
+
+    def _repeat(self, due: Mapping[str, Any]) -> str:
+        """Run a statement with the values that it would have seen. Return why that has failed, or ""."""
+        site = next((site for site in self.sites if str(site) == due["site"]), None)
+        if site is None or site.statement is None:
+            return "the script has changed"
+        scope, known = self._objects.scopes.get(due["scope"], {}), self._known_objects()
+        try:
+            with self._as_then(due):
+                given = vars(sys.modules[due["module"]]) | dict(scope.items())
+                namespace = given | due["values"]
+                for (name, item), key in due["objects"].items():
+                    namespace[name] = known[key] if item is None else namespace[name] | {item: known[key]}
+                before = {**namespace}
+                exec(compile(ast.Module([site.statement], []), site.file, "exec"), namespace)
+        except Exception as error:  # noqa: BLE001 - out of its context, the script's code may raise anything
+            return f"repeating it has raised {error!r}"
+        for name, value in namespace.items():
+            if value is not before.get(name) and name not in due["values"]:
+                scope[name] = value
+        return ""
+
+    @contextmanager
+    def _as_then(self, due: Mapping[str, Any]) -> Iterator[None]:
+        """Give the script's objects their earlier values, and afterwards restore all that the next step depends on."""
+        now, prepared = Snapshot(self._objects), self._session.prepared
+        with ExitStack() as undo, Generators.now(), self.in_epoch(due["epoch"]):
+            undo.enter_context(without_checkpoints_after(self._journal.written_at))
+            undo.callback(accelerator.set_generator_state, accelerator.generator_state())
+            for module in (module for model in prepared.models for module in model.modules()):
+                undo.callback(setattr, module, "training", module.training)
+            undo.callback(now.restore, due["earlier"])
+            undo.callback(setattr, self, "is_repeating", False)
+            self.is_repeating = True
+            object_changes.apply(self._objects.table(), due["earlier"])
+            for module, mode in zip(prepared.models, due["modes"], strict=True):
+                if module.training != mode:
+                    module.train(mode)
+            with torch.set_grad_enabled(due["has_gradients"]):
+                yield
+
+
+@functools.cache
+def _variables_of(site: Site) -> frozenset[str]:
+    return frozenset(node.id for node in ast.walk(site.statement or ast.Pass()) if isinstance(node, ast.Name))
+
+
+def _after(frame: FrameType, site: Site, done: Callable[[], None]) -> None:
+    """Call `done` when `frame` has left the site's statement. Under a debugger, or within another site, do nothing."""
+    if site.statement is None or sys.gettrace() is not None:
+        return
+    lines, last_event = sites.lines_of(site.statement), ""
+
+    def trace(frame: FrameType, event: str, _: object) -> Any:
+        nonlocal last_event
+        if event == "return" or frame.f_lineno not in lines:
+            sys.settrace(None)
+            frame.f_trace = None
+            if last_event != "exception":
+                done()
+                frame.f_locals  # noqa: B018 - Python copies this back now, and `done` may have emptied it
+            return None
+        last_event = event
+        return trace
+
+    frame.f_trace = trace
+    sys.settrace(lambda *_: None)
+
+
+def _fail(places: Sequence[str]) -> None:
+    raise MissingSaves(
+        f"training is complete, but the main worker died before it had completed {', '.join(places)} after the last "
+        "step: repeat the last steps with --resume-from, or get the weights with `orch checkpoint export`"
+    )

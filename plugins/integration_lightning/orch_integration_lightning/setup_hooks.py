@@ -1,0 +1,42 @@
+"""The set-up hooks of the script and of LightningCLI, whose main-only part a new main worker does not repeat."""
+
+import contextlib
+import functools
+import importlib
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import orch_adapters
+
+HOOKS = ("setup", "on_fit_start", "on_train_start")
+
+
+def adopt(trainer: Any, framework: str) -> None:
+    """Wrap the hooks of the Trainer's module and callbacks. Their classes are patched, so that they can be pickled."""
+    for kind in map(type, (trainer.lightning_module, *trainer.callbacks)):
+        for name in HOOKS:
+            hook = getattr(kind, name)
+            is_wanted = orch_adapters.is_own_module(hook.__module__) or hook.__module__ == f"{framework}.cli"
+            if is_wanted and not hasattr(hook, "_is_adopted"):
+                setattr(kind, name, _wrapped(hook, framework))
+
+
+def _wrapped(hook: Callable[..., Any], framework: str) -> Callable[..., Any]:
+    @functools.wraps(hook)
+    def call(self: Any, *args: Any, **options: Any) -> Any:
+        @contextlib.contextmanager
+        def as_other() -> Iterator[None]:
+            trainer = getattr(self, "_trainer", None) or options.get("trainer") or args[0]
+            decorator = importlib.import_module(f"{framework}.utilities.rank_zero").rank_zero_only
+            before, trainer.strategy.global_rank, decorator.rank = decorator.rank, 1, 1
+            try:
+                yield
+            finally:
+                trainer.strategy.global_rank = decorator.rank = before
+            if hasattr(self, "already_saved"):  # LightningCLI expects the writer to broadcast this
+                self.already_saved = True
+
+        return orch_adapters.run_hook(as_other, hook.__get__(self), *args, **options)
+
+    vars(call)["_is_adopted"] = True
+    return call

@@ -1,0 +1,55 @@
+"""The files and tracker runs of a LightningCLI project after kills, compared with those of Lightning alone."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(400), needs_trackers]
+
+SCRIPT = Path(__file__).parent / "scripts" / "project.py"
+
+
+def compare(folder, args, *, reference=None, kills="", options="", **env):
+    ended = run_project(folder, SCRIPT, "fit", *args.split(), kills=kills, options=options, **env)
+    assert (ended.code, ended.summary["lost_steps"]) == (0, 0), ended.output[-5000:]
+    assert_same_files(folder, run_alone(folder / "plain", SCRIPT, "fit", *(reference or args).split(), **env))
+    return ended.output
+
+
+@pytest.mark.proves("continued loggers")
+def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
+    compare(tmp_path, "", kills="w0@save-1 w0@step-12", TRACKERS="1")
+
+
+@pytest.mark.proves("several devices")
+@pytest.mark.parametrize(
+    ("args", "options"),
+    [
+        ("--model.norm=true", "--shards 3"),
+        ("--model.sampler=own --trainer.accumulate_grad_batches=2 --model.norm=true", "--shards 1"),
+    ],
+)
+def test_two_devices_give_the_result_of_lightnings_two_processes(tmp_path, args, options):
+    compare(tmp_path, f"--trainer.devices=2 --trainer.strategy=ddp {args}", kills="w0@step-5", options=options)
+
+
+def test_synchronized_batch_norm_sees_the_samples_of_all_devices(tmp_path):
+    whole = "--model.norm=true --model.batch=32"
+    compare(tmp_path, f"{whole} --trainer.sync_batchnorm=true", reference=whole, options="--per-worker-batches")
+
+
+def test_a_batch_sampler_needs_no_length(tmp_path):
+    compare(tmp_path, "--model.sampler=unsized", kills="w0@step-6")
+
+
+def test_steps_that_the_only_worker_has_to_repeat_are_logged_once(tmp_path):
+    ended = run_project(tmp_path, SCRIPT, "fit", kills="w0@step-3", options="--workers 1")
+    assert ended.code == 0 and ended.summary["lost_steps"], ended.output[-5000:]
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", SCRIPT, "fit"))
+
+
+def test_workers_without_a_sample_are_announced(tmp_path):
+    ended = run_project(tmp_path, SCRIPT, "fit", "--model.batch=1", "--trainer.max_steps=4")
+    assert "because a step has 1 sample for 2 shards" in ended.output

@@ -1,0 +1,25 @@
+"""`TrainingArguments` on orch: the job's one output folder and run name, and the process that the script sees."""
+
+import functools
+from typing import Any
+
+from transformers.training_args import TrainingArguments
+
+import orch_adapters
+
+
+def adopt() -> None:
+    plain = TrainingArguments.__post_init__
+
+    @functools.wraps(plain)
+    def complete(self: Any) -> None:
+        plain(self)
+        orch_adapters.settle(self, "output_dir", "run_name")
+        orch_adapters.claim_folder(self.output_dir)
+
+    TrainingArguments.__post_init__ = complete
+    TrainingArguments.main_process_first = lambda self, *args, **options: orch_adapters.main_first()
+    # These may ask for local process 0, but the local index names a device: see `process_identity`.
+    TrainingArguments.should_log = TrainingArguments.should_save = property(lambda self: self.process_index == 0)
+    orch_adapters.watch(TrainingArguments, "should_log", "should_save", "process_index")
+    orch_adapters.show_world_size(TrainingArguments, "world_size")

@@ -1,0 +1,77 @@
+"""The files that scripts for Accelerate and the Trainer leave after kills, compared with those of plain Python."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+
+LOOP, TRAINER = (Path(__file__).parent / "scripts" / name for name in ("main_only.py", "project.py"))
+
+
+@pytest.fixture(scope="module")
+def plain_loop(tmp_path_factory):
+    return run_alone(tmp_path_factory.mktemp("plain"), LOOP)
+
+
+@pytest.mark.proves("the main worker's saves")
+@pytest.mark.parametrize(
+    "kills",
+    [
+        "w0@pass-3 w0@epoch0.pt w0@before-8 w1@before-10 w0@after-12 w0@epoch2.pt",
+        "w0@pass-0 w0@before-5 w0@saved-12 w0@before-15 w0@final.pt",
+    ],
+)
+def test_main_only_saves_and_logs_survive_kills_anywhere(tmp_path, plain_loop, kills):
+    ended = run_project(tmp_path, LOOP, kills=kills)
+    assert (ended.code, ended.summary["lost_steps"]) == (0, 0), ended.output[-5000:]
+    assert "may be missing" not in ended.output
+    assert_same_files(tmp_path, plain_loop)
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+def test_a_successor_reads_the_pinned_configuration_and_continues_the_log(tmp_path, plain_loop, is_cold):
+    """Both features wrap `open`, in an order that depends on whether the framework was imported in advance."""
+    (tmp_path / "target.yaml").write_text("0")
+    ended = run_project(tmp_path, LOOP, kills="w0@after-6", EDITS="1", ORCH_COLD_START="1" * is_cold)
+    assert ended.code == 0, ended.output[-5000:]
+    assert_same_files(tmp_path, plain_loop)
+
+
+def test_a_last_save_that_cannot_be_repeated_is_named_and_fails_the_job(tmp_path):
+    ended = run_project(tmp_path, LOOP, kills="w0@epoch2.pt", DECAYS="1")
+    assert ended.code == 1
+    assert "main_only.py:15 (the weights have changed since)" in ended.output
+
+
+@pytest.mark.proves("failed set-ups")
+def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_path, plain_loop):
+    failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="1")
+    assert failed.code == 1
+    assert "w0.2 failed in its set-up, and will be started again: OSError: the hub does not answer" in failed.output
+    assert "run --resume --job live" in failed.output
+    ended = run_project(tmp_path, LOOP, options="--resume")
+    assert (ended.code, ended.summary["resumed_at"]) == (0, 8), ended.output[-5000:]
+    assert_same_files(tmp_path, plain_loop)
+
+
+@needs_trackers
+@pytest.mark.parametrize(
+    ("unsized", "kills"), [("", "w0@step-2 w1@step-3 w0@save-8 w0@step-12 w0@end"), ("1", "w0@step-6")]
+)
+def test_a_trainer_keeps_its_folder_its_curves_and_its_callbacks_saves(tmp_path, unsized, kills):
+    ended = run_project(tmp_path, TRAINER, kills=kills, UNSIZED=unsized)
+    assert (ended.code, ended.summary["lost_steps"]) == (0, 0), ended.output[-5000:]
+    assert "failed in its set-up" not in ended.output
+    assert ended.summary["evaluated_at"] == 12
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", TRAINER, UNSIZED=unsized))
+
+
+@needs_trackers
+def test_workers_with_different_settings_are_refused_before_any_update(tmp_path):
+    ended = run_project(tmp_path, TRAINER, DIFFERS="w1.1")
+    assert ended.code == 2
+    assert "the workers differ: with the same weights, samples and seeds" in ended.output
+    assert not [*tmp_path.glob("out/*/checkpoint-*")]
