@@ -377,7 +377,8 @@ class Training:
             return [summed(parts[number]) for number in sorted(parts)]
         start = Snapshot(self.objects)
         part_rules, sequence_rules = declared_rules(start.table)
-        part_rules = _preferring(self.evidence.part_rules, part_rules | self.declared)
+        declared = part_rules | self.declared  # over ranks, metrics combine as they declare and not as in one process
+        part_rules = _preferring(self.evidence.part_rules, declared) | (declared if self.ranks else {})
         sequence_rules = _preferring(self.evidence.sequence_rules, sequence_rules)
         for own in parts.values() if self.merges_results else ():
             names = [{*one.results, *([] if one.loss is None else ["the loss"])} for one in own]

@@ -12,6 +12,7 @@ from lightning.pytorch import loggers
 from lightning.pytorch.cli import LightningCLI
 from lightning.pytorch.utilities import rank_zero_only
 from torch.utils.data import DataLoader, DistributedSampler
+from torchmetrics import MeanMetric
 
 
 class Unsized:
@@ -24,7 +25,7 @@ class Module(L.LightningModule):
         super().__init__()
         self.save_hyperparameters()
         self.net = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.BatchNorm1d(4) if norm else torch.nn.Tanh())
-        self.data, self.seen = torch.randn(32, 4), []
+        self.data, self.seen, self.mean = torch.randn(32, 4), [], MeanMetric()
 
     def train_dataloader(self):
         if self.hparams.sampler == "unsized":
@@ -36,6 +37,8 @@ class Module(L.LightningModule):
     def training_step(self, x, index):
         loss = (self.net(x) - x).square().mean()
         self.log("loss", loss, sync_dist=True)
+        self.mean(loss)
+        self.log("mean", self.mean, on_step=False, on_epoch=True)
         return loss
 
     def on_train_batch_end(self, *_):
