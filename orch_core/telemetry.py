@@ -310,7 +310,7 @@ _SEVERITIES = {
     "died": _logs.SeverityNumber.WARN,
     "partition": _logs.SeverityNumber.WARN,
     "recalled": _logs.SeverityNumber.WARN,
-    "setup_failure": _logs.SeverityNumber.WARN,
+    "setup-failed": _logs.SeverityNumber.WARN,
     "incomplete": _logs.SeverityNumber.WARN,
     "revived": _logs.SeverityNumber.WARN,
     "quorum-lost": _logs.SeverityNumber.ERROR,

@@ -109,5 +109,5 @@ def _setup_error(shared: Path) -> str:
         lines = (shared / EVENTS).read_bytes().split(b"\n")[:-1]
     except FileNotFoundError:
         return ""
-    texts = (event["text"] for event in map(json.loads, lines) if event.get("kind") == "setup_failure")
+    texts = (event["text"] for event in map(json.loads, lines) if event.get("kind") == "setup-failed")
     return next((text.split(": ", 1)[-1] for text in texts), "")

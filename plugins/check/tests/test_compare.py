@@ -95,7 +95,7 @@ def test_the_kill_follows_the_first_save_if_steps_remain(monkeypatch, saved, kil
 def test_an_error_in_the_setup_of_the_replacement_ends_the_run_and_is_quoted(monkeypatch, tmp_path):
     events = tmp_path / sandboxed_run.EVENTS
     events.parent.mkdir(parents=True)
-    event = {"kind": "setup_failure", "text": "w0.2 failed in its set-up: OSError: out exists"}
+    event = {"kind": "setup-failed", "text": "w0.2 failed in its set-up: OSError: out exists"}
     events.write_text(json.dumps(event) + '\n{"kind": "unfini')
     error = sandboxed_run._follow(SimpleNamespace(poll=lambda: None), TraceReader(tmp_path), {"w0"}, 0, None)
     runs = iter([Outcome({"plain": trace()}), Outcome({"w0.1": trace()}), Outcome({}, error, setup_error=error)])

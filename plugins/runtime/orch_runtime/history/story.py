@@ -21,7 +21,7 @@ NOTICES = frozenset(
     {
         "lost", "restart", "waiting", "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "recut",
         "updated", "update-failed", "mixed-hardware", "incomplete", "code-missing", "slow-exchange",
-        "arguments-changed", "setup_failure",
+        "arguments-changed", "setup-failed",
     }
 )  # fmt: skip
 SERIES = 4  # fewer incidents are listed one by one

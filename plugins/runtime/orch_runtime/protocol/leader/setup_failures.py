@@ -110,7 +110,7 @@ def _record(cluster_state: ClusterState, failure: Failure, wall: float) -> Clust
     record = SetupFailure(short, 1 if before is None else before.count + 1)
     records = (*(one for one in cluster_state.setup_failures if one is not before), record)
     text = f"{failure.worker} failed in its set-up, and will be started again: {failure.message}"
-    new = replace(cluster_state, setup_failures=records).told(wall, "setup_failure", text, failure.worker)
+    new = replace(cluster_state, setup_failures=records).told(wall, "setup-failed", text, failure.worker)
     return checkpoint_schedule.order_now(new, wall) if record.count == 1 and new.job.checkpoint else new
 
 
