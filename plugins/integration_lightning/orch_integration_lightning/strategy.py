@@ -290,6 +290,8 @@ class OnOrch:
         for owner, name in self._replaced:
             vars(owner).pop(name, None)
         self._replaced = []
+        if self._epochs is not None and not self._outcomes:  # it has joined after the last step, without old gradients
+            self.lightning_module.zero_grad()
         super().teardown()  # type: ignore[misc]
 
     # ---------------------------------------------------------------- a step

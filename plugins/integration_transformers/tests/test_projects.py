@@ -40,21 +40,37 @@ def test_a_successor_reads_the_pinned_configuration_and_continues_the_log(tmp_pa
     assert_same_files(tmp_path, plain_loop)
 
 
+@pytest.mark.parametrize(
+    ("script", "last", "kills"),
+    [(LOOP, "13", "w0@epoch2.pt w0@final.pt"), pytest.param(TRAINER, "6", "w0@step-6 w0@end", marks=needs_trackers)],
+)
+def test_the_last_saves_survive_when_training_ends_within_an_epoch(tmp_path, script, last, kills):
+    ended = run_project(tmp_path, script, kills=kills, LAST=last)
+    assert (ended.code, ended.summary["steps"]) == (0, int(last)), ended.output[-5000:]
+    assert_same_files(tmp_path, run_alone(tmp_path / "plain", script, LAST=last))
+
+
 def test_a_last_save_that_cannot_be_repeated_is_named_and_fails_the_job(tmp_path):
     ended = run_project(tmp_path, LOOP, kills="w0@epoch2.pt", DECAYS="1")
     assert ended.code == 1
-    assert "main_only.py:15 (the weights have changed since)" in ended.output
+    assert "main_only.py:16 (the weights have changed since)" in ended.output
 
 
 @pytest.mark.proves("failed set-ups")
 def test_a_job_whose_main_worker_cannot_start_saves_its_state_and_resumes(tmp_path, plain_loop):
-    failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="1")
+    failed = run_project(tmp_path, LOOP, kills="w0@pass-7", BROKEN="0")
     assert failed.code == 1
     assert "w0.2 failed in its set-up, and will be started again: OSError: the hub does not answer" in failed.output
     assert "run --resume --job live" in failed.output
     ended = run_project(tmp_path, LOOP, options="--resume")
     assert (ended.code, ended.summary["resumed_at"]) == (0, 8), ended.output[-5000:]
     assert_same_files(tmp_path, plain_loop)
+
+
+def test_the_wait_for_the_main_worker_has_a_limit(tmp_path):
+    failed = run_project(tmp_path, LOOP, kills="w0@pass-7", options="--main-timeout 1", BROKEN="1000")
+    assert (failed.code, failed.summary["steps"]) == (1, 8), failed.output[-5000:]
+    assert "no new main worker has joined within 1 s (--main-timeout)" in failed.output
 
 
 @needs_trackers

@@ -3,6 +3,7 @@
 import os
 import pickle
 import shutil
+import time
 from datetime import datetime
 from pathlib import Path
 
@@ -31,6 +32,7 @@ def main():
         log.write("step loss\n")
     accelerator.wait_for_everyone()
     if os.environ.get("BROKEN") and not os.environ["ORCH_WORKER"].endswith(".1"):
+        time.sleep(float(os.environ["BROKEN"]))
         raise OSError("the hub does not answer")
     loader = torch.utils.data.DataLoader(torch.randn(40, 4), 8, shuffle=True)
     model, optimizer, loader = accelerator.prepare(model, torch.optim.Adam(model.parameters(), 0.01), loader)
@@ -57,6 +59,8 @@ def main():
                 accelerator.save_state(f"{folder}/checkpoint-{step:02}")
                 reach(f"saved-{step}")
             reach(f"after-{step}")
+            if step == int(os.environ.get("LAST", "-1")):
+                break
         accelerator.wait_for_everyone()
         save(accelerator, model, f"{folder}/epoch{epoch}.pt")
         accelerator.save(losses, f"{folder}/losses{epoch}.pt")

@@ -23,6 +23,7 @@ class Saves(TrainerCallback):
 
     def on_step_end(self, args, state, control, **_):
         reach(f"step-{state.global_step}")
+        control.should_training_stop |= state.global_step == int(os.environ.get("LAST", "-1"))
 
     def on_save(self, args, state, control, **others):
         if state.is_world_process_zero:

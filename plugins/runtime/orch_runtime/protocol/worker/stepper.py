@@ -734,7 +734,14 @@ class Stepper:
             self.owned = owned or nothing(self.owned)
 
     def restored(
-        self, step: Step, *, stateful: bool, cut: Resharding, shard_state: tuple[Shard, ...], owned: str = ""
+        self,
+        step: Step,
+        *,
+        stateful: bool,
+        cut: Resharding,
+        shard_state: tuple[Shard, ...],
+        owned: str = "",
+        over: str = "",
     ) -> bool:
         """Adopt a state read from a checkpoint, as :meth:`go_on_from` does. Return False if it must be discarded.
 
@@ -742,7 +749,7 @@ class Stepper:
         """
         if not self.takes_more or self.follows:
             return False
-        self.go_on_from(step, stateful=stateful, over="", cut=cut, shard_state=shard_state, owned=owned)
+        self.go_on_from(step, stateful=stateful, over=over, cut=cut, shard_state=shard_state, owned=owned)
         return True
 
     def found_no_checkpoint(self) -> bool:

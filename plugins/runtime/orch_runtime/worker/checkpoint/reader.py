@@ -17,6 +17,7 @@ from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.checkpoint.records import Start, Trust
+from orch_runtime.protocol.leader.main_worker import REPEATS_END
 from orch_runtime.worker.checkpoint import cost_metrics
 from orch_runtime.worker.checkpoint.retention_policy import RetentionPolicy
 from orch_runtime.worker.checkpoint.storage_format import OtherModel, Stored, described, load
@@ -62,7 +63,7 @@ class CheckpointReader:
             return None
         for name in everybody[0][1]:
             stored = self._load(store, name, model, sharder)
-            if stored is None or not manifests.is_beginning(stored.facts):
+            if stored is None or not (manifests.is_beginning(stored.facts) or self.is_repeated_end(stored)):
                 continue
             if not self.is_of_other_code(stored.facts):
                 _check_model(stored, model)
@@ -114,6 +115,13 @@ class CheckpointReader:
                 start = starts.read(store, starts.key_of(Start(self._policy.run_id)))
                 return manifests.read(store, name), start is not None and start.goes_back
         return None
+
+    def is_repeated_end(self, stored: Stored) -> bool:
+        """Return whether this is the state after the loops, from which the job only runs the script's end again."""
+        is_named = any(
+            (one.reason, one.checkpoint) == (REPEATS_END, stored.name) for one in self._news().rollbacks[-1:]
+        )
+        return is_named and bool(stored.snapshot.over)
 
     def is_foreign(self, stored: Stored) -> bool:
         """Return whether another run wrote the checkpoint, possibly with another script."""

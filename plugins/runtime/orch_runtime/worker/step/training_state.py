@@ -491,6 +491,9 @@ class TrainingState:
             snapshot.history.iterations = 0
         if self._checkpoints.reader.is_foreign(stored):  # another job wrote it, so request numbers start again
             snapshot = replace(snapshot, cut_order=0, saves=0, origins=stored.origins)
+        over = snapshot.over if self._checkpoints.reader.is_repeated_end(stored) else ""
+        if over:  # like a worker that joins after the last step, wherever the script has left its loops
+            snapshot.history.cursor = snapshot.history.cursor.entrance(snapshot.history.cursor.epoch)
         expected = names[-1] not in (NEWEST, UNHEARD)
         read_older = expected and manifests.age_of(stored.name) < manifests.age_of(names[-1])
         self._bridge.tell(read_older=read_older)
@@ -501,7 +504,9 @@ class TrainingState:
         if not self._bridge.adopt(
             "adopting a checkpoint",
             replace(snapshot.history.cursor, shards=cut.shards),
-            lambda stepper: stepper.restored(step, stateful=stateful, cut=cut, shard_state=shards, owned=owned),
+            lambda stepper: stepper.restored(
+                step, stateful=stateful, cut=cut, shard_state=shards, owned=owned, over=over
+            ),
         ):
             return
         self._read(snapshot, whole=True)
