@@ -25,6 +25,7 @@ from orch_runtime.api.training import current
 
 SPLITTERS = ("DistributedSampler", "split_dataset_by_node", "shard")  # see the runtime's `split_by_rank`
 RANKS = ("global_rank", "process_index", "node_rank", "local_rank", "local_process_index", "RANK", "LOCAL_RANK")
+DATA = ("Dataset", "dataset", "DataLoader", "Sampler")
 HARMLESS = re.compile(
     r"seed|device|^log|print|tqdm|info|warn|debug|save|write|dump|handler|^(to|cuda|from_pretrained)$", re.IGNORECASE
 )  # in the name of a call or of a variable
@@ -66,8 +67,8 @@ def world_size_for(frame: FrameType, size: int) -> int:
 
 @functools.cache
 def _computation_with_rank(path: str, modules: int) -> str:
-    """Return such a place in `path` or another file of the script, or "". `modules` invalidates the cache."""
-    files = (file for file in (path, *sites.own_files()) if sites.mentions(file, RANKS))
+    """Return such a place in `path` or in the script's files about data, or "". `modules` invalidates the cache."""
+    files = (path, *(file for file in sites.own_files() if sites.mentions(file, RANKS) and sites.mentions(file, DATA)))
     return next((f"{file}:{line}" for file in files for line in _uses(file)[1]), "")
 
 
