@@ -3,6 +3,7 @@
 A recovery has its cause and the duration of each part. A checkpoint has its step, copy time, write time and outcome.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -69,10 +70,12 @@ def _lasted(spans: Iterable[Span], name: str) -> dict[str, float] | None:
 def _checkpoint(trace: str, spans: list[Span]) -> dict[str, Any]:
     members = [span for span in spans if span.name == CHECKPOINT]
     size = next((span.attributes["orch.bytes"] for span in members if "orch.bytes" in span.attributes), None)
+    name = str(members[0].attributes.get("orch.checkpoint", ""))
+    named = re.search(r"-step-(\d{1,18})-", name)  # in spans of earlier releases, `orch.step` counts evaluations too
     return {
         "trace": trace,
-        "name": members[0].attributes.get("orch.checkpoint", ""),
-        "step": members[0].attributes.get("orch.step"),
+        "name": name,
+        "step": int(named[1]) if named else members[0].attributes.get("orch.step"),
         "start_s": min(span.start_s for span in members),
         "end_s": max(span.end_s for span in members),
         "bytes": size,  # None unless the checkpoint is complete

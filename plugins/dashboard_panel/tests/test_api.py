@@ -273,6 +273,12 @@ def test_catalogue_traces_events_phases_and_incidents(ask: Ask) -> None:
     assert incident["attributes"] == {"orch.view": 3}
 
 
+def test_a_stored_checkpoints_step_does_not_count_evaluations(ask: Ask, board: Board) -> None:
+    about: dict[str, Any] = {"orch.checkpoint": "1a28fd39f93-step-000001300-2", "orch.step": 1351}
+    board.store.add_span(Span("a", "1", "", "checkpoint", NOW, NOW + 1, about, {}))
+    assert ask("GET", "/api/v1/checkpoints").json()["checkpoints"][0]["step"] == 1300
+
+
 def test_a_checkpoint_is_a_row_whoever_has_told_of_it(ask: Ask, board: Board) -> None:
     about: dict[str, Any] = {"orch.checkpoint": "n", "orch.step": 7}
     board.store.add_span(Span("a", "1", "2", "checkpoint", NOW, NOW + 1, {**about, "orch.reason": "disk-full"}, {}))

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from orch_core import telemetry, telemetry_sampling
+from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.worker.checkpoint.storage_format import Part
 
 GIVEN_UP = "given-up"  # for example, a writing member is gone; the next checkpoint follows at once
@@ -73,7 +74,7 @@ class CostMetrics:
         if self.is_spare or not (self._is_sampled or self._about):
             return
         now_ns, trace, is_first = time.time_ns(), self._trace, self._part.is_first
-        about: dict[str, telemetry.Attribute] = {"step": int(self._part.manifest["step"])}
+        about: dict[str, telemetry.Attribute] = {"step": step_and_view(self._part.name)[0]}
         mine = telemetry.past_span(
             telemetry.CHECKPOINT,
             self._began_ns,
