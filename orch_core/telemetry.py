@@ -104,6 +104,7 @@ RAFT_QUORUM = _meter.create_gauge(
 RAFT_COMMIT_INDEX = _meter.create_gauge(
     "orch.raft.commit.index", "{entry}", "The newest log entry that this coordinator knows to be committed"
 )
+COORDINATOR_RESTART_S = 30.0  # a coordinator that is silent for less may be restarting, so it is not in PARTITIONS
 PARTITIONS = _meter.create_gauge(
     "orch.partitions", "{partition}", "Current network partitions, as the leader sees them"
 )

@@ -6,7 +6,7 @@ view number that a worker knows shows whether it receives from the leader. Each 
 The two directions are separate, because a link may work one way only.
 
 Partitions come from events (attribute `orch.ends`). One lasts until an event reports it healed or the job's status no
-longer lists it.
+longer lists it. The job reports every silence as a partition, so `explained` first sets aside those of a failover.
 """
 
 from collections import Counter
@@ -16,12 +16,14 @@ from itertools import permutations
 from typing import Any, TypeAlias
 
 from orch_core.contracts.ids import LARGE_JOB
-from orch_core.telemetry import sampling
+from orch_core.telemetry import COORDINATOR_RESTART_S, sampling
 from orch_dashboard_panel.store import Event, Store
 
 SILENT_S = 2.0  # the leader's threshold for a silent worker
 FRESH_S = 5.0  # older metric points are ignored
 ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
+SKEW_S = 3.0  # an agent may report a death this much later than another process reports the silence
+PARTITION, HEALED, DIED = "orch.partition", "orch.healed", "orch.coordinator-died"
 PARTITIONS_LIMIT = 50
 NODES_LIMIT = 15  # workers in the matrix of a large job
 ALL_PROBED = 4  # in a view of more members, a waiting worker probes only its future neighbours
@@ -64,8 +66,7 @@ class Connectivity:
 
 def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bool = False) -> Connectivity:
     """Compute the connectivity between the leader and the workers from the job's current status and its telemetry."""
-    with store.lock:
-        events = [event for event in store.events if event.name in ("orch.partition", "orch.healed")]
+    events = [event for event in explained(store, status, now_s) if event.name in (PARTITION, HEALED)]
     cuts = partitions(events, lasting(status))
     open_ends = {cut.ends for cut in cuts if cut.healed_s is None}
     leader = str(status.get("leader") or "")
@@ -84,6 +85,33 @@ def reach(status: Mapping[str, Any], store: Store, now_s: float, *, is_large: bo
         links.unknown |= {*permutations(nodes, 2)}
     unknown = tuple(sorted(links.unknown - links.cut.keys()))
     return Connectivity(leader, nodes, links.cut, unknown, cuts, count - len(workers))
+
+
+def explained(store: Store, status: Mapping[str, Any], now_s: float) -> list[Event]:
+    """Return the store's events, in which the silences that a coordinator's death explains are renamed to outages.
+
+    A death explains that this coordinator does not answer, and that agents find no leader, for as long as a restart
+    may take. Only the coordinator's agent knows of the death, so the process that reports the silence cannot tell.
+    """
+    with store.lock:
+        events = [*store.events]
+    deaths, present = [event for event in events if event.name == DIED], lasting(status) or ()
+    heals: dict[tuple[str, ...], int] = {}
+    for at in reversed([at for at, event in enumerate(events) if event.name in (PARTITION, HEALED)]):
+        event, ends = events[at], _ends(events[at])
+        if event.name == HEALED:
+            heals[ends] = at
+            continue
+        heal = heals.pop(ends, None)
+        until_s = events[heal].at_s if heal is not None else now_s if ends in present else event.at_s
+        recent = (one for one in deaths if until_s - COORDINATOR_RESTART_S <= one.at_s <= event.at_s + SKEW_S)
+        dead = {(one.attributes.get("orch.coordinator"),) for one in recent}
+        if ends in dead or (dead and event.attributes.get("orch.cause") == "no-leader"):
+            text = f"coordinator {ends[0]} does not answer, because it has died" if ends in dead else event.text
+            events[at] = replace(event, name="orch.outage", text=text)
+            if heal is not None:
+                events[heal] = replace(events[heal], name="orch.outage-ended")
+    return events
 
 
 def _most_affected(
@@ -110,9 +138,9 @@ def partitions(events: Iterable[Event], present: frozenset[tuple[str, ...]] | No
     for event in events:
         ends = _ends(event)
         at = next((i for i, cut in enumerate(found) if cut.ends == ends and cut.healed_s is None), None)
-        if event.name == "orch.partition" and at is None:
+        if event.name == PARTITION and at is None:
             found.append(NetworkPartition(ends, event.text, event.at_s))
-        elif event.name == "orch.healed" and at is not None:
+        elif event.name == HEALED and at is not None:
             took_s = float(event.attributes.get("orch.took_s", event.at_s - found[at].since_s))
             found[at] = replace(found[at], healed_s=event.at_s, took_s=took_s)
     shown = [cut for cut in found if cut.healed_s is not None or present is None or cut.ends in present]

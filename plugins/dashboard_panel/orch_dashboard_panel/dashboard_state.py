@@ -22,7 +22,7 @@ from orch_core.contracts.ids import LARGE_JOB
 from orch_core.host_summary import summarize_hosts
 from orch_dashboard_panel import metric_summaries, rule_file_copy
 from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
-from orch_dashboard_panel.connectivity import reach
+from orch_dashboard_panel.connectivity import HEALED, PARTITION, explained, reach
 from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
 from orch_dashboard_panel.job_client import Job
@@ -93,7 +93,7 @@ class Board:
         self._new_spans: deque[Span] = deque(maxlen=NEW_SPANS_LIMIT)
         self.store.phase_listeners.append(self._new_phases.extend)
         self.store.span_listeners.append(self._new_spans.append)
-        self.store.listeners.append(lambda event: self.feed.send("events", lambda: [event]))
+        self.store.listeners.append(lambda event: self.feed.send("events", lambda: [self._explained(event)]))
 
     def load(self) -> None:
         """Load the saved telemetry, silences and alerts of this job, and the telemetry of the runs that it resumed.
@@ -273,6 +273,14 @@ class Board:
     def describe_insights(self) -> list[dict[str, Any]]:
         shown = (insight for insight in self.insights if insight.id not in self.dismissed)
         return [{"id": insight.id, **asdict(insight)} for insight in shown]
+
+    def events(self) -> list[Event]:
+        """Return the events as users see them, oldest first. Unlike in the store, a failover is no partition."""
+        return explained(self.store, self.job.status, self.now_s)
+
+    def _explained(self, event: Event) -> Event:
+        shown = self.events() if event.name in (PARTITION, HEALED) else ()
+        return next((one for one in shown if one.attributes is event.attributes), event)
 
     def describe_reach(self) -> dict[str, Any]:
         if not self.is_large or abs(self.clock() - self._reach[0]) >= REACH_S:

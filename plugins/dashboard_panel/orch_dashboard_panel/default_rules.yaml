@@ -88,7 +88,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Network partitions: {{ $value }}. The Cluster page shows who cannot reach whom'
-          remedy: 'Repair the network; the processes then rejoin by themselves'
+          remedy: 'Repair the network, or start the host or coordinator that is down; the processes then rejoin by themselves'
       - alert: CoordinatorLost # a busy host sends its metrics late, so only a long silence counts
         expr: >-
           count(count by (instance) (count_over_time(orch_raft_term[2m])))
@@ -114,16 +114,18 @@ groups:
   - name: elections
     interval: 5s
     rules:
-      - alert: SplitBrain
-        expr: count(count by (instance) (count_over_time(orch_worker_heartbeat_age_seconds[5s]))) > 1
-        for: 15s
+      - alert: SplitBrain # both lead now and led before: after a failover, one window alone has the old leader and the new
+        expr: >-
+          count(count by (instance) (count_over_time(orch_worker_heartbeat_age_seconds[5s]))
+          and count by (instance) (count_over_time(orch_worker_heartbeat_age_seconds[5s] offset 10s))) > 1
+        for: 5s
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} coordinators act as leader at the same time'
           remedy: 'Repair the network between the coordinators; only a leader with a majority can change the job'
-      - alert: TermsDiffer
-        expr: max(orch_raft_term) - min(orch_raft_term) > 0
-        for: 30s
+      - alert: TermsDiffer # with the offset, the last report of a dead leader does not count
+        expr: max(orch_raft_term offset 20s) - min(max_over_time(orch_raft_term[10s])) > 0
+        for: 10s
         labels: {severity: warning}
         annotations:
           summary: 'A coordinator is {{ $value }} terms behind: it may be cut off from the others'

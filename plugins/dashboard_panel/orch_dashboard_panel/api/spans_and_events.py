@@ -83,8 +83,7 @@ def router(board: Board) -> APIRouter:
         limit: Limit = 200,
     ) -> Json:
         since_s = seconds_or(since, 0.0)
-        with board.store.lock:
-            found = [e for e in board.store.events if e.at_s >= since_s and severity in (None, e.severity)]
+        found = [e for e in board.events() if e.at_s >= since_s and severity in (None, e.severity)]
         found = [event for event in found if event.name != without and event.name.startswith(name or "")]
         rows = [{"time": telemetry_export.iso(event.at_s), **asdict(event)} for event in found[::-1][:limit]]
         return Json({"events": rows, "total": len(found)})

@@ -368,7 +368,8 @@ class _LeaderLoop:
         if now - self._measured_at >= MEASURED_S:
             self._measured_at = now
             telemetry.hurry()
-        telemetry.PARTITIONS.set(len(cluster_state.partitions))
+        overdue_at = self._wall() - telemetry.COORDINATOR_RESTART_S
+        telemetry.PARTITIONS.set(sum(bool(one.workers) or one.since < overdue_at for one in cluster_state.partitions))
         telemetry.OUT_OF_SERVICE.set(len(cluster_state.out_of_service))
         if (view := cluster_state.view) is not None:
             telemetry.VIEW.number.set(view.number)
