@@ -133,11 +133,11 @@ class Alerts:
 
     # ---- evaluation
 
-    def evaluate(self, now_s: float) -> list[Transition]:
-        """Evaluate the rule groups that are due, and return the alerts that started firing or were resolved."""
+    def evaluate(self, now_s: float, *, at_once: bool = False) -> list[Transition]:
+        """Evaluate the rule groups that are due, or all `at_once`, and return the alerts that fired or resolved."""
         changed: list[Transition] = []
         for group in self.rules.groups:
-            if now_s >= self._due_s.get(group.name, -np.inf):
+            if at_once or now_s >= self._due_s.get(group.name, -np.inf):
                 self._due_s[group.name] = now_s + group.interval_s
                 changed += self._evaluate_group(group, now_s)
         return changed

@@ -38,6 +38,8 @@ HOSTS_S = 1.0
 REACH_S = 2.0  # between two computations of a large job's connectivity
 INSIGHTS_S = 10.0
 SEAL_S = 30.0
+DELIVERY_S = 15.0  # for the last notifications; the parent kills the process after `process.END_S`
+REASON_LIMIT = 1000  # characters
 LATE_S = 2.0  # points of the last seconds may still be on their way to the store
 OLD_STATUS_S = 10.0  # a status is due every second, and takes some more without a leader
 SENT_BY_ALL_JOBS = ("orch.raft.term", "orch.view.number", "process.uptime")
@@ -86,7 +88,7 @@ class Board:
         self._due_s = {self._summarize: 0.0, self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         if job.coordinators_move:
             self._due_s[self._measure_hosts] = 0.0
-        self._is_relieved = False
+        self._is_relieved = self._has_failed = False
         self._copied: str | None = None  # the text of `rule_file_copy`
         self._sent_s: dict[str, float] = {}
         self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
@@ -106,6 +108,7 @@ class Board:
             with contextlib.suppress(*UNREADABLE_RECORD):
                 silence = restored(body)
                 self.alerts.silences[silence.id] = silence
+        self._take_rules(self.clock())  # an alert is restored only if its rule is known
         kept_s = 0.0
         for body in () if self.job.stands_in else self.history.kept(ALERTS):  # others have sent alerts since then
             with contextlib.suppress(*UNREADABLE_RECORD):
@@ -167,23 +170,35 @@ class Board:
 
     async def tick(self) -> None:
         now_s = self.clock()
-        if self.rulebook.poll():
-            self._take_rules(now_s)
-        for transition in self.alerts.evaluate(self.now_s):  # `now_s` stops when the job ends, and so do the rules
-            self._record_transition(transition)
-        if not self.job.is_over:
-            self._notify(now_s)
+        self._alert(now_s)
         self._send_changes()
         for act, due_s in self._due_s.items():
             if now_s >= due_s:
                 await act(now_s)
 
     async def close(self) -> None:
-        await self.sender.close()
+        """Raise the alert of a job that has just failed, save the history, and deliver the queued notifications."""
+        await self.job.learn_end(may_ask=bool(self.alerts.rules.receivers))
+        if self.job.failure:
+            self._alert(self.clock())
         await self._write(is_last=True)
         self.history.close()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.sender.drained(), DELIVERY_S)
+        await self.sender.close()
 
     # ---- alerts
+
+    def _alert(self, now_s: float) -> None:
+        """Evaluate the rules and notify. `self.now_s` stops when the job ends, so a failure forces a last round."""
+        self._take_rules(now_s)
+        if is_last := bool(self.job.failure) and not self._has_failed:
+            self._has_failed = True
+            self.store.set("orch.job.failed", self.now_s, 1.0, (("orch_reason", self.job.failure[:REASON_LIMIT]),))
+        for transition in self.alerts.evaluate(self.now_s, at_once=is_last):
+            self._record_transition(transition)
+        if not self.job.is_over or (is_last and self.job.is_end_new):
+            self._notify(now_s)
 
     def _notify(self, now_s: float) -> None:
         """Send the notifications that are due.
@@ -194,11 +209,13 @@ class Board:
         was_relieved, self._is_relieved = self._is_relieved, self.job.stands_in and not self.job.needs_stand_in
         if was_relieved and not self._is_relieved:
             self._grouping = Grouping()
-        for notification in self._grouping.due(self.alerts, now_s):
+        for notification in self._grouping.due(self.alerts, now_s, at_once=self.job.is_over):
             if not self._is_relieved or notification.alertname == STAND_IN_ALERT:
                 self.sender.send(notification)
 
     def _take_rules(self, now_s: float) -> None:
+        if not self.rulebook.poll():
+            return
         if self.rulebook.error:
             self.store.add_event(Event(now_s, "orch.alert.rules", self.rulebook.error, "error"))
             logger.error("event=bad-rules error=%r", self.rulebook.error)

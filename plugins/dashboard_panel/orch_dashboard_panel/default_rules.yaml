@@ -6,6 +6,17 @@
 # changes after each death; compares with what is usual in this job; and waits until orch has had time to recover by
 # itself. `make alerts-report` shows what each rule reports for the recorded jobs.
 groups:
+  - name: job
+    interval: 1m
+    rules:
+      - alert: JobFailed # the dashboard sets this gauge once, and evaluates all rules at that moment
+        expr: orch_job_failed == 1
+        keep_firing_for: 1d
+        labels: {severity: critical}
+        annotations:
+          summary: 'The job has failed: {{ $labels.orch_reason }}'
+          remedy: 'orch status shows what was saved, and the command that continues the job'
+
   - name: workers
     interval: 5s
     rules:

@@ -19,11 +19,12 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.network.hosts import own_address
 
-DESCRIPTION = "job.json"
+DESCRIPTION, SUMMARY = "job.json", "summary.json"
 FINAL: Final = frozenset({"finished", "stopped", "failed", "interrupted"})
 UNKNOWN = "unknown"  # no status has been received yet
 AGAIN_S = 5.0  # delay before restarting a watch that has exited
 ORDER_S = 20.0
+LAST_STATUS_S = 10.0
 LINE_LIMIT = 4 * 1024 * 1024  # bytes of one status
 _ORCH: Final = (sys.executable, "-m", "orch_core.cli.main")
 
@@ -57,6 +58,7 @@ class Job:
             raise JobError(f"{folder} is no job's folder: {error}") from error
         self.status: dict[str, Any] = {"job": self.name, "status": UNKNOWN}
         self.status_at_s = 0.0  # when `status` was received
+        self._had_summary, self._was_running = (self.folder / SUMMARY).exists(), False
 
     @property
     def is_over(self) -> bool:
@@ -65,7 +67,25 @@ class Job:
         A stand-in runs until its agent ends it. Without a leader, `orch status` cannot tell on a worker's host whether
         the job still runs, and that is when alerts matter.
         """
-        return self.status.get("status") in FINAL and (not self.stands_in or self.status.get("by") is not None)
+        return self.status.get("status") in FINAL and (not self.stands_in or self._is_confirmed)
+
+    @property
+    def failure(self) -> str:
+        """The reason why the job has failed, or "" if it has not."""
+        status = self.status
+        if status.get("status") != "failed" or not self.is_over or (status.get("summary") or {}).get("left"):
+            return ""
+        return str((status.get("failure") or {}).get("message") or status.get("message") or "see orch status")
+
+    @property
+    def is_end_new(self) -> bool:
+        """Whether the job, which is over, has ended since this dashboard started."""
+        return (self._was_running or self._is_confirmed) and not self._had_summary
+
+    @property
+    def _is_confirmed(self) -> bool:
+        """Whether the status comes from a coordinator or from a recorded failure, and is not inferred from silence."""
+        return bool(self.status.get("by") or self.status.get("failure"))
 
     @property
     def needs_stand_in(self) -> bool:
@@ -101,6 +121,21 @@ class Job:
         There is no timeout, because without the status a job that ended last night would be shown at today's time.
         """
         await self._read("status", "--json")
+
+    async def learn_end(self, *, may_ask: bool) -> None:
+        """Update `status` if the job has just ended, because the dashboard is often closed before `watch` notices.
+
+        A killed agent leaves no summary. That case takes a run of `orch status`, which `may_ask` allows.
+        """
+        if self.is_over:
+            return
+        try:
+            summary = json.loads((self.folder / SUMMARY).read_bytes())
+            self.status |= {"status": summary["status"], "failure": summary.get("failure"), "summary": summary}
+        except (OSError, ValueError, LookupError, TypeError):
+            if may_ask and self._was_running and not self.stands_in:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self.ask(), LAST_STATUS_S)
 
     async def watch(self) -> None:
         """Keep `status` up to date until the job ends or the task is cancelled."""
@@ -138,6 +173,7 @@ class Job:
             try:
                 while line := await process.stdout.readline():
                     self.status, self.status_at_s = json.loads(line), time.time()
+                    self._was_running |= self.is_running
                 if code := await process.wait():
                     logger.warning("event=no-status job=%s code=%d said=%r", self.name, code, await stderr_text)
             finally:

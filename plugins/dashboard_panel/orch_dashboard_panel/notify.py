@@ -82,19 +82,22 @@ class Grouping:
                 if sent:
                     self._groups[receiver, name] = _GroupState(sent, seen_s=kept_s, sent_s=kept_s)
 
-    def due(self, alerts: Alerts, now_s: float) -> list[Notification]:
+    def due(self, alerts: Alerts, now_s: float, *, at_once: bool = False) -> list[Notification]:
+        """Return the notifications to send now. With `at_once`, none waits for more alerts of its group."""
         audible = _notifiable(alerts, now_s)
         found = []
         for receiver in alerts.rules.receivers:
             names = {*audible, *(name for known, name in self._groups if known == receiver)}
             for name in sorted(names):
                 wanted = _wanted(receiver, audible.get(name, ()))
-                notification = self._of_group(receiver, name, wanted, now_s)
+                notification = self._of_group(receiver, name, wanted, now_s, at_once=at_once)
                 if notification is not None:
                     found.append(notification)
         return found
 
-    def _of_group(self, receiver: Receiver, name: str, firing: list[Alert], now_s: float) -> Notification | None:
+    def _of_group(
+        self, receiver: Receiver, name: str, firing: list[Alert], now_s: float, *, at_once: bool
+    ) -> Notification | None:
         sent = self._groups.setdefault((receiver, name), _GroupState())
         if firing:
             sent.seen_s = min(sent.seen_s, now_s)
@@ -104,7 +107,7 @@ class Grouping:
         wait_s = sent.seen_s + receiver.group_wait_s if first else sent.sent_s + receiver.group_interval_s
         is_news = now_firing.keys() - sent.firing.keys() or (resolved and receiver.send_resolved)
         is_old = firing and now_s >= sent.sent_s + receiver.repeat_interval_s
-        if not (is_news or is_old) or now_s < wait_s:
+        if not (is_news or is_old) or (now_s < wait_s and not at_once):
             if not firing and not sent.firing:
                 del self._groups[receiver, name]
             return None

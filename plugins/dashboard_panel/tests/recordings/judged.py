@@ -74,6 +74,8 @@ DEATHS = [
          minutes=18, deaths=[Death(300.0 + 100 * k, f"w{k % 3}", recovery_s=20) for k in range(4)]),
     made("script-restarts", "a script under orch torchrun fails three times", {"ViewChurn": "in ten minutes"},
          minutes=8, others=[(Metric("orch.restarts.recent", Kind.GAUGE), {}, after(300, 2, 3))]),
+    made("fails", "the script raises an exception", {"JobFailed": "nothing trains any more"},
+         minutes=3, others=[(Metric("orch.job.failed", Kind.GAUGE), {}, after(100, 0, 1))]),
     made("one-slow-recovery", "one recovery of many takes 20 s",
          minutes=18, deaths=[Death(300.0 + 100 * k, f"w{k % 3}", recovery_s=20 * (k == 1)) for k in range(4)]),
     made("silent", "w1 is not heard of for half a minute", {"WorkerSilent w1.1": "longer than orch waits"},
