@@ -100,8 +100,8 @@ class RuleHealth:
 Ask: TypeAlias = Callable[[Expression, Store, float], Sequence[Row]]  # evaluates an instant query; raises QueryError
 
 
-def ask(expression: Expression, store: Store, at_s: float) -> Sequence[Row]:
-    return evaluate(expression, store, np.array([at_s])).rows
+def ask(expression: Expression, store: Store, at_s: float, since_s: float = -np.inf) -> Sequence[Row]:
+    return evaluate(expression, store, np.array([at_s]), since_s).rows
 
 
 class Alerts:

@@ -13,8 +13,6 @@ import time
 from orch_dashboard_panel import job_history, recorded_curves
 from orch_dashboard_panel.dashboard_state import TICK_S, Board
 from orch_dashboard_panel.job_client import UNKNOWN, JobError
-from orch_dashboard_panel.sqlite_storage import EarlierRuns
-from orch_dashboard_panel.store import SPANS_LIMIT
 
 AGAIN_S = 2.0
 READING_SHARE = 0.05  # of the time; a long job is read less often
@@ -30,12 +28,15 @@ async def run(board: Board) -> None:
 
     def is_undecided() -> bool:
         may_arrive = not job.is_over and (time.monotonic() < patient_until or not job.status.get("step"))
-        return job.status.get("status") == UNKNOWN or (board.telemetry == "missing" and may_arrive)
+        return board.telemetry == "missing" and may_arrive
 
-    while is_undecided():  # noqa: ASYNC110
+    while job.status.get("status") == UNKNOWN:  # noqa: ASYNC110
         await asyncio.sleep(TICK_S)
     if job.continued:
-        await asyncio.to_thread(_add_earlier_spans, board)
+        await asyncio.to_thread(board.load_earlier_runs)
+        _reload(board)
+    while is_undecided():  # noqa: ASYNC110
+        await asyncio.sleep(TICK_S)
     if board.telemetry != "received":
         await asyncio.gather(_follow_curves(board), _follow_events(board))
     elif job.continued or job.is_over:
@@ -74,15 +75,6 @@ async def _add_events(board: Board, until_s: float = math.inf) -> None:
     else:
         job_history.merge_events(board.store, events, until_s)
     _reload(board)
-
-
-def _add_earlier_spans(board: Board) -> None:
-    """Add the spans of earlier runs, unless `Board.load` has. It does not wait for the status of a job that starts."""
-    earlier, store = EarlierRuns(board.job.continued).spans(), board.store
-    with store.lock:
-        known = {(span.trace, span.id) for span in store.spans}
-        new = [span for span in reversed(earlier) if (span.trace, span.id) not in known]
-        store.spans.extendleft(new[: SPANS_LIMIT - len(store.spans)])
 
 
 def _reload(board: Board) -> None:

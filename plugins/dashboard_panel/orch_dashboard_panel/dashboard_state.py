@@ -21,7 +21,7 @@ from typing import Any, Literal
 from orch_core.contracts.ids import LARGE_JOB
 from orch_core.host_summary import summarize_hosts
 from orch_dashboard_panel import metric_summaries, rule_file_copy
-from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, restored
+from orch_dashboard_panel.alerts import Alert, Alerts, State, Transition, ask, restored
 from orch_dashboard_panel.connectivity import HEALED, PARTITION, explained, reach
 from orch_dashboard_panel.insight_queries import Figures
 from orch_dashboard_panel.insights import Insight, compute, keep_clock_offsets
@@ -76,7 +76,8 @@ class Board:
         self.intake = Intake(self.store)
         self.history = History(job.folder / FILE)
         self.rulebook = RuleBook(rules or _rules_beside(job.folder))
-        self.alerts = Alerts(self.store, self.rulebook.rules)
+        # Rules see only this run. Otherwise the pause before a resume would look like a stall or a missing leader.
+        self.alerts = Alerts(self.store, self.rulebook.rules, lambda *query: ask(*query, since_s=job.resumed_s))
         self._insights: list[Insight] | None = []  # None: out of date
         self.dismissed: set[str] = set()  # ids of insights; an id is removed once its insight no longer applies
         self.feed = Feed()
@@ -88,7 +89,7 @@ class Board:
         self._due_s = {self._summarize: 0.0, self._update_insights: 0.0, self._seal: clock() + SEAL_S}
         if job.coordinators_move:
             self._due_s[self._measure_hosts] = 0.0
-        self._is_relieved = self._has_failed = False
+        self._is_relieved = self._has_failed = self._has_earlier_runs = False
         self._copied: str | None = None  # the text of `rule_file_copy`
         self._sent_s: dict[str, float] = {}
         self._new_phases: deque[Phase] = deque(maxlen=NEW_PHASES_LIMIT)
@@ -102,8 +103,8 @@ class Board:
 
         Fetch the job's status first: it lists those runs and determines `now_s`.
         """
-        EarlierRuns(self.job.continued).load(self.store, self.now_s)
         self.history.load(self.store, self.now_s)
+        self.load_earlier_runs()
         for body in self.history.kept(SILENCES):
             with contextlib.suppress(*UNREADABLE_RECORD):
                 silence = restored(body)
@@ -114,6 +115,12 @@ class Board:
             with contextlib.suppress(*UNREADABLE_RECORD):
                 kept_s = max(kept_s, self.alerts.resume([body], self.now_s))
         self._grouping.resume(self.alerts, kept_s)
+
+    def load_earlier_runs(self) -> None:
+        """Load the runs that the job has resumed, once. A job that starts has no status yet when `load` is called."""
+        if self.job.continued and not self._has_earlier_runs:
+            self._has_earlier_runs = True
+            EarlierRuns(self.job.continued).load(self.store, self.job.resumed_s, self.now_s)
 
     def logged_names(self) -> list[str]:
         """Return the names of all values that the script has logged, as far as telemetry has brought them."""

@@ -65,6 +65,13 @@ class Columns:
         self._cells[:, self._end : self._end + count] = columns
         self._end += count
 
+    def insert(self, columns: Floats) -> None:
+        """Add `columns` at their times, sorting only the stored tail that overlaps them."""
+        late = self.between(columns[TIME].min(initial=np.inf), np.inf)
+        self._end -= late.shape[1]
+        both = np.concatenate((late, columns), axis=1)
+        self.append(both[:, both[TIME].argsort(kind="stable")])
+
     def between(self, start: float, end: float) -> Floats:
         """Return the columns with `start` <= time <= `end`, as a numpy view that must be copied to be kept."""
         times = self.all[TIME]
@@ -72,9 +79,6 @@ class Columns:
 
     def forget(self, before: float) -> None:
         self._begin += int(self.all[TIME].searchsorted(before, "left"))
-
-    def keep_first(self, count: int) -> None:
-        self._end = self._begin + count
 
     def keep_newest(self, count: int) -> None:
         self._begin = max(self._begin, self._end - count)
@@ -130,12 +134,17 @@ class Ring:
         return self._columns(tier).between(start_s, np.nextafter(end_s, -np.inf)).copy()
 
     def restore(self, tier: Tier, rows: Floats) -> None:
-        """Append saved data in the format of :meth:`rows`, skipping points up to the tier's latest."""
+        """Add data of any age in the format of :meth:`rows`, skipping the times that the tier already has."""
+        if not rows.shape[1]:
+            return
+        self._flush()
         columns = self._columns(tier)
-        columns.append(rows[:, rows[TIME] > columns.all[TIME, -1]] if len(columns) else rows)
-        newest_s, newest = columns.all[TIME, -1], columns.all[LAST, -1]
-        if newest_s > self.newest_s:
-            self.newest_s, self.newest = float(newest_s), float(newest)
+        if len(columns) and rows[TIME, 0] <= columns.all[TIME, -1]:
+            columns.insert(rows[:, ~np.isin(rows[TIME], columns.all[TIME])])
+        else:
+            columns.append(rows)
+        if rows[TIME, -1] > self.newest_s:
+            self.newest_s, self.newest = float(rows[TIME, -1]), float(rows[LAST, -1])
 
     def seal(self, tier: Tier, start_s: float, end_s: float) -> None:
         """Downsample the raw points in [start_s, end_s) into windows of `tier`.
@@ -145,7 +154,7 @@ class Ring:
         self._flush()
         raw = self._raw.between(start_s, np.nextafter(end_s, -np.inf))
         if raw.shape[1]:
-            self._columns(tier).append(windows_of(raw, tier.width_s))
+            self.restore(tier, windows_of(raw, tier.width_s))
 
     def forget(self, now_s: float) -> None:
         for tier in TIERS:

@@ -10,7 +10,6 @@ import logging
 import sqlite3
 import threading
 import zlib
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import asdict
@@ -228,13 +227,8 @@ class History:
                 self._load_tier(store, tier, newest_s - tier.kept_s - tier.piece_s, now_s)
             self._load_phases(store)
             store.events.extend(upgraded(Event(**json.loads(body))) for body in self._newest("events", EVENTS_LIMIT))
-        store.spans.extend(self.spans())
+            store.spans.extend(Span(**json.loads(body)) for body in self._newest("spans", SPANS_LIMIT))
         return newest_s
-
-    def spans(self) -> list[Span]:
-        """Read the newest spans, oldest first."""
-        with self._lock:
-            return [Span(**json.loads(body)) for body in self._newest("spans", SPANS_LIMIT)]
 
     def kept(self, kind: str) -> list[str]:
         with self._lock:
@@ -306,14 +300,14 @@ class EarlierRuns:
     def __init__(self, runs: Sequence[Path]) -> None:
         self._runs = runs
 
-    def load(self, store: Store, now_s: float) -> None:
-        """Load the telemetry of all earlier runs into an empty store, oldest run first."""
-        for kept in _opened(reversed(self._runs)):
-            kept.load(store, now_s)
-
-    def spans(self) -> list[Span]:
-        """Read the newest spans of all earlier runs, oldest first."""
-        return [*deque((span for kept in _opened(reversed(self._runs)) for span in kept.spans()), SPANS_LIMIT)]
+    def load(self, store: Store, resumed_s: float, now_s: float) -> None:
+        """Add the telemetry of all earlier runs to `store`, which may be receiving that of the current run."""
+        for kept in _opened(self._runs):
+            kept.load(earlier := Store(), resumed_s)
+            earlier.seal(resumed_s, force=True)  # a run's last minutes are saved only as raw points, which expire
+            for series in earlier.series.values():
+                series.ring.forget(now_s)
+            store.prepend(earlier)
 
     def phases(self, start_s: float, end_s: float) -> list[Phase]:
         return [phase for kept in _opened(reversed(self._runs)) for phase in kept.phases(start_s, end_s)]

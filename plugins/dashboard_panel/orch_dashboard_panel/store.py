@@ -330,22 +330,28 @@ class Store:
         with self.lock:
             rows = [(p.start_s, p.end_s, p.step, number(p.worker), number(p.name)) for p in phases]
             if rows:
-                self._append_phases(np.array(sorted(rows)).T)
+                self._phases.insert(np.array(sorted(rows)).T)  # the batches of several workers overlap
+                self._phases.keep_newest(PHASES_LIMIT)
                 self.counts["phases"] += len(rows)
 
-    def _append_phases(self, rows: Floats) -> None:
-        """Insert a sorted batch of phases, re-sorting only the stored tail that overlaps it.
-
-        Batches overlap because each worker sends its own, about once per second.
-        """
-        begin = rows[TIME, 0]
-        if len(self._phases) and self._phases.all[TIME, -1] > begin:
-            late = self._phases.between(begin, np.inf).copy()
-            self._phases.keep_first(len(self._phases) - late.shape[1])
-            rows = np.concatenate((late, rows), axis=1)
-            rows = rows[:, rows[TIME].argsort(kind="stable")]
-        self._phases.append(rows)
-        self._phases.keep_newest(PHASES_LIMIT)
+    def prepend(self, earlier: "Store") -> None:
+        """Add the telemetry of an earlier run, leaving half of the series limit to this one. Training comes first."""
+        for old in sorted(earlier.series.values(), key=lambda one: "orch.train." not in one.name):
+            with self.lock:
+                has_room = old.key in self.series or len(self.series) < self._series_limit // 2
+                if has_room and (series := self.series_of(old.metric, old.part, old.labels)):
+                    series.sealed = old.sealed | series.sealed
+                    for tier in TIERS:
+                        series.ring.restore(tier, old.ring.rows(tier, -np.inf, np.inf))
+        phases = earlier._phases.all.copy()
+        numbers, where = np.unique(phases[3:].ravel(), return_inverse=True)
+        with self.lock:
+            own = np.array([self._phase_names.number(earlier._phase_names.text(number)) for number in numbers])
+            phases[3:] = own[where].reshape(phases[3:].shape)
+            self._phases.insert(phases)
+            self._phases.keep_newest(PHASES_LIMIT)
+            self.spans = deque([*earlier.spans, *self.spans], SPANS_LIMIT)
+            self.events = deque([*earlier.events, *self.events], EVENTS_LIMIT)
 
 
 def _seal(series: Series, tiers: Sequence[Tier], until_s: float, *, force: bool) -> Iterable[Piece]:

@@ -61,8 +61,8 @@ class Matrix:
 Result: TypeAlias = Floats | list[Row]  # a scalar's values, or a vector
 
 
-def evaluate(expression: Expression, store: Store, times: Floats) -> Matrix:
-    """Evaluate `expression` at each of `times`.
+def evaluate(expression: Expression, store: Store, times: Floats, since_s: float = -np.inf) -> Matrix:
+    """Evaluate `expression` at each of `times`, ignoring the points before `since_s`.
 
     Raises:
         QueryError: The result is a range vector or a string, too much data is selected, or vector matching is
@@ -72,15 +72,15 @@ def evaluate(expression: Expression, store: Store, times: Floats) -> Matrix:
     if kind not in (Kind.SCALAR, Kind.VECTOR):
         raise QueryError(f"a query gives a scalar or an instant vector, not a {kind}", expression.position)
     with np.errstate(all="ignore"):
-        result = _Evaluation(store, times).of(expression)
+        result = _Evaluation(store, times, since_s).of(expression)
     if isinstance(result, list):
         return Matrix(kind, times, [row for row in result if row.present.any()])
     return Matrix(kind, times, [Row((), result, np.ones(len(times), bool))])
 
 
 class _Evaluation:
-    def __init__(self, store: Store, times: Floats) -> None:
-        self._store = store
+    def __init__(self, store: Store, times: Floats, since_s: float) -> None:
+        self._store, self._since_s = store, since_s
         self.times = times
 
     def of(self, expression: Expression) -> Result:
@@ -131,7 +131,7 @@ class _Evaluation:
         for series in self._selected(selector):
             with self._store.lock:
                 stale_s = series.stale_after_s
-            times, values = self._store.points(series, float(grid[0]) - stale_s, float(grid[-1]))
+            times, values = self._store.points(series, max(float(grid[0]) - stale_s, self._since_s), float(grid[-1]))
             if not len(times):
                 continue
             at = times.searchsorted(grid, "right") - 1
@@ -143,7 +143,8 @@ class _Evaluation:
     def windows(self, selector: Selector, row: int = LAST) -> Iterable[tuple[Series, Windows]]:
         grid = self.times - selector.offset_s
         for series in self._selected(selector):
-            times, values = self._store.points(series, float(grid[0]) - selector.range_s, float(grid[-1]), row)
+            start_s = max(float(grid[0]) - selector.range_s, self._since_s)
+            times, values = self._store.points(series, start_s, float(grid[-1]), row)
             if len(times):
                 begin, end = times.searchsorted(grid - selector.range_s, "right"), times.searchsorted(grid, "right")
                 yield series, Windows(times, values, begin, end, grid, selector.range_s, selector.offset_s)
