@@ -1,7 +1,7 @@
 """The task that fills the store from the job's folder where telemetry is missing.
 
-That is everything for a job that sends no telemetry here, and otherwise the earlier runs. An ended job's events are
-completed too, because a dashboard that is killed with its job loses its last seconds.
+That is everything for a job that sends no telemetry here, and otherwise the earlier runs and the gaps in the curves.
+An ended job's events are completed too, because a dashboard that is killed with its job loses its last seconds.
 """
 
 import asyncio
@@ -15,7 +15,9 @@ from orch_dashboard_panel.dashboard_state import TICK_S, Board
 from orch_dashboard_panel.job_client import UNKNOWN, JobError
 
 AGAIN_S = 2.0
-READING_SHARE = 0.05  # of the time; a long job is read less often
+# The least pause between two readings of the curves, and the largest share of a core that they may take.
+WITHOUT_TELEMETRY, WITH_VIEWERS, WITHOUT_VIEWERS = (AGAIN_S, 0.05), (10.0, 0.02), (30.0, 0.001)
+LATE_S = 12.0  # newer points may still arrive as telemetry
 HISTORY_S = 300.0  # `orch history` inherits the dashboard's low priority
 PATIENCE_S = 15.0  # for the first telemetry of a running job
 
@@ -23,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 
 async def run(board: Board) -> None:
-    """Fill the board's store, and keep it up to date until the job ends or its telemetry arrives."""
+    """Fill the board's store, and keep it up to date until the job ends."""
     job, patient_until = board.job, time.monotonic() + PATIENCE_S
 
     def is_undecided() -> bool:
@@ -37,27 +39,33 @@ async def run(board: Board) -> None:
         _reload(board)
     while is_undecided():  # noqa: ASYNC110
         await asyncio.sleep(TICK_S)
-    if board.telemetry != "received":
-        await asyncio.gather(_follow_curves(board), _follow_events(board))
-    elif job.continued or job.is_over:
-        was_killed = job.is_over and not job.status.get("summary")
-        await asyncio.to_thread(recorded_curves.add_new, job, board.store, math.inf if was_killed else job.resumed_s)
-        await _add_events(board, math.inf if job.is_over else job.resumed_s)
+    await asyncio.gather(_follow_curves(board), _follow_events(board))
 
 
 async def _follow_curves(board: Board) -> None:
-    is_first, is_last = True, False
-    while not is_last and board.telemetry != "received":
-        is_last, began = board.job.is_over, time.monotonic()
-        await asyncio.to_thread(recorded_curves.add_new, board.job, board.store)
-        if is_first:
-            is_first = False
-            _reload(board)
-        await asyncio.sleep(max(AGAIN_S, (time.monotonic() - began) / READING_SHARE))
+    is_first, is_last, read_at, cost_s = True, False, -math.inf, 0.0
+
+    def complete(until_s: float) -> tuple[bool, float]:
+        began = time.thread_time()
+        curves = recorded_curves.read(board.job)
+        return recorded_curves.fill_gaps(board.store, curves, board.now_s, until_s), time.thread_time() - began
+
+    while not is_last:
+        is_last, is_received = board.job.is_over, board.telemetry == "received"
+        pause_s, share = (WITH_VIEWERS if len(board.feed) else WITHOUT_VIEWERS) if is_received else WITHOUT_TELEMETRY
+        if is_last or time.monotonic() - read_at >= max(pause_s, cost_s / share):
+            until_s = max(board.now_s - LATE_S, board.job.resumed_s) if is_received and not is_last else math.inf
+            has_added, cost_s = await asyncio.to_thread(complete, until_s)
+            if has_added and (is_first or is_received):
+                _reload(board)
+            is_first, read_at = False, time.monotonic()
+        await asyncio.sleep(AGAIN_S)
 
 
 async def _follow_events(board: Board) -> None:
     job, is_last, read = board.job, False, None
+    if board.telemetry == "received" and (job.continued or job.is_over):
+        await _add_events(board, math.inf if job.is_over else job.resumed_s)
     while not is_last and board.telemetry != "received":
         is_last = job.is_over
         newest = [event for event in job.status.get("events", ()) if event["kind"] != "checkpoint"]

@@ -11,12 +11,16 @@ import numpy as np
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves.reader import Curve, Curves
 from orch_dashboard_panel.job_client import Job
-from orch_dashboard_panel.metric_names import Labels
-from orch_dashboard_panel.store import Logged, Store
+from orch_dashboard_panel.metric_names import Kind, Labels, Metric
+from orch_dashboard_panel.series_buffers import RAW, TIERS, WINDOWS, Floats, windows_of
+from orch_dashboard_panel.store import Logged, Series, Store
 from orch_jobs.curve_table import Table
 from orch_jobs.job import read_curves
 
-APART_S, POINTS_LIMIT = 0.25, 20_000  # of the points that enter the store at once
+APART_S = 0.25  # between two raw points that enter the store
+GAP_S = 4.0  # agents export every 3 s
+EXPORTED_S = 1.0  # a point of telemetry this soon after a step has that step's value, or a newer one
+NAMES_LIMIT = 64  # as in telemetry
 
 logger = logging.getLogger(__name__)
 
@@ -39,22 +43,58 @@ def logged(curves: Mapping[str, Curve], start_s: float, end_s: float) -> Iterato
                 yield Logged(step, at_s, {name: x if math.isfinite(x) else math.nan for name, x in values.items()})
 
 
-def add_new(job: Job, store: Store, until_s: float = math.inf) -> None:
-    """Put the recorded loss and evaluations before `until_s` into `store`. Blocks."""
-    curves = read(job)
-    if (loss := curves.steps.get("loss")) is not None:
-        _add(store, "orch.train.loss", (), loss[loss.time < until_s])
-    for name, curve in curves.evaluations.items():
-        _add(store, "orch.train.evaluated", (("orch_name", name),), curve[curve.time < until_s])
+def fill_gaps(store: Store, curves: Curves, now_s: float, until_s: float = math.inf) -> bool:
+    """Add the recorded values before `until_s` to `store` where it has no telemetry, and return whether any were."""
+    others = {name: curve for name, curve in curves.steps.items() if name != "loss"}
+    wanted: list[tuple[str, Labels, Curve]] = [
+        (metric, (("orch_name", name),), curve)
+        for metric, named in (("orch.train.logged", others), ("orch.train.evaluated", curves.evaluations))
+        for name, curve in [*named.items()][:NAMES_LIMIT]
+    ]
+    if "loss" in curves.steps:
+        wanted.append(("orch.train.loss", (), curves.steps["loss"]))
+    return sum(_fill(store, name, labels, curve[curve.time < until_s], now_s) for name, labels, curve in wanted) > 0
 
 
-def _add(store: Store, metric: str, labels: Labels, curve: Curve) -> None:
-    """Add a sample of the points of `curve` that are newer than the series' newest."""
+def _fill(store: Store, metric: str, labels: Labels, curve: Curve, now_s: float) -> int:
+    """Add the missing points of `curve` to the series that reported last before each, and return their number.
+
+    A series of their own would consist of fragments, and its last value would count in queries and alerts.
+    """
+    if not len(curve.time):
+        return 0
     with store.lock:
-        newest_s = max((one.ring.newest_s for one in store.named(metric) if one.labels == labels), default=0.0)
-    new = curve[curve.time > newest_s]
-    if len(new.time):
-        apart_s = max(APART_S, float(np.ptp(new.time)) / POINTS_LIMIT)
-        sample = new[len(new.time) - 1 - np.unique(new.time[::-1] // apart_s, return_index=True)[1]]
-        for at_s, value in zip(sample.time.tolist(), sample.value.tolist(), strict=True):
-            store.set(metric, at_s, value, labels, unit="1")
+        series = [one for one in store.named(metric) if {*labels} <= {*one.labels}]
+        series = series or [*filter(None, [store.series_of(Metric(metric, Kind.GAUGE, "1"), "", labels)])]
+    if not series:
+        return 0
+    times = [store.points(one, -np.inf, np.inf)[0] for one in series]
+    known = np.concatenate([[-np.inf, np.inf], *times])
+    owners = np.repeat([0, *range(len(series))], [2, *map(len, times)])[known.argsort(kind="stable")]
+    known.sort()
+    points, width_s = _sample(curve, now_s)
+    after = known.searchsorted(points[0])
+    is_missing = (np.diff(known)[after - 1] > GAP_S + width_s) & (known[after] - points[0] > EXPORTED_S + width_s)
+    for owner in np.unique(owners[after - 1][is_missing]):
+        with store.lock:
+            _insert(series[owner], points[:, is_missing & (owners[after - 1] == owner)], now_s)
+    return int(is_missing.sum())
+
+
+def _sample(curve: Curve, now_s: float) -> tuple[Floats, Floats]:
+    """Return the times and values of `curve` at the store's resolution for their age, and that resolution."""
+    curve = curve[curve.time >= now_s - TIERS[-1].kept_s]
+    curve = curve[curve.time.argsort(kind="stable")]
+    width_s = np.select([curve.time >= now_s - t.kept_s for t in TIERS], [t.width_s or APART_S for t in TIERS])
+    is_last = np.diff(curve.time // width_s, append=np.inf) != 0
+    return np.array((curve.time[is_last], curve.value[is_last])), width_s[is_last]
+
+
+def _insert(series: Series, points: Floats, now_s: float) -> None:
+    """Add `points` to each resolution that will not get them by downsampling. Hold the store's lock."""
+    series.ring.restore(RAW, points)
+    for tier in WINDOWS:
+        old = points[:, points[0] < max(series.sealed.get(tier, -np.inf), now_s - RAW.kept_s)]
+        if old.size:
+            series.ring.restore(tier, windows_of(old, tier.width_s))
+    series.ring.forget(now_s)  # an expired point would hide the coarser ones after it
