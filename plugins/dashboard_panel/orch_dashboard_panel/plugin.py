@@ -22,7 +22,8 @@ def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: s
 
 @hookimpl
 def orch_check_alerts(path: Path) -> str:
-    """Validate a rule file and return a line with its rule counts. Raises ConfigurationError if it is invalid."""
+    """Validate a rule file and return its rule counts and warnings. Raises ConfigurationError if it is invalid."""
+    from orch_dashboard_panel.metric_spelling_hints import unknown_metrics
     from orch_dashboard_panel.rules import AlertRule, RuleError, check_file
 
     try:
@@ -30,4 +31,5 @@ def orch_check_alerts(path: Path) -> str:
     except RuleError as error:
         raise ConfigurationError(str(error)) from error
     alerts = sum(isinstance(rule, AlertRule) for rule in found.rules)
-    return f"{path}: {alerts} alerts and {len(found.rules) - alerts} recording rules in {len(found.groups)} groups"
+    counts = f"{path}: {alerts} alerts and {len(found.rules) - alerts} recording rules in {len(found.groups)} groups"
+    return "\n".join([counts, *unknown_metrics(found.rules)])

@@ -149,8 +149,24 @@ def default_rules() -> RuleFile:
 
 
 def check_file(path: Path) -> RuleFile:
-    """Read and parse a rule file. Raises RuleError if it is unreadable, too large or invalid."""
-    return read(file_text(path), str(path))
+    """Read and parse a rule file. Raises RuleError if it is unreadable, too large or invalid, or repeats a key.
+
+    A dashboard accepts repeated keys, because refusing the file would also switch off its receivers.
+    """
+    found = read(text := file_text(path), str(path))
+    nodes, seen = [yaml.compose(text, yaml.SafeLoader)], set()
+    while nodes:
+        if not isinstance(node := nodes.pop(), yaml.CollectionNode) or node in seen:  # aliases repeat nodes
+            continue
+        seen.add(node)
+        pairs, lines = node.value if isinstance(node, yaml.MappingNode) else (), dict[str, int]()
+        for key, _ in pairs:
+            if key.value in lines and key.value != "<<":
+                where = f"{path}, line {key.start_mark.line + 1}"
+                raise RuleError(f"{where}: {key.value!r} replaces the same key in line {lines[key.value]}: keep one")
+            lines[key.value] = key.start_mark.line + 1
+        nodes += [value for _, value in pairs] or node.value
+    return found
 
 
 def file_text(path: Path) -> str:

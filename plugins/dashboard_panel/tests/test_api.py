@@ -245,7 +245,7 @@ def test_what_has_not_happened_yet_is_an_empty_file(ask: Ask) -> None:
 def test_every_metric_of_orch_is_known_before_it_is_sent() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/telemetry.md").read_text()
     told = re.findall(r"^\| `([a-z._]+)` \| \S+ \| (?:gauge|counter|histogram) \|", page, re.MULTILINE)
-    assert set(told) == metric_spelling_hints.SENT
+    assert set(told) == metric_spelling_hints.SENT.keys()
 
 
 def test_prometheus_can_scrape(ask: Ask) -> None:

@@ -1,10 +1,13 @@
 """Tests of rule files and message templates, including the location in each error message."""
 
+import json
 from pathlib import Path
 
 import pytest
 
 from orch_dashboard_panel import alert_message_renderer
+from orch_dashboard_panel.metric_spelling_hints import unknown_metrics
+from orch_dashboard_panel.plugin import orch_check_alerts
 from orch_dashboard_panel.rules import (
     SEVERITIES,
     AlertRule,
@@ -188,3 +191,35 @@ def test_matchers_fit_whole_values() -> None:
     assert not matcher('a=~"b"').matches({"a": "bcd"})
     assert matcher("a!=b").matches({})
     assert str(matcher('a.b="c"')) == 'a_b="c"'
+
+
+@pytest.mark.parametrize(
+    ("query", "hint"),
+    [
+        ("orch_train_loss > 5", "did you mean 'orch_train_loss_ratio'?"),
+        ("loss > 5", "did you mean 'orch_train_loss_ratio'?"),
+        ("1 < -max(delta(orch_step_numbr[1m]))", "did you mean 'orch_step_number'?"),
+        ("orch_step_duration_seconds", "did you mean 'orch_step_duration_seconds_sum'?"),
+        ("my:stepz", "did you mean 'my:steps'?"),
+        ("accuracy < 1", 'orch_train_logged_ratio{orch_name="accuracy"}'),
+    ],
+)
+def test_the_check_warns_of_an_unknown_metric(tmp_path: Path, query: str, hint: str) -> None:
+    rules = [{"record": "my:steps", "expr": '{"orch.step.number"}'}, {"alert": "Mine", "expr": query}]
+    (path := tmp_path / "alerts.yaml").write_text(json.dumps({"groups": [{"name": "g", "rules": rules}]}))
+    _, warning = orch_check_alerts(path).splitlines()
+    assert warning.startswith("warning: Mine uses")
+    assert warning.endswith(hint)
+
+
+def test_the_default_rules_use_only_known_metrics() -> None:
+    assert [*unknown_metrics(default_rules().rules)] == []
+
+
+def test_the_check_names_a_repeated_key_but_allows_merges(tmp_path: Path) -> None:
+    text = "groups:\n- name: g\n  rules:\n  - &a {alert: A, expr: x}\n  - <<: *a\n    alert: B\n"
+    (path := tmp_path / "alerts.yaml").write_text(text)
+    assert len(check_file(path).rules) == 2
+    path.write_text(text + "    alert: C\n")
+    with pytest.raises(RuleError, match="line 7: 'alert' replaces the same key in line 6"):
+        check_file(path)
