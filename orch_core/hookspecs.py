@@ -244,7 +244,7 @@ def orch_check_alerts(path: Path) -> str | None:
         path: The file to check.
 
     Returns:
-        A one-line summary of the rules, or None if this dashboard does not support alerts.
+        A one-line summary of the rules and any warnings, or None if this dashboard does not support alerts.
 
     Raises:
         ConfigurationError: The file is invalid. The message is one sentence that includes the line number.

@@ -184,11 +184,12 @@ class Board:
                 await act(now_s)
 
     async def close(self) -> None:
-        """Raise the alert of a job that has just failed, save the history, and deliver the queued notifications."""
+        """Save the history, raise the alert of a job that has just failed, and deliver the queued notifications."""
+        await self._write(is_last=True)  # at once, because a resume may be about to move the file
         await self.job.learn_end(may_ask=bool(self.alerts.rules.receivers))
         if self.job.failure:
             self._alert(self.clock())
-        await self._write(is_last=True)
+            await self._write(is_last=True)
         self.history.close()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.sender.drained(), DELIVERY_S)

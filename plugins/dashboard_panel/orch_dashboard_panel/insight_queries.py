@@ -22,13 +22,13 @@ class Figures:
     """A read-only view of the telemetry store at the time `now_s`, from which insights are computed."""
 
     def __init__(self, store: Store, now_s: float, resumed_s: float = 0.0) -> None:
-        self._resumed_s = resumed_s  # older events are about other processes with the same ids
+        self._resumed_s = resumed_s  # older events and points are about other processes with the same ids
         self._store = store
         self.now_s = now_s
 
     def by(self, label: str, query: str) -> dict[str, float]:
         """Evaluate `query` and return its values keyed by `label`, omitting NaN and keys that name an exited worker."""
-        rows = evaluate(_parsed(query), self._store, np.array([self.now_s])).rows
+        rows = evaluate(_parsed(query), self._store, np.array([self.now_s]), self._resumed_s).rows
         found = ((dict(row.labels).get(label, ""), float(row.values[0])) for row in rows)
         return {key: value for key, value in found if not np.isnan(value) and key not in self._gone}
 
@@ -43,7 +43,7 @@ class Figures:
 
     def value(self, query: str) -> float | None:
         """Evaluate `query` and return its value, or None unless the result is exactly one value that is not NaN."""
-        rows = evaluate(_parsed(query), self._store, np.array([self.now_s])).rows
+        rows = evaluate(_parsed(query), self._store, np.array([self.now_s]), self._resumed_s).rows
         return float(rows[0].values[0]) if len(rows) == 1 and not np.isnan(rows[0].values[0]) else None
 
     def line(
@@ -54,7 +54,7 @@ class Figures:
         Of the series whose labels satisfy `fits`, the one with the most points is chosen.
         """
         lines = [
-            self._store.points(series, self.now_s - last_s, self.now_s)
+            self._store.points(series, max(self.now_s - last_s, self._resumed_s), self.now_s)
             for series in self._store.named(name)
             if fits(dict(series.labels))
         ]

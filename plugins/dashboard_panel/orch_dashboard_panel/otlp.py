@@ -243,7 +243,8 @@ class Intake:
             resource.series.clear()
         resource.series[metric.name, part + bound, of.attributes] = series
         start_ns = point.start_time_unix_nano
-        if zero and of.kind is not Kind.GAUGE and series.ring.newest_s < 0 < start_ns < point.time_unix_nano:
+        is_new = series.ring.newest_s < (0 if of.delta else start_ns / NS)  # an earlier run may have had these labels
+        if zero and of.kind is not Kind.GAUGE and is_new and 0 < start_ns < point.time_unix_nano:
             self._store.add(series, start_ns / NS, 0.0)
         return series
 
