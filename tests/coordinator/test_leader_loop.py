@@ -12,7 +12,7 @@ import pytest
 
 from orch_core import telemetry
 from orch_core.contracts import codec
-from orch_core.contracts.cluster_state import ClusterState, IncarnationState
+from orch_core.contracts.cluster_state import ClusterState, IncarnationState, Partition
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import AgentId, CoordinatorId, JobName, WorkerId
 from orch_core.contracts.job import JobSpec, JobStatus
@@ -471,3 +471,19 @@ async def _some(board: Publisher, count: int) -> AsyncIterator[Any]:
         count -= 1
         if not count:
             return
+
+
+@pytest.mark.parametrize(
+    ("partition", "count"),
+    [(Partition(("c1",), 1095.0), 0), (Partition(("c1",), 1065.0), 1), (Partition(("w0",), 1100.0, ("w0.1",)), 1)],
+)
+def test_a_coordinator_that_may_be_restarting_is_not_counted_as_a_partition(partition, count, monkeypatch) -> None:
+    monkeypatch.setattr(telemetry, "PARTITIONS", gauge := Mock())
+
+    async def scenario() -> None:
+        async with on(Stage()) as stage:
+            await elected(stage)
+            stage.leader._measure(replace(stage.cluster_state, partitions=(partition,)), stage.now)
+            gauge.set.assert_called_with(count)
+
+    asyncio.run(scenario())
