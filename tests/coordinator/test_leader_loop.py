@@ -482,8 +482,14 @@ def test_a_coordinator_that_may_be_restarting_is_not_counted_as_a_partition(part
 
     async def scenario() -> None:
         async with on(Stage()) as stage:
+            stage.rule = lambda state, *now: replace(
+                cluster.decide(state, *now), cluster_state=replace(state, partitions=(partition,))
+            )
             await elected(stage)
-            stage.leader._measure(replace(stage.cluster_state, partitions=(partition,)), stage.now)
+            await await_until(lambda: stage.cluster_state.partitions)
+            gauge.reset_mock()
+            stage.now += 1
+            await await_until(lambda: gauge.set.called)
             gauge.set.assert_called_with(count)
 
     asyncio.run(scenario())

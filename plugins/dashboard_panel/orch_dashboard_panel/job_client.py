@@ -84,8 +84,9 @@ class Job:
 
     @property
     def _is_confirmed(self) -> bool:
-        """Whether the status comes from a coordinator or from a recorded failure, and is not inferred from silence."""
-        return bool(self.status.get("by") or self.status.get("failure"))
+        """Whether a coordinator or a recorded failure confirms the status. A stand-in's agent may fail alone."""
+        failure = self.status.get("failure")
+        return bool(self.status.get("by") or (failure and not (self.stands_in and failure.get("worker") == "agent")))
 
     @property
     def needs_stand_in(self) -> bool:
@@ -131,7 +132,8 @@ class Job:
             return
         try:
             summary = json.loads((self.folder / SUMMARY).read_bytes())
-            self.status |= {"status": summary["status"], "failure": summary.get("failure"), "summary": summary}
+            ended = {"status": summary["status"], "failure": summary.get("failure"), "summary": summary}
+            self.status = {**self.status, **ended, "by": None}
         except (OSError, ValueError, LookupError, TypeError):
             if may_ask and self._was_running and not self.stands_in:
                 with contextlib.suppress(TimeoutError):

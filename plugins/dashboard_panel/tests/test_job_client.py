@@ -44,3 +44,22 @@ def test_a_stand_in_believes_only_a_coordinator_that_the_job_has_ended(job: Job,
     stand_in = Job(job.folder, stands_in=True)
     stand_in.status = {"status": "failed", "by": by}
     assert stand_in.is_over is is_over
+
+
+@pytest.mark.parametrize(("worker", "failure"), [("w0.1", "broken"), ("agent", "")])
+def test_a_stand_in_reports_the_jobs_failure_but_not_its_hosts(job: Job, worker: str, failure: str) -> None:
+    stand_in = Job(job.folder, stands_in=True)
+    stand_in.status = {"status": "running", "by": "c0"}
+    summary = {"status": "failed", "failure": {"worker": worker, "message": "broken"}}
+    (job.folder / "summary.json").write_text(json.dumps(summary))
+    asyncio.run(stand_in.learn_end(may_ask=True))
+    assert stand_in.failure == failure
+
+
+def test_a_killed_agent_is_a_new_failure(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "LAST_STATUS_S", 60.0)
+    answers(monkeypatch, """print('{"status": "running"}')""")
+    asyncio.run(job.ask())
+    answers(monkeypatch, """print('{"status": "failed", "message": "it was killed"}')""")
+    asyncio.run(job.learn_end(may_ask=True))
+    assert (job.failure, job.is_end_new) == ("it was killed", True)
