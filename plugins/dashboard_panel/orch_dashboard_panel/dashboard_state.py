@@ -77,7 +77,9 @@ class Board:
         self.history = History(job.folder / FILE)
         self.rulebook = RuleBook(rules or _rules_beside(job.folder))
         # Rules see only this run. Otherwise the pause before a resume would look like a stall or a missing leader.
-        self.alerts = Alerts(self.store, self.rulebook.rules, lambda *query: ask(*query, since_s=job.resumed_s))
+        self.alerts = Alerts(
+            self.store, self.rulebook.rules, lambda query, store, at_s: ask(query, store, at_s, job.resumed_s)
+        )
         self._insights: list[Insight] | None = []  # None: out of date
         self.dismissed: set[str] = set()  # ids of insights; an id is removed once its insight no longer applies
         self.feed = Feed()
