@@ -52,7 +52,7 @@ trains-without-main: no training step is reduced in a view that awaits the main 
 pauses-only-between-steps: members also pause for the main worker within a step
     worker.stepper.Stepper._next_in_view: awaits_main and => awaits_main and self.stage is Stage.BETWEEN and
 waits-for-main-forever: the wait for a main worker has a time limit
-    leader.main_worker.limit_wait: if limit_s and => if False and
+    leader.main_worker.limit_wait: cluster_state.job.main_timeout_s => 0.0
 training-counts-as-waiting: the time limit begins when a member has paused
     leader.main_worker.limit_wait: if not (trained or => if not (True or
 update-keeps-main-out: an awaited main worker joins during an update

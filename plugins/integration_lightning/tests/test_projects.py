@@ -11,16 +11,16 @@ pytestmark = [pytest.mark.live, pytest.mark.timeout(400), needs_trackers]
 SCRIPT = Path(__file__).parent / "scripts" / "project.py"
 
 
-def compare(folder, args, *, reference=None, kills="", options="", **env):
-    ended = run_project(folder, SCRIPT, "fit", *args.split(), kills=kills, options=options, **env)
+def compare(folder, args, *, script=SCRIPT, reference=None, kills="", options="", **env):
+    ended = run_project(folder, script, "fit", *args.split(), kills=kills, options=options, **env)
     assert (ended.code, ended.summary["lost_steps"]) == (0, 0), ended.output[-5000:]
-    assert_same_files(folder, run_alone(folder / "plain", SCRIPT, "fit", *(reference or args).split(), **env))
+    assert_same_files(folder, run_alone(folder / "plain", script, "fit", *(reference or args).split(), **env))
     return ended.output
 
 
 @pytest.mark.proves("continued loggers")
 def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
-    compare(tmp_path, "", kills="w0@save-1 w0@step-12", TRACKERS="1")
+    compare(tmp_path, "", kills="w0@save-1 w0@step-12", script=SCRIPT.with_stem("tracked_project"), TRACKERS="1")
 
 
 @pytest.mark.proves("several devices")
