@@ -20,7 +20,14 @@ def compare(folder, args, *, script=SCRIPT, reference=None, kills="", options=""
 
 @pytest.mark.proves("continued loggers")
 def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
-    compare(tmp_path, "", kills="w0@save-1 w0@step-12", script=SCRIPT.with_stem("tracked_project"), TRACKERS="1")
+    compare(
+        tmp_path,
+        "",
+        kills="w0@save-1 w0@step-12",
+        script=SCRIPT.with_stem("tracked_project"),
+        TRACKERS="1",
+        ORCH_COLD_START="1",
+    )
 
 
 @pytest.mark.proves("several devices")
