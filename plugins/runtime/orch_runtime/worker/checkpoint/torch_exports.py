@@ -23,7 +23,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_runtime.checkpoints import tensors
-from orch_runtime.checkpoints.manifests import WEIGHTS
+from orch_runtime.checkpoints.manifests import WEIGHTS, global_step
 from orch_runtime.checkpoints.verified_reads import OnProgress
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.local.parameter_names import exported
@@ -84,7 +84,7 @@ def state_of(manifest: Mapping[str, Any], found: Mapping[str, Tensor], *, by_nam
         for model in manifest["models"]
     ]
     return {
-        "step": manifest["step"],
+        "step": global_step(manifest),
         **({"trust": manifest["trust"]} if "trust" in manifest else {}),
         **_one_or_all("model", models),
         **_one_or_all("optimizer", optimizers),
