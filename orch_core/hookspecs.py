@@ -237,6 +237,17 @@ def orch_make_panel(jobs: Sequence[Any]) -> object | None:
 
 
 @hookspec(firstresult=True)
+def orch_make_live_panel() -> object | None:
+    """Create a live card or page of the dashboard (group ``orch.panel``).
+
+    Called once for each browser tab. An exception is shown in a card of its own.
+
+    Returns:
+        A `Card` of `orch_dashboard_panel.pages`, which is added to the Overview, or a `Page`. None adds nothing.
+    """
+
+
+@hookspec(firstresult=True)
 def orch_check_alerts(path: Path) -> str | None:
     """Validate a file of alert rules for `orch alerts check` (group ``orch.dashboard``).
 

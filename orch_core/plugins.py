@@ -52,6 +52,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "guard": "orch_make_guard",
     "wrapper": "orch_unwrap_command",
 }
+OTHER_FACTORIES: Mapping[str, str] = {"panel": "orch_make_live_panel"}  # which a plugin may implement instead
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
 
@@ -128,6 +129,10 @@ class Plugins:
             self._loaded[kind, name] = module
         return self._loaded[kind, name]
 
+    def implements(self, kind: str, name: str, hook: str) -> bool:
+        """Load a plugin and return whether it implements `hook`. Raises PluginError."""
+        return bool(self._caller(hook, self.load(kind, name)).get_hookimpls())
+
     def options(self, kind: str, name: str) -> tuple[Option, ...]:
         """Return the options that a plugin declares."""
         return tuple(self._call(kind, name, "orch_add_options") or ())
@@ -197,6 +202,10 @@ class Plugins:
     def make_panel(self, name: str, jobs: Sequence[Any]) -> object:
         """Return the content of a plugin's tab for the selected `jobs`. Raises OrchError."""
         return self._make("panel", name, jobs=jobs)
+
+    def make_live_panel(self, name: str) -> object | None:
+        """Return a plugin's card or page for one viewer, or None if it has none. Raises OrchError."""
+        return cast("object | None", self._call("panel", name, "orch_make_live_panel"))
 
     def integrate(self, name: str, after_import: Callable[[str, Callable[[], object]], None]) -> None:
         """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
@@ -268,7 +277,8 @@ class Plugins:
         except (pluggy.PluginValidationError, ValueError) as error:
             self._manager.unregister(name=label)
             raise PluginError(f"{plugin} has a wrong hook: {_ends(error)}{_near_hook(str(error))}") from error
-        if not any(impl.plugin is module for impl in self._hook(FACTORIES[plugin.kind]).get_hookimpls()):
+        hooks = filter(None, (FACTORIES[plugin.kind], OTHER_FACTORIES.get(plugin.kind)))
+        if not any(impl.plugin is module for hook in hooks for impl in self._hook(hook).get_hookimpls()):
             self._manager.unregister(name=label)
             raise PluginError(f"{plugin} does not implement {FACTORIES[plugin.kind]}: the @hookimpl is missing")
 
