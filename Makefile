@@ -82,9 +82,10 @@ coverage: $(COMPILED) ## Run the quick tests, and write their coverage to build/
 
 # deptry: a plugin may name torch and pluggy although it sees them through orch_core's face only.
 # uvicorn speaks WebSocket if websockets is there. Lightning is imported by either of its names. A demo's scripts import the one beside them, train.py.
-check: $(STAMP) ## Lint, format, types, import rules, dependencies, generated code
+check: $(STAMP) $(BIN)/deno ## Lint, format, types, import rules, dependencies, generated code
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	DENO_NO_UPDATE_CHECK=1 $(BIN)/deno lint --rules-include=eqeqeq,no-eval plugins/dashboard_panel/orch_dashboard_panel
 	$(BIN)/mypy
 	@for example in examples/*; do $(BIN)/mypy $$example || exit 1; done
 	$(BIN)/lint-imports --no-logo --no-cache
@@ -108,6 +109,9 @@ format: $(STAMP) ## Format the code and sort the imports
 
 protos: $(STAMP) ## Generate the gRPC stubs from protos/
 	@$(call generate,plugins/runtime)
+
+pictures: $(STAMP) ## Take the manual's pictures of the dashboard anew (needs Chromium)
+	$(PY) plugins/dashboard_panel/tests/pictures.py docs/reference/dashboard $(ARGS)
 
 clean: ## Remove what was made, .venv too
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis
@@ -262,12 +266,12 @@ $(RUNS): constraints.txt orch_core/version.py .ci/requirements.py $(addsuffix /p
 		{ $(PY) -c 'import sklearn.datasets' >/dev/null 2>&1; wait; }
 	@touch $@
 
-# What `make run DASHBOARD=1` needs in addition.
+# What `make run DASHBOARD=1` needs in addition. The import compiles Panel, for which the first visitor would wait.
 $(PAGES): $(RUNS) $(addsuffix /pyproject.toml,$(WATCH))
 	@$(PY) .ci/requirements.py --to-run $(filter %.toml,$^) > $(VENV)/.requirements
 	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(WATCH))
-	$(PY) -m orch_dashboard_panel.pages --keep
+	@$(PY) -c 'import orch_dashboard_panel.pages'
 	@touch $@
 
 # What makes the wheels: neither PyTorch nor orch itself.
@@ -281,8 +285,11 @@ $(STAMP): $(RUNS) $(addsuffix /pyproject.toml,$(PLUGINS))
 	@$(PY) .ci/requirements.py $(addsuffix /pyproject.toml,$(DISTS)) > $(VENV)/.requirements
 	$(INSTALL) --requirement $(VENV)/.requirements
 	$(PIP) install --quiet --no-build-isolation --no-deps $(addprefix --editable ,$(filter-out $(DEFAULT),$(DISTS)))
-	$(PY) -m orch_dashboard_panel.pages --keep
 	@touch $@
+
+# The linter for JavaScript, which no test needs.
+$(BIN)/deno: | $(MADE)
+	$(INSTALL) deno==2.9.8
 
 # Compiles the tests and what they import, which each process of pytest would otherwise do at the same time.
 $(COMPILED): $(STAMP)

@@ -9,6 +9,7 @@ import os
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
 import sysconfig
@@ -95,14 +96,21 @@ def train_as_the_readme_says(environment, folder):
         job.wait_step(10)
         job.wait_out(job.kill_worker("w0.1"))
         address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
-        scripts = re.findall(r'<script[^>]* src="([^"]+)"', fetch(address))
-        assert scripts and all(fetch(f"{address}/{source}") for source in scripts)
         job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
         ended = job.finish(600)
     assert ended.code == 0, ended.output[-3000:]
     assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ())
     assert ended.summary["weights_sha256"] == plain_weights(script, shards=3)
     assert (folder / "model.pt").is_file()
+    # Only now, because the job could end while the first visit imports Panel.
+    with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
+        try:
+            address = shown.stdout.readline().split()[-1]
+            scripts = re.findall(r'<script[^>]* src="([^"]+)"', fetch(address))
+            assert scripts and all(fetch(f"{address}{source}") for source in scripts)
+        finally:
+            shown.send_signal(signal.SIGINT)
+            shown.communicate()
 
 
 def fetch(url):

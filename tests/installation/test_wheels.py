@@ -122,9 +122,11 @@ def test_wheels_work_outside_the_repository(site: Path, tmp_path: Path) -> None:
     assert names == {f"orch-{dist.name.replace('_', '-')}" for dist in DISTS[1:]} - {"orch-adapters"}  # a library
 
 
-def test_the_dashboards_page_is_shipped_drawn(site: Path, tmp_path: Path) -> None:
-    program = "from orch_dashboard_panel.pages import page_cache; print(page_cache.shipped())"
-    assert '<script type="module" src="static/orch/main.js">' in run("-c", program, cwd=tmp_path, PYTHONPATH=str(site))
+def test_the_dashboards_wheel_has_all_files_of_its_pages(site: Path) -> None:
+    source = TREE / "plugins" / "dashboard_panel"
+    files = [path for kind in ("html", "css", "js", "svg", "woff2") for path in source.glob(f"orch_*/**/*.{kind}")]
+    assert files
+    assert [path for path in files if not (site / path.relative_to(source)).exists()] == []
 
 
 def test_the_plugins_of_the_wheels_load(site: Path, tmp_path: Path) -> None:

@@ -164,10 +164,12 @@ def test_pages_status_and_summary_agree_after_kills_and_a_resume(tmp_path: Path,
         tab.open()
         expect(tab.page.locator("#state")).to_have_text("Finished")
         tab.is_drawn("loss")
-        expect(tab.page.locator("#page-overview .legend.lanes")).to_contain_text("away")
+        expect(tab.page.locator(".card-lanes .legend")).to_contain_text("away")
         assert [label[:2] for label in tab.labels("lanes") if re.match(r"w.*away", label)] == ["w1"]
         if not with_dashboard:
-            expect(tab.page.locator('[data-chart="gantt"] .missing')).to_contain_text("without --dashboard")
+            expect(tab.page.locator(".card-gantt .missing")).to_contain_text("without --dashboard")
+        for name in CHARTS:
+            tab.show(name)
         tab.show("incidents")
         expect(tab.page.locator("#counts label")).to_have_text([name.replace("_", " ") for name in counts])
         expect(tab.page.locator("#counts b")).to_have_text([str(count) for count in counts.values()])
@@ -178,6 +180,28 @@ def test_pages_status_and_summary_agree_after_kills_and_a_resume(tmp_path: Path,
         tab.page.get_by_role("link", name="Runs").click()
         for name in ("incidents", "failures"):
             expect(tab.page.locator(f'.tabulator-cell[tabulator-field="{name}"]')).to_have_text(str(counts[name]))
+        tab.close()
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+@pytest.mark.timeout(300)
+def test_the_buttons_scale_replace_and_remove_workers(tmp_path: Path) -> None:
+    env = {"EPOCHS": "1000", "GATE": str(tmp_path / "gate"), "CRAWL_AT": "5000", "PAUSE": "0.1"}
+    options = ["--dashboard", "--dashboard-port", "0"]
+    with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=options, env=env) as job, chromium() as browser:
+        tab = Tab(browser.new_page(), page_of(job))
+        tab.page.on("dialog", lambda dialog: dialog.accept())
+        tab.page.goto(f"{tab.address}?token={job.job_file()['token']}#cluster")
+        card = tab.page.locator(".card-workers")
+        expect(card.locator("option")).to_have_text(["w0.1"])
+        card.locator("input").fill("2")
+        card.get_by_role("button", name="Scale").click()
+        for worker, button in (("w1.1", "Replace"), ("w1.2", "Remove")):
+            expect(card.locator("option")).to_have_text(["w0.1", worker])
+            card.locator("select").select_option(worker)
+            card.get_by_role("button", name=button).click()
+        expect(card.locator("option")).to_have_text(["w0.1"])
         tab.close()
 
 
@@ -237,7 +261,7 @@ def resources_are_right(tab: Tab, job: LiveJob) -> None:
         tab.is_drawn(chart)
     tab.moves(*CHARTS["resources"])
     for process in ("agent", "w0", "w1", "w2", "c0", "c1", "c2"):
-        expect(tab.page.locator("#page-resources .legend.memory")).to_contain_text(process)
+        expect(tab.page.locator(".card-memory .legend")).to_contain_text(process)
 
 
 def alerts_are_right(tab: Tab, job: LiveJob) -> None:
@@ -247,17 +271,16 @@ def alerts_are_right(tab: Tab, job: LiveJob) -> None:
     expect(page.locator("#history tr", has_text="SplitBrain")).to_have_count(0)
     expect(page.locator(".alert", has_text="ThirdView")).to_contain_text("info")
     expect(page.locator(".insight").first).to_be_visible()
-    expect(page.locator("#rules-told")).to_contain_text("home/alerts.yaml")
+    expect(page.locator(".card-rules h2")).to_contain_text("home/alerts.yaml")
     for rule in ("ViewChanged", "ThirdView", "FewerWorkers"):
         expect(rows(page, "#rules", rule)).to_have_count(1)
 
 
 def explore_is_right(tab: Tab, job: LiveJob) -> None:
-    tab.page.locator("#query").fill("orch_step_number")
-    tab.page.locator("#query-form button").click()
+    tab.query("orch_step_number")
     tab.is_drawn("explore")
     tab.moves("explore")
-    expect(tab.page.locator("#page-explore .legend.explore")).to_contain_text("w1.2")
+    expect(tab.page.locator(".card-explore .legend")).to_contain_text("w1.2")
 
 
 SHOWN: dict[str, Callable[[Tab, LiveJob], None]] = {

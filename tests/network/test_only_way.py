@@ -11,7 +11,8 @@ SOURCES = [path for folder in (ROOT / "orch_core", *ROOT.glob("plugins/*/orch_*"
 STRANGERS = {  # these files connect to something other than a process of the job
     "plugins/dashboard_panel/orch_dashboard_panel/notify.py": {"build_opener"},  # the web hooks that a user names
     # the dashboard's own Panel server, through a Unix socket in a private folder
-    "plugins/dashboard_panel/orch_dashboard_panel/runs_proxy.py": {"open_unix_connection"},
+    "plugins/dashboard_panel/orch_dashboard_panel/pages_proxy.py": {"open_unix_connection"},
+    "plugins/dashboard_panel/orch_dashboard_panel/pages/reader.py": {"open_unix_connection"},
     "plugins/launch_ray/orch_launch_ray/helper_client.py": {"create_connection"},  # probes the user's Ray cluster
     "plugins/launch_slurm/orch_launch_slurm/placement.py": {"create_connection"},  # probes the user's Slurm nodes
     "plugins/testing/orch_testing/otlp.py": {"add_insecure_port", "ThreadingHTTPServer"},  # simulates an OTLP receiver

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_dashboard_panel.pages_process import PagesProcess
 from orch_dashboard_panel.process import PORT
-from orch_dashboard_panel.runs_process import RunsProcess
 
 LOG = "dashboard.log"
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"
@@ -24,27 +24,26 @@ FAILED = 1
 def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(argv)
     with ExitStack() as started:
-        runs = None
+        pages = None
         if args.all_jobs:
             with suppress(OSError):  # the first visit tries again, and reports the error
-                runs = started.enter_context(closing(RunsProcess(args.job_folder, reads_ahead=True)))
-        return _run(args, runs)
+                pages = started.enter_context(closing(PagesProcess(args.job_folder, reads_ahead=True)))
+        return _run(args, pages)
 
 
-def _run(args: argparse.Namespace, runs: RunsProcess | None) -> int:
-    """Serve the dashboard and return the exit code. Its imports take seconds, during which `runs` does its own."""
+def _run(args: argparse.Namespace, pages: PagesProcess | None) -> int:
+    """Serve the dashboard and return the exit code. Its imports take seconds, during which `pages` does its own."""
     ends_with = os.getppid() if args.until_stdin_closes else 0
     from orch_dashboard_panel.job_client import JobError
-    from orch_dashboard_panel.pages.page_cache import cache_folder
     from orch_dashboard_panel.server import ServeError, Settings, end_with_signals, existing, serve
     from orch_dashboard_panel.sqlite_storage import HistoryError
 
     async def until_ended() -> None:
         ended = asyncio.Event()
         end_with_signals(ended, with_stdin=args.until_stdin_closes)
-        await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended, runs)
+        await serve(settings, lambda addresses: _announce(asdict(addresses), args.announce_fd), ended, pages)
 
-    page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url, cache_folder()
+    page = args.job_folder, args.host, args.port, args.rules, args.insecure, args.url
     settings = Settings(*page, receive_at=args.receive_at, stands_in=args.stand_in, ends_with=ends_with)
     running = existing(args.job_folder) if args.job_folder.is_dir() else None
     if running is not None:

@@ -36,6 +36,7 @@ from orch_dashboard_panel.receiver import kind_of, refusal
 COOKIE = "orch_dashboard"
 IS_OWNER = "orch.is_owner"  # a key in the ASGI scope
 OPEN_PATHS = frozenset({"/healthz"})
+PAGE_PATHS = frozenset({"/", "/ws", "/runs", "/runs/ws"})
 SAFE_METHODS = frozenset({"GET", "HEAD"})
 OTLP_PREFIX = "/v1/"
 QUERIES = frozenset({"/api/v1/query", "/api/v1/query_range"})  # a POST to these paths only reads
@@ -87,7 +88,7 @@ class Guard:
             return
         answer = self._refusal(scope)
         if answer is None:
-            is_owner = scope["path"].startswith("/runs") and self._has_any(Headers(scope=scope), self._owner_tokens)
+            is_owner = scope["path"] in PAGE_PATHS and self._has_any(Headers(scope=scope), self._owner_tokens)
             await self._app({**scope, IS_OWNER: is_owner}, receive, send)
         elif scope["type"] == "websocket":
             await receive()

@@ -33,11 +33,10 @@ from orch_dashboard_panel.cpu_priority import CpuPriority, own_session
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp_ports import OtlpPorts
-from orch_dashboard_panel.pages.static_routes import Site
+from orch_dashboard_panel.pages_process import PagesProcess
+from orch_dashboard_panel.pages_proxy import PagesProxy
 from orch_dashboard_panel.process import PORT
 from orch_dashboard_panel.reverse_proxy import ReverseProxyMiddleware
-from orch_dashboard_panel.runs_process import RunsProcess
-from orch_dashboard_panel.runs_proxy import RunsProxy
 from orch_dashboard_panel.sqlite_storage import FILE as HISTORY
 
 PORTS_TRIED = 100
@@ -50,7 +49,7 @@ NOT_ENCRYPTED = (
 )
 MESSAGE_LIMIT = 64 * 1024  # bytes of a WebSocket message from a viewer
 END_S = 2
-RUNS_START_S = 4.0  # how long the addresses are held back for a Runs page that is still starting
+PAGES_START_S = 4.0  # how long the addresses are held back for a Panel server that is still starting
 
 
 class ServeError(Exception):
@@ -67,7 +66,6 @@ class Settings:
     rules: Path | None = None
     insecure: bool = False
     url: str = ""  # the public URL behind a proxy
-    cache: Path | None = None  # the folder that caches the rendered page
     receive_at: str = ""  # the address at which the job's other hosts reach this one, if known
     stands_in: bool = False  # for the dashboard of the submitting host
     ends_with: int = 0  # the id of the parent process, if the dashboard ends when that does
@@ -89,14 +87,14 @@ class Addresses:
     ends_with: int = 0  # see `Settings`
 
 
-async def serve(settings: Settings, announce: Any, ended: asyncio.Event, runs: RunsProcess | None = None) -> None:
+async def serve(settings: Settings, announce: Any, ended: asyncio.Event, pages: PagesProcess | None = None) -> None:
     """Load a job's history and serve its dashboard until `ended` is set.
 
     Args:
         settings: The job folder and the server's options.
         announce: Called with the `Addresses` once all ports are listening.
         ended: Set this event to shut down.
-        runs: The server of the Runs page, if it has been started in advance.
+        pages: The Panel server, if it has been started in advance.
 
     Raises:
         ServeError, JobError, HistoryError, ConfigurationError: The dashboard cannot start.
@@ -110,24 +108,22 @@ async def serve(settings: Settings, announce: Any, ended: asyncio.Event, runs: R
         os.nice(NICENESS)  # only now: at low priority, fetching the status would be slow on a busy machine
         board = Board(job, settings.rules)
         await asyncio.to_thread(board.load)
-        if runs is not None:
+        if pages is not None:
             with contextlib.suppress(OSError):  # also a timeout: the first visit waits on, or reports the error
-                await asyncio.wait_for(runs.ready(), RUNS_START_S)
-        await serve_board(board, settings, announce, ended, runs)
+                await asyncio.wait_for(pages.ready(), PAGES_START_S)
+        await serve_board(board, settings, announce, ended, pages)
 
 
 async def serve_board(
-    board: Board, settings: Settings, announce: Any, ended: asyncio.Event, started: RunsProcess | None = None
+    board: Board, settings: Settings, announce: Any, ended: asyncio.Event, started: PagesProcess | None = None
 ) -> None:
     """Serve an already loaded `board` until `ended` is set, then close it. `announce` is called with the addresses."""
     before = _addresses_in(board.job.folder) or Addresses()
     listening, note = _listen(settings.host, settings.port)
-    site = Site(settings.cache)
     app = create_app(board)
-    site.add_to(app)
-    runs = RunsProxy(board.job.folder, started)
+    pages = PagesProxy(board, started)
     owner_token = "" if settings.stands_in else secrets.token_hex(16)
-    runs.add_to(app)
+    pages.add_to(app)
     priority = CpuPriority(own_session())
     guarded = Guard(
         priority.noticing(app),
@@ -145,7 +141,6 @@ async def serve_board(
         asyncio.create_task(board.job.watch(), name="watch"),
         asyncio.create_task(backfill.run(board), name="backfill"),
     ]
-    site.start()
     otlp = OtlpPorts(board.intake, board.job)
     try:
         plainly = settings.insecure or is_loopback(settings.host)
@@ -157,16 +152,15 @@ async def serve_board(
         board.sender.page = settings.url or addresses.page
         write_atomically(board.job.folder / ADDRESSES, json.dumps(asdict(addresses)).encode(), mode=0o600)
         announce(addresses)
-        sharing = priority.run(lambda: _waiting(board) + runs.viewers)
+        sharing = priority.run(lambda: _waiting(board) + pages.requests)
         tasks.append(asyncio.create_task(sharing, name="share"))  # training starts now
         await serving
     finally:
         await otlp.close()
-        await site.close()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        runs.close()
+        pages.close()
         await board.close()
         listening.close()
 

@@ -247,6 +247,13 @@ class Store:
         text = self._phase_names.text
         return [Phase(start, end, int(step), text(worker), text(name)) for start, end, step, worker, name in rows]
 
+    def phase_columns(self, start_s: float, end_s: float, limit: int) -> tuple[Floats, dict[int, str]]:
+        """Return the newest `limit` of :meth:`phases` with a row for each field, and the names that numbers replace."""
+        with self.lock:
+            found = self._phases.between(start_s, end_s)[:, -limit:].copy()
+        numbers = np.flatnonzero(np.bincount(found[3:].astype(np.intp).ravel())).tolist()
+        return found, {number: self._phase_names.text(number) for number in numbers}
+
     def phase_seconds(self, start_s: float, end_s: float) -> dict[str, float]:
         """Return the total duration, per phase name, of the phases that start between `start_s` and `end_s`."""
         with self.lock:

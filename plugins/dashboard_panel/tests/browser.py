@@ -4,7 +4,6 @@ Playwright drives the system's browser and installs none of its own. No request 
 used, and no name is resolved except localhost and the test proxy's, which also points here.
 """
 
-import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -13,6 +12,8 @@ from urllib.parse import urlsplit
 
 from playwright.sync_api import Browser, Page, Request, expect, sync_playwright
 
+from orch_testing.polling import wait_until
+
 CHROMIUM: Final = shutil.which("chromium")
 MISSING: Final = "needs Debian's chromium: apt-get install chromium, or `make test` as root"
 NAMES: Final = "MAP cluster.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE localhost"
@@ -20,7 +21,7 @@ FLAGS: Final = ("--disable-gpu", "--no-proxy-server", f"--host-resolver-rules={N
 WAIT_MS: Final = 60_000.0  # generous, because the machine may be busy
 HEIGHT: Final = 900
 CHARTS: Final = {
-    "overview": ("loss", "evaluated", "throughput", "gantt", "heatmap", "lanes", "phase_times"),
+    "overview": ("loss", "evaluated", "throughput", "gantt", "heatmap", "lanes", "phase_times", "logged"),
     "cluster": ("members", "worker_shares", "worker_times", "terms", "heartbeats"),
     "incidents": ("replay",),
     "resources": ("memory", "cpu", "host_cpu", "host_memory", "network", "disk"),
@@ -30,7 +31,7 @@ CHARTS: Final = {
 TIMELESS: Final = ("worker_shares",)  # charts without a time axis
 # JavaScript that returns the x of a chart's newest numeric point, or the end of its newest bar; 0 if none.
 NEWEST_X: Final = """name => {
-  const { data } = Bokeh.documents.map(document => document.get_model_by_name(`${name}:data`)).find(Boolean)
+  const data = Bokeh.documents[0].get_model_by_name(`${name}:data`)?.data ?? { right: [] }
   const told = (xs, ys) => Array.from(xs).findLast((_, i) => Number.isFinite(ys[i])) ?? 0
   return Math.max(0, ...(data.right ?? Array.from(data.xs, (xs, i) => told(xs, data.ys[i]))))
 }"""
@@ -61,23 +62,30 @@ class Tab:
         page.on("websocket", lambda socket: self._check(socket.url))
 
     def open(self, theme: str = "dark") -> None:
-        """Load the page and wait until it shows the initial data from the REST API."""
+        """Load the page and wait until it shows the job."""
         self.page.goto(f"{self.address}?theme={theme}")
         self.page.wait_for_selector("html[data-ready=yes]")
 
     def show(self, name: str) -> None:
         self.page.locator(f'nav a[href="#{name}"]').click()
-        expect(self.page.locator(f"#page-{name}")).to_be_visible()
+        expect(self.page.locator(f"#page-{name} h2:visible").first).to_be_visible()
+        expect(self.page.locator(f"#page-{name} p.loading:visible")).to_have_count(0)
+
+    def query(self, text: str) -> None:
+        """Show a query on the Explore page."""
+        self.page.locator(".query input").fill(text)
+        self.page.get_by_role("button", name="Show", exact=True).click()
+        self.page.wait_for_function("text => decodeURIComponent(location.hash) === `#explore/${text}`", arg=text)
 
     def is_drawn(self, chart: str) -> None:
         """Assert that the chart has data and a visible size."""
-        element = self.page.locator(f'[data-chart="{chart}"]')
-        expect(element).not_to_have_class(re.compile("empty"))
         self.page.wait_for_function(f"name => ({NEWEST_X})(name) > 0", arg=chart)
-        box = element.bounding_box()
-        assert box is not None, chart
-        assert box["height"] > 100, chart
-        assert box["width"] > 200, chart
+
+        def has_size() -> bool:
+            box = self.page.locator(f".card-{chart} canvas").first.bounding_box()
+            return box is not None and box["height"] > 100 and box["width"] > 200
+
+        wait_until(has_size, f"the chart {chart}", timeout_s=WAIT_MS / 1000, interval_s=0.1)
 
     def labels(self, chart: str) -> list[str]:
         """Return the tooltips of the chart's lines or bars."""
@@ -97,6 +105,7 @@ class Tab:
 
     def close(self) -> None:
         """Close the tab and assert that it recorded no faults."""
+        self.faults += self.page.locator("p.failed").all_inner_texts()
         self.page.close()
         assert self.faults == []
 

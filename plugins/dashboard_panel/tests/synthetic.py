@@ -25,7 +25,6 @@ from orch_core.contracts import codec
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.metric_names import Kind, Labels, Metric
-from orch_dashboard_panel.pages.page_cache import cache_folder
 from orch_dashboard_panel.server import Settings, end_with_signals, serve_board
 from orch_dashboard_panel.store import Logged, Part, Phase, Span, Store
 
@@ -485,7 +484,7 @@ async def _serve(root: Path, port: int, url: str, workers: int, *, with_devices:
     end_with_signals(ended, with_stdin=True)
     await serve_board(
         board,
-        Settings(job.folder, port=port, url=url, cache=cache_folder()),
+        Settings(job.folder, port=port, url=url),
         lambda addresses: print(addresses.visit, flush=True),
         ended,
     )

@@ -75,8 +75,8 @@ def test_every_chart_of_the_page_shows_the_end(page: str, ended_s: float) -> Non
         tab.open()
         expect(tab.page.locator("#clock")).to_have_text(time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(ended_s)))
         expect(tab.page.locator("#ending")).to_contain_text("w3.7 was killed by signal 9")
-        for window_s in ("900", "300"):
-            tab.page.locator("#window").select_option(window_s)
+        for period in ("15 min", "5 min"):
+            tab.page.locator("#window select").select_option(period)
             for name, charts in CHARTS.items():
                 if name == "explore":
                     continue  # shows what is asked for

@@ -85,7 +85,7 @@ def test_the_pages_show_outliers_and_the_workers_of_a_chosen_host():
         expect(tab.page.locator("#workers tbody tr").first).to_contain_text("w24.1")
         tab.page.locator("#hosts").get_by_text("node5").click()
         expect(tab.page.locator("#workers tbody b")).to_have_text([f"w{index}.1" for index in range(40, 48)])
-        expect(tab.page.locator(".legend.worker_times")).to_contain_text("highest (w42.1)")
+        expect(tab.page.locator(".card-worker_times .legend")).to_contain_text("highest (w42.1)")
         for page in ("cluster", "resources"):
             tab.show(page)
             for chart in CHARTS[page]:

@@ -31,6 +31,10 @@ def test_in_the_morning_the_page_says_what_to_type_and_that_goes_on(
             tab = Tab(browser.new_page(viewport={"width": 1280, "height": 900}), page)
             tab.open()
             said, typed = answers(tab)
+            tab.page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+            tab.page.get_by_role("button", name="Copy").click()
+            expect(tab.page.locator("#said")).to_have_text("Copied.")
+            assert tab.page.evaluate("navigator.clipboard.readText()") == typed
             tab.close()
         with urllib.request.urlopen(f"{page}api/v1/steps") as answer:
             *_, last = answer.read().decode().splitlines()

@@ -4,7 +4,6 @@ import json
 import re
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,16 +13,12 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Browser, Dialog, Route, expect
 
-from browser import CHARTS, CHROMIUM, MISSING, WAIT_MS, Tab, chromium
+from browser import CHARTS, CHROMIUM, MISSING, NEWEST_X, WAIT_MS, Tab, chromium
 from orch_testing.polling import wait_until
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 pytestmark = pytest.mark.slow
 
-COLORS = """name => {
-  const source = Bokeh.documents.map(d => d.get_model_by_name(`${name}:data`)).find(Boolean)
-  return new Set(source.data.color)
-}"""
 CONTRAST = """name => { // of a text in this colour on a card, by WCAG 2
   const luminance = color => {
     const parts = [1, 3, 5].map(i => parseInt(color.slice(i, i + 2), 16) / 255)
@@ -34,11 +29,6 @@ CONTRAST = """name => { // of a text in this colour on a card, by WCAG 2
   const [low, high] = [of(name), of("--card")].sort((a, b) => a - b)
   return (high + 0.05) / (low + 0.05)
 }"""
-ONE_WAY = json.dumps({
-    "leader": "c1", "nodes": ["c1", "w0.1", "w1.1"], "unknown": [],
-    "cut": [{"hearer": "w0.1", "heard": "w1.1", "why": "it says so"}],
-    "partitions": [{"ends": ["w0", "w1"], "text": "", "since_s": time.time(), "healed_s": None, "took_s": None}],
-})  # fmt: skip
 
 
 @pytest.fixture(scope="module")
@@ -102,9 +92,8 @@ def test_the_line_above_all_pages_says_who_leads(open_page: Callable[..., Tab], 
     tab = open_page()
     expect(tab.page.locator("#leader")).to_have_text("c1")
     expect(tab.page.locator("#term")).to_have_text("4")
-    tab.page.wait_for_function(
-        "async () => String((await (await fetch('/api/v1/cluster')).json()).view.number) === view.textContent"
-    )
+    view = tab.page.locator("#view")
+    wait_until(lambda: view.inner_text() == str(told(address, "cluster")["view"]["number"]), "the view", timeout_s=60)
     expect(tab.page.locator("#state")).to_have_text("Needs attention")
     tab.show("cluster")
     expect(tab.page.locator("#coordinators tr", has_text="leader")).to_contain_text("c1")
@@ -132,80 +121,28 @@ def test_a_recovery_has_a_card_with_its_parts_and_a_replay(open_page: Callable[.
 @needs_chromium
 def test_an_event_of_a_recovery_leads_to_its_replay(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
-    tab.page.locator("#page-overview .events tr.replays", has_text="orch.died").last.wait_for()
-    died = tab.page.evaluate("""() => { // in one go: the table is drawn anew with each event
-      const rows = document.querySelectorAll("#page-overview .events tr.replays")
-      const row = [...rows].findLast(row => row.textContent.includes("orch.died"))
-      row.click()
-      return row.cells[2].textContent.trim().split(" ")[0]
-    }""")
+    tab.page.get_by_role("button", name="Pause").click()  # the table is drawn anew with each event
+    expect(tab.page.get_by_role("button", name="Resume")).to_be_visible()
+    row = tab.page.locator("#page-overview .events tr.replays", has_text="orch.died").last
+    died = row.locator("td").nth(2).inner_text().split()[0]
+    row.click()
     expect(tab.page.locator(".incident.here")).to_contain_text(f"{died} was killed")
     tab.page.go_back()
-    tab.page.locator("#page-overview .events a.replay").first.focus()
-    tab.page.keyboard.press("Enter")
+    expect(tab.page.locator("#page-overview")).to_be_visible()
+
+    def follows_link() -> bool:  # a new event replaces the link, which loses the focus
+        tab.page.locator("#page-overview .events a.replay").first.press("Enter")
+        return "#incidents/" in tab.page.evaluate("location.hash")
+
+    wait_until(follows_link, "the incident", timeout_s=60)
     expect(tab.page.locator("#page-incidents")).to_be_visible()
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_a_recovery_is_a_bar_of_the_live_timeline(open_page: Callable[..., Tab]) -> None:
-    tab = open_page()
-    told = """async () => { // at the end of what has come, whenever the job's next one is due
-      const { state } = await import("/static/orch/feed.js"), newest = state.phases.at(-1)
-      const { end_s, worker } = newest
-      state.recoveries.set("here", { start_s: end_s - 0.1, end_s, worker })
-    }"""
-    tab.page.evaluate(told)
-    tab.page.wait_for_function(f"() => ({COLORS})('gantt').has('#f4516c')")
-    expect(tab.page.locator("#page-overview .legend.phases").first).to_contain_text("recovery")
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_a_partition_is_seen_while_it_lasts_and_when_it_is_healed(open_page: Callable[..., Tab]) -> None:
-    tab = open_page()
-    tab.show("cluster")
-    expect(tab.page.locator("#reach td.ok")).not_to_have_count(0)
-    healed = tab.page.locator("#partitions tr", has_text="w1 and w3").last
-    for text in ("healed", "9 s", "cannot reach each other"):
-        expect(healed).to_contain_text(text)
-    pinned = f"{{ get: () => ({ONE_WAY}), set: () => {{}} }}"  # ignore updates from the stream
-    tab.page.evaluate(f"import('/static/orch/feed.js').then(m => Object.defineProperty(m.state, 'reach', {pinned}))")
-    cut = tab.page.locator("#reach tr", has=tab.page.locator("th", has_text="w0.1")).locator("td").nth(2)
-    expect(cut).to_have_class("cut")
-    expect(cut).to_have_attribute("title", "w0.1 receives nothing from w1.1: it says so")
-    expect(tab.page.locator("#reach td.cut")).to_have_count(1)
-    expect(tab.page.locator("#partitions tr", has_text="ongoing")).to_contain_text("w0 and w1")
-    assert tab.page.evaluate(f"({COLORS})('members').has('#f5a524')")
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_words_of_markers_overlap_neither_each_other_nor_the_edge(open_page: Callable[..., Tab]) -> None:
-    placed = open_page().page.evaluate("""async () => {
-      const { placed } = await import("/static/orch/draw.js")
-      const flags = [0, 1, 50, 99, 99.5].map((at_s, rank) => ({ at_s, rank, label: "w3.2 died" }))
-      return [...placed(flags, 0, 100, 500)].map(([{ at_s }, { row, align }]) => [at_s, row, align])
-    }""")
-    assert placed == [[0, 0, "left"], [1, 1, "left"], [50, 0, "left"], [99, 0, "right"], [99.5, 1, "right"]]
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_more_flags_than_there_is_room_for_keep_their_lines_only(open_page: Callable[..., Tab]) -> None:
-    words = open_page().page.evaluate("""async () => {
-      const { placed } = await import("/static/orch/draw.js")
-      const flags = Array.from({ length: 60 }, (_, i) => ({ at_s: i, rank: 0, label: "a worker died" }))
-      return placed(flags, 0, 60, 300).size
-    }""")
-    assert 8 <= words <= 16  # four rows, 300 pixels
 
 
 @pytest.mark.thorough
 @needs_chromium
 def test_checkpoints_are_triangles(open_page: Callable[..., Tab]) -> None:
     open_page().page.wait_for_function("""() => Bokeh.documents.map(d => d.get_model_by_name("loss:marks"))
-      .find(Boolean).data.label.some(label => label.startsWith("checkpoint of step"))""")
+      .find(Boolean)?.data.label.some(label => label.startsWith("checkpoint of step"))""")
 
 
 @pytest.mark.thorough
@@ -217,75 +154,6 @@ def test_checkpoints_have_an_age_and_what_each_cost(open_page: Callable[..., Tab
     rows = tab.page.locator("#checkpoints tr")
     expect(rows.last).to_contain_text("287 MiB")
     expect(tab.page.locator(".incident", has_text="checkpoint failed").first).to_contain_text("could not write")
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_accelerators_have_cards_when_somebody_has_told_of_one(open_page: Callable[..., Tab]) -> None:
-    tab = open_page()
-    tab.show("resources")
-    expect(tab.page.locator(".no-device")).to_be_visible()
-    expect(tab.page.locator(".device").first).to_be_hidden()
-    tab.page.evaluate("""async () => {
-      const { state, now } = await import("/static/orch/feed.js")
-      const labels = { hw_id: "0", hw_name: "GPU", host_name: "a" }, times = [now() - 2, now() - 1]
-      const told = value => new Map([["0", { labels, times, values: [value, value] }]])
-      state.series.set("hw.gpu.utilization", told(0.5))
-      state.series.set("hw.gpu.memory.usage", told(2 ** 30)).set("hw.gpu.memory.limit", told(2 ** 31))
-    }""")
-    expect(tab.page.locator("#devices tr", has_text="GPU 0")).to_contain_text("1 GiB of 2 GiB")
-    for chart in ("gpu", "gpu_memory"):
-        tab.is_drawn(chart)
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lane(
-    open_page: Callable[..., Tab],
-) -> None:
-    """The replacement starts within a second, whereas a live coordinator may export nothing for three."""
-    away = open_page().page.evaluate("""async () => {
-      const { state, now } = await import("/static/orch/feed.js"), { drawLanes } = await import("/static/orch/lanes.js")
-      const labels = { instance: "demo/c7", orch_process: "c7" }, times = [9, 6, 4, 1].map(before => now() - before)
-      const told = values => ["c7", { labels, times, values }]
-      state.series.get("orch.raft.term").set(...told([3, 3, 3, 3]))
-      state.job.history.incidents.push({ kind: "coordinator-lost", at: now() - 5, coordinators: ["c7"], workers: [] })
-      drawLanes("lanes")
-      state.series.get("orch.raft.term").delete("c7")
-      const { data } = Bokeh.documents.map(d => d.get_model_by_name("lanes:data")).find(Boolean)
-      return [...data.label].filter(label => label.startsWith("c7: away")).length
-    }""")
-    assert away == 1
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_a_member_that_is_busy_is_not_away(open_page: Callable[..., Tab]) -> None:
-    """Views decide who was absent: w7 has only sent no metrics, but w8 is no longer a member."""
-    away = open_page().page.evaluate("""async () => {
-      const { state, now } = await import("/static/orch/feed.js"), { drawLanes } = await import("/static/orch/lanes.js")
-      const view = (before, workers) => ({ at_s: now() - before, attributes: { "orch.workers": workers } })
-      state.viewEvents = [view(20, "w7.1"), view(60, "w7.1,w8.1")]; state.job.view = null
-      drawLanes("lanes")
-      const { data } = Bokeh.documents.map(d => d.get_model_by_name("lanes:data")).find(Boolean)
-      return [...data.label].filter(label => /^w[78]: away/.test(label)).map(label => label.slice(0, 2))
-    }""")
-    assert set(away) == {"w8"}
-
-
-@pytest.mark.thorough
-@needs_chromium
-def test_a_job_of_many_workers_shows_the_slowest_and_says_of_how_many(open_page: Callable[..., Tab]) -> None:
-    told = open_page().page.evaluate("""async () => {
-      const { slowest, extremes } = await import("/static/orch/crowd.js")
-      const lines = Array.from({ length: 64 }, (_, i) => ({ label: `w${i}`, times: [1, 2], values: [i, i] }))
-      const shown = extremes(lines).map(({ label, values }) => [label, values[0]])
-      return [slowest(lines.map(({ label }) => label)), shown]
-    }""")
-    rows, lines = told
-    assert (len(rows["rows"]), rows["told"]) == (24, "the 24 slowest of 64 workers")
-    assert "w2" in rows["rows"]  # the slowest of the workers that reported steps
-    assert lines == [["lowest of 64 (w0)", 0], ["median", 32], ["highest (w63)", 63]]
 
 
 @needs_chromium
@@ -311,10 +179,22 @@ def test_acting_without_the_token_is_said(open_page: Callable[..., Tab]) -> None
     tab = open_page()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Silence").click()
     expect(tab.page.locator("#said")).to_contain_text("the job's token")
+    tab.show("cluster")
+    tab.page.on("dialog", lambda dialog: dialog.accept())
+    for button in ("Remove", "Replace", "Scale"):  # which are Panel's widgets
+        with tab.page.expect_console_message(lambda message: "401" in message.text):
+            tab.page.get_by_role("button", name=button).click()
     tab.faults[:] = [fault for fault in tab.faults if "401" not in fault]  # the browser logs the failed request
     tab.page.goto(f"{tab.address}?token=synthetic")
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Acknowledge").click()
     expect(tab.page.locator("#page-overview .alert", has_text="acknowledged by the dashboard")).to_have_count(1)
+    tab.show("alerts")
+    tab.page.locator("#page-alerts .alert", has_text="Straggler").get_by_role("button", name="Silence").click()
+    tab.page.locator("#silences").get_by_role("button", name="End").click()
+    expect(tab.page.get_by_text("Nothing is silenced.")).to_be_visible()
+    insight = tab.page.locator("#page-alerts .insight", has_text="dies again")
+    insight.get_by_role("button", name="Dismiss").click()
+    expect(insight).to_have_count(0)
 
 
 @needs_chromium
@@ -336,7 +216,7 @@ def test_a_worker_is_removed_and_the_job_scaled_after_a_confirmation(open_page: 
     tab.page.on("dialog", answer)
     tab.page.route(re.compile("/(drain|scale)$"), take)
     tab.show("cluster")
-    orders = tab.page.locator("#orders")
+    orders = tab.page.locator(".card-workers .controls")
     orders.locator("select").select_option("w1.1")
     orders.get_by_role("button", name="Remove").click()  # but does not confirm
     orders.get_by_role("button", name="Remove").click()
@@ -360,10 +240,12 @@ def test_no_title_is_cut_off(open_page: Callable[..., Tab], width: int) -> None:
     for name in CHARTS:
         tab.show(name)
         tab.fits(width)
-        cut_off = """() => [...document.querySelectorAll(".page.here :is(h2, h2 small, .figure label)")]
+        cut_off = """titles => titles
           .filter(title => title.getClientRects().length && title.scrollWidth > title.clientWidth + 1
             && getComputedStyle(title).display !== "inline").map(title => title.textContent)"""
-        assert tab.page.evaluate(cut_off) == [], name
+        assert tab.page.locator(f"#page-{name}").locator("h2, h2 small, .figure label").evaluate_all(cut_off) == [], (
+            name
+        )
 
 
 @needs_chromium
@@ -373,16 +255,18 @@ def test_any_query_is_shown_and_exported_and_a_bad_one_is_a_sentence(
 ) -> None:
     tab = open_page()
     tab.show("explore")
-    tab.page.locator("#query").fill("sum(rate(orch_train_samples_total[10s]))")
-    tab.page.locator("#query-form button").click()
-    expect(tab.page.locator("#query-said")).to_have_text("1 series")
+    tab.query("sum(rate(orch_train_samples_total[10s]))")
+    expect(tab.page.locator(".card-explore h2 small")).to_have_text("1 series")
     tab.is_drawn("explore")
-    with urllib.request.urlopen(address + tab.page.locator("#as-csv").get_attribute("href"), timeout=10) as answer:
+    with urllib.request.urlopen(
+        address + tab.page.get_by_role("link", name="CSV", exact=True).get_attribute("href"), timeout=10
+    ) as answer:
         assert b"orch.train.samples" in answer.read()
-    tab.page.locator("#query").fill("sum(")
-    tab.page.locator("#query-form button").click()
-    expect(tab.page.locator("#query-said.bad")).not_to_be_empty()
-    tab.faults[:] = [fault for fault in tab.faults if "400" not in fault]  # the browser logs the failed request
+    tab.query("sum(")
+    expect(tab.page.locator(".card-explore .missing")).to_contain_text("expected")
+    tab.page.get_by_role("link", name="orch.raft.term").click()
+    expect(tab.page.locator(".query input")).to_have_value("orch_raft_term")
+    tab.is_drawn("explore")
 
 
 @pytest.mark.thorough
@@ -405,8 +289,8 @@ def test_the_page_names_no_other_server(address: str) -> None:
         page, policy = answer.read().decode(), answer.headers["content-security-policy"]
     assert "default-src 'self'" in policy
     assert re.findall(r'(?:src|href)="(?:https?:)?//[^"]*"', page) == []
-    for path in re.findall(r'(?:src|href)="(/static/[^"]+)"', page):
-        with urllib.request.urlopen(address[:-1] + path, timeout=10) as answer:
+    for path in re.findall(r'(?:src|href)="(static/[^"]+)"', page):
+        with urllib.request.urlopen(address + path, timeout=10) as answer:
             assert answer.status == 200, path
 
 
@@ -432,44 +316,39 @@ def viewers(address: str, are_so_many: Callable[[float], bool]) -> bool:
 
 @pytest.mark.thorough
 @needs_chromium
-def test_without_figures_every_card_says_what_is_missing(browser: Browser, address: str) -> None:
-    tab = Tab(browser.new_page(), address)
-    empty = {name: [] for name in ("series", "phases", "events", "incidents", "views")}
-    nothing = json.dumps({"status": {"job": "demo", "status": "starting"}, "data": {"result": []}, **empty})
-    tab.page.route("**/api/v1/**", lambda route: route.fulfill(body=nothing, content_type="application/json"))
-    tab.page.route_web_socket("**/api/v1/stream", lambda socket: None)
-    tab.page.goto(address)
-    tab.page.wait_for_selector("html[data-ready=yes]")
-    for name, charts in CHARTS.items():
-        tab.show(name)
-        for chart in charts:
-            place = tab.page.locator(f'[data-chart="{chart}"]')
-            expect(place).to_have_class(re.compile("empty"))
-            expect(place.locator(".missing")).not_to_be_empty()
-    tab.close()
+def test_only_opened_pages_are_built_and_only_the_visible_one_is_updated(open_page: Callable[..., Tab]) -> None:
+    tab = open_page()
+    tab.is_drawn("gantt")
+    expect(tab.page.locator("#page-resources .card")).to_have_count(0)
+    tab.show("resources")
+    before = tab.page.evaluate(NEWEST_X, "gantt")
+    for _ in range(2):
+        tab.moves("memory")
+    assert tab.page.evaluate(NEWEST_X, "gantt") == before
 
 
-def pin_status(tab: Tab, **fields: Any) -> None:
-    """Replace fields of the job's status in the tab, and ignore further updates."""
-    script = """async fields => {
-      const { state } = await import("/static/orch/feed.js"), job = { ...state.job, ...fields }
-      Object.defineProperty(state, "job", { get: () => job, set: () => {} })
-    }"""
-    tab.page.evaluate(script, fields)
+@pytest.mark.thorough
+@needs_chromium
+def test_a_tab_that_does_not_paint_gets_no_updates(open_page: Callable[..., Tab]) -> None:
+    hidden, other = open_page(), open_page()
+    hidden.show("alerts")
+    sent = "[...Bokeh.documents[0].all_models].find(model => 'painted' in model).sent"
+    before = hidden.page.evaluate(f"requestAnimationFrame = () => 0, {sent}")  # as in a hidden tab
+    for _ in range(4):
+        other.moves("gantt")
+    assert hidden.page.evaluate(sent) <= before + 2  # which may have been on their way
 
 
 @needs_chromium
-def test_a_job_that_stands_still_is_not_drawn_as_training(open_page: Callable[..., Tab]) -> None:
-    tab = open_page()
-    problems = [{"kind": "no-leader", "text": "no leader on <b>node</b>", "remedy": "orch stop"}]
-    stalled = {"state": "stalled", "idle_s": 42, "text": "training stands still"}
-    pin_status(tab, progress=stalled, problems=problems, stale=True, age_s=40)
-    expect(tab.page.locator("#state")).to_have_text("Stalled")
-    expect(tab.page.locator(".problem", has_text="<b>node</b>").locator(".remedy")).to_have_text("orch stop")
-    for text in ("no step for 42 s", "throughput0/s", "workers?/4"):
-        expect(tab.page.locator("#figures")).to_contain_text(text)
-    assert "w0.1: paused for 42 s" in tab.labels("lanes")
-    pin_status(tab, progress={"state": "unknown", "text": "no worker reports"})
-    expect(tab.page.locator("#state")).to_have_text("Progress unknown")
-    expect(tab.page.locator("#figures")).to_contain_text("as of 40 s ago")
-    assert "w0.1: no report for 40 s" in tab.labels("lanes")
+def test_a_tab_without_a_connection_marks_the_job_as_outdated_and_recovers(browser: Browser, address: str) -> None:
+    tab = Tab(page := browser.new_page(), address)
+    page.add_init_script("WebSocket = new Proxy(WebSocket, { construct: (T, args) => window.ws = new T(...args) })")
+    tab.open()
+    page.route("**/healthz", lambda route: route.abort())
+    page.evaluate("ws.close()")
+    expect(page.get_by_text("This page has not been updated since")).to_be_visible()
+    expect(page.locator("#state")).to_be_hidden()
+    page.unroute("**/healthz")
+    expect(page.locator("#state")).to_be_visible()
+    tab.moves("loss")
+    page.close()

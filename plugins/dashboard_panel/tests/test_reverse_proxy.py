@@ -141,7 +141,7 @@ def look_at_everything(browser: Browser, address: str) -> None:
     tab.moves("loss")  # over the WebSocket
     tab.show("explore")
     with tab.page.expect_download() as steps:
-        tab.page.locator("#steps-as-csv").click()
+        tab.page.get_by_role("link", name="Steps as CSV").click()
     assert "step,time" in Path(steps.value.path()).read_text(encoding="utf-8-sig").splitlines()[0]
     assert tab.page.evaluate("async () => (await fetch('api/v1/job/')).status") == 200, "a redirect leads here, too"
     body = "{ method: 'POST', headers: { 'content-type': 'application/json' }, body: '{\"matchers\": [\"a=b\"]}' }"

@@ -44,11 +44,6 @@ LINES = f"""name => {{
   const data = ({DATA})(name)
   return Object.fromEntries(data.job.map((job, i) => [job, Array.from(data.xs[i], (x, j) => [x, data.ys[i][j]])]))
 }}"""
-HIDE = """hidden => {
-  Object.defineProperty(document, "hidden", { value: hidden, configurable: true })
-  document.dispatchEvent(new Event("visibilitychange"))
-  return [...Bokeh.documents[0].all_models].find(model => model.tags?.includes("is-hidden")).active
-}"""
 BROKEN = """
 import panel as pn
 from orch_core.hookspecs import hookimpl
@@ -130,13 +125,13 @@ def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Brow
         live = Tab(browser.new_page(), address)
         live.open()
         live.is_drawn("evaluated")
-        expect(live.page.get_by_role("link", name="Runs")).to_have_attribute("href", "runs")
+        expect(live.page.get_by_role("link", name="Runs")).to_have_attribute("href", "#runs")
         assert "job middle only" in get(f"{address}runs")  # although the same user asks, on loopback
         live.close()  # leaving it by the link could abort a request, which is an error in the console
         assert len(get(f"{address}api/v1/steps").splitlines()) == 101
         tab = Tab(page := browser.new_page(viewport={"width": 1400, "height": 900}), address)
         page.goto(all_jobs)
-        page.wait_for_selector("html[data-ready=yes] .bk-panel-models-layout-Column")
+        page.wait_for_selector("html[data-ready=yes] .tabulator-row")
         page.locator('.tabulator-col[tabulator-field="job"]').click()
         expect(listed(page)).to_have_text(["high", "low", "middle"])
         select(page, "low")
@@ -199,7 +194,6 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
             expect(listed(page)).to_have_text(["shared"])
             expect(page.locator("table.legend tr")).to_have_text(["job", "shared"])
             page.wait_for_selector("html[data-ready=yes]")
-            assert [page.evaluate(HIDE, hidden) for hidden in (True, False)] == [True, False]
             row = {"version": 1, "kind": "step", "view": 1, "step": [3], "time": [STARTED_AT + 1]}
             (tmp_path / "later").write_text(json.dumps({**row, "values": {"loss": [0.5]}}) + "\n")
             (tmp_path / "later").rename(run_folder(shared, STARTED_AT) / "open-later.jsonl")
@@ -243,6 +237,7 @@ def test_only_the_owners_token_shows_other_jobs_and_no_other_site_connects(tmp_p
         assert not (tmp_path / "mine" / "runs.log").exists()  # its server has not been started
         assert "job mine only" in get(address, **{"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"})
         assert "job mine only" in get(address, Authorization="Bearer mine")
+        assert "job mine only" in get(address.removesuffix("runs"), Authorization="Bearer mine")
         assert "all jobs in" in get(address, Authorization=f"Bearer {shown.addresses['all_jobs'].split('=')[1]}")
         with pytest.raises(InvalidStatus, match="403"), connect(f"ws{address[4:]}/ws", origin="http://other.example"):
             pass

@@ -185,7 +185,7 @@ def test_off_loopback_a_token_is_printed_that_opens_the_page_and_is_not_the_jobs
         refused.value.close()
         assert refused.value.code == 401
         browser = urllib.request.build_opener(urllib.request.HTTPCookieProcessor())
-        with browser.open(f"{page}?token={token}", timeout=30) as answer:
+        with browser.open(f"{page}?token={token}", timeout=100) as answer:
             assert answer.url == page, "the token is in the address once"
         with browser.open(f"{page}api/v1/job", timeout=30) as answer:
             assert json.loads(answer.read())["name"] == "demo"

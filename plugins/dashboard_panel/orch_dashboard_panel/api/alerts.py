@@ -29,7 +29,7 @@ def router(board: Board) -> APIRouter:
             {
                 "name": group.name,
                 "interval_s": group.interval_s,
-                "rules": [{**describe_rule(rule), **_health(board, group.name, rule.name)} for rule in group.rules],
+                "rules": [{**describe_rule(rule), **rule_health(board, group.name, rule.name)} for rule in group.rules],
             }
             for group in alerts.rules.groups
         ]
@@ -49,7 +49,7 @@ def router(board: Board) -> APIRouter:
     return api
 
 
-def _health(board: Board, group: str, rule: str) -> dict[str, Any]:
+def rule_health(board: Board, group: str, rule: str) -> dict[str, Any]:
     state = board.alerts.state_of(group, rule)
     health = board.alerts.health.get((group, rule))
     if health is None:

@@ -36,7 +36,7 @@ def router(board: Board) -> APIRouter:
 
     @api.get("/views", summary="Views with their reasons, newest first")
     async def views() -> Json:
-        return Json({"views": _views(board)})
+        return Json({"views": describe_views(board)})
 
     @api.get("/reach", summary="Which workers and the leader can reach each other, and all partitions so far")
     async def reach() -> Json:
@@ -45,7 +45,7 @@ def router(board: Board) -> APIRouter:
     return api
 
 
-def _views(board: Board) -> list[dict[str, Any]]:
+def describe_views(board: Board) -> list[dict[str, Any]]:
     """Return this run's views, newest first, merged from spans, events, the job's summary and its current status.
 
     Spans are not enough: a leader that dies loses those of its last half second, whereas events come from the agent.

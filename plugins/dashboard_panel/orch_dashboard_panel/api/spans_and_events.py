@@ -12,6 +12,7 @@ from orch_dashboard_panel.api.shared_types import LATEST_S, MISSING, PAGE_LIMIT,
 from orch_dashboard_panel.dashboard_state import Board
 from orch_dashboard_panel.job_history import detailed
 from orch_dashboard_panel.sqlite_storage import EarlierRuns
+from orch_dashboard_panel.store import Phase
 from orch_dashboard_panel.trace_summaries import checkpoints, incidents
 
 
@@ -27,12 +28,7 @@ def router(board: Board) -> APIRouter:
     ) -> Json:
         end_s = seconds_or(end, board.now_s)
         start_s = seconds_or(start, end_s - 10)
-        found = board.store.phases(start_s, end_s)
-        since_s = float(np.nextafter(board.store.phases_since_s, 0.0))
-        if start_s <= since_s:
-            found = await asyncio.to_thread(board.history.phases, start_s, min(end_s, since_s)) + found
-        if not found and start_s < board.job.resumed_s:
-            found = await asyncio.to_thread(EarlierRuns(board.job.continued).phases, start_s, end_s)
+        found = await stored_phases(board, start_s, end_s)
         chosen = [phase for phase in found if worker in (None, phase.worker)]
         return Json({"phases": chosen[-limit:], "total": len(chosen)})
 
@@ -89,3 +85,14 @@ def router(board: Board) -> APIRouter:
         return Json({"events": rows, "total": len(found)})
 
     return api
+
+
+async def stored_phases(board: Board, start_s: float, end_s: float) -> list[Phase]:
+    """Return the phases that begin in a period, from memory, from disk, or from the runs that the job has resumed."""
+    found = board.store.phases(start_s, end_s)
+    since_s = float(np.nextafter(board.store.phases_since_s, 0.0))
+    if start_s <= since_s:
+        found = await asyncio.to_thread(board.history.phases, start_s, min(end_s, since_s)) + found
+    if not found and start_s < board.job.resumed_s:
+        found = await asyncio.to_thread(EarlierRuns(board.job.continued).phases, start_s, end_s)
+    return found

@@ -1,9 +1,11 @@
-"""The dashboard's live pages: one web page, which is rendered once without data and filled in by the browser.
+"""The dashboard's pages: one Panel app, and the classes with which a plugin adds a card or a page to it.
 
-Panel and Bokeh render the empty page (`render.py`, `charts.py`) when the wheel is built, or else in a child process
-when the dashboard starts. Every viewer gets the same bytes (`static_routes.py`), and the scripts in `static/` load the
-data from the REST API and the stream. So there is no session per viewer: no Panel code runs in the server's event loop,
-and a closed tab leaves nothing behind.
-
-Rendering must not import orch_core, which a wheel's isolated build environment lacks. So this file imports nothing.
+The app has a process of its own, so that neither viewers nor plugins delay telemetry and alerts. One `Reader` fetches
+the data for all viewers. A `Page` is a grid of cards, and a `Card` shows the result of a function of a `JobView`.
 """
+
+from orch_dashboard_panel.pages.cards import Card, Page
+from orch_dashboard_panel.pages.charts import LineCard
+from orch_dashboard_panel.pages.content.job_view import JobView, Line, Missing
+
+__all__ = ["Card", "JobView", "Line", "LineCard", "Missing", "Page"]

@@ -1,152 +1,191 @@
-"""Definitions of all charts, as empty Bokeh figures whose data sources the scripts in `static/` fill by name.
+"""Cards with a Bokeh chart: lines, or horizontal bars in named rows.
 
-There are two kinds: lines over time, and horizontal bars in named rows (timelines and heat maps). `dress` in
-`static/draw.js` sets the text colors for the theme. The scripts also set the axis ranges, because markers would distort
-Bokeh's automatic ranges.
+The plots are made of Bokeh's models, because `figure` creates three glyphs for each one and makes a visit slower.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import pickle
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+import numpy as np
+import panel as pn
+from bokeh import models
+from bokeh.core.property.descriptors import UnsetValueError
+from bokeh.core.property.validation import validate
 from bokeh.core.property.vectorization import value
-from bokeh.models import (
-    BasicTicker,
-    ColumnDataSource,
-    CustomJSTickFormatter,
-    DatetimeTicker,
-    DatetimeTickFormatter,
-    FactorRange,
-    HoverTool,
-    Range1d,
-)
-from bokeh.plotting import figure
 
-TEXT, GRID, ON_BARS = "#8494a7", "rgba(128,148,170,0.16)", "#0b0f14"
+from orch_dashboard_panel.pages.cards import Card, put
+from orch_dashboard_panel.pages.content import lines, markers
+from orch_dashboard_panel.pages.content.colors import GREEN, GREY, PHASES
+from orch_dashboard_panel.pages.content.job_view import JobView, Line
+from orch_dashboard_panel.pages.content.lines import Lines
+from orch_dashboard_panel.pages.content.timelines import Bars
+
 FONT: Final = "Inter, Roboto, sans-serif"
-CLOCK: Final = DatetimeTickFormatter(
-    milliseconds="%H:%M:%S.%3N", seconds="%H:%M:%S", minsec="%H:%M:%S", minutes="%H:%M:%S", hourmin="%H:%M",
-    hours="%H:%M", days="%F",
-)  # fmt: skip
-NUMBERS: Final = """
-const size = Math.abs(tick)
-const [unit, sign] = size >= 1e9 ? [1e9, " G"] : size >= 1e6 ? [1e6, " M"] : size >= 1e4 ? [1e3, " k"] : [1, ""]
-return Number((tick / unit).toPrecision(4)) + sign
-"""
-
-
-@dataclass(frozen=True, slots=True)
-class Chart:
-    """The layout options of one chart. With `rows`, it has horizontal bars in named rows instead of lines."""
-
-    height: int = 190
-    rows: bool = False
-    is_time: bool = True
-    is_filled: bool = False
-
-
-CHARTS: Final[Mapping[str, Chart]] = {
-    "loss": Chart(210),
-    "evaluated": Chart(210),
-    "throughput": Chart(210, is_filled=True),
-    "phase_times": Chart(),
-    "gantt": Chart(rows=True),
-    "heatmap": Chart(rows=True, is_time=False),
-    "lanes": Chart(rows=True),
-    "members": Chart(260, rows=True),
-    "worker_shares": Chart(rows=True, is_time=False),
-    "worker_times": Chart(),
-    "terms": Chart(),
-    "heartbeats": Chart(),
-    "replay": Chart(230, rows=True),
-    "memory": Chart(),
-    "cpu": Chart(),
-    "host_cpu": Chart(),
-    "host_memory": Chart(),
-    "network": Chart(),
-    "disk": Chart(),
-    "gpu": Chart(),
-    "gpu_memory": Chart(),
-    "explore": Chart(330),
+LABEL: Final[dict[str, Any]] = {"text_font": value(FONT), "text_font_size": "10px", "text_font_style": "bold"}
+AXIS: Final[dict[str, Any]] = {
+    **dict.fromkeys(("axis_line_color", "major_tick_line_color", "minor_tick_line_color")),
+    "major_label_text_font": FONT,
 }
+CLOCK: Final[dict[str, Any]] = {
+    **dict.fromkeys(("seconds", "minsec", "minutes"), "%T"),
+    "milliseconds": "%T.%3N",
+    "hourmin": "%H:%M",
+    "hours": "%H:%M",
+    "days": "%F",
+}
+NUMBERS: Final = """const size = Math.abs(tick)
+const [unit, sign] = size >= 1e9 ? [1e9, " G"] : size >= 1e6 ? [1e6, " M"] : size >= 1e4 ? [1e3, " k"] : [1, ""]
+return Number((tick / unit).toPrecision(4)) + sign"""
+TICKS_S: Final = (0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 21_600, 43_200)
+ROW_HEIGHT, TICK_WIDTH, USUAL_WIDTH = 13, 95, 500  # pixels
+BARS_PER_S, MOST_TICKS = 1000, 8  # a denser chart is updated less often
 
 
-def draw(name: str, chart: Chart) -> figure:
-    rows = FactorRange(factors=[], range_padding=0.05, name=f"{name}:rows") if chart.rows else None
-    plot = figure(
-        name=f"{name}:figure",
-        height=chart.height,
-        sizing_mode="stretch_width",
-        x_range=Range1d(start=0, end=1, name=f"{name}:x"),
-        y_range=rows or Range1d(start=0, end=1, name=f"{name}:y"),
-        x_axis_type="datetime" if chart.is_time else "linear",
-        tools="xpan,xwheel_zoom" if name in ("explore", "replay", "members") else "",
-        toolbar_location=None,
-        background_fill_alpha=0,
-        border_fill_alpha=0,
-        outline_line_color=None,
-        min_border_top=6,
-        min_border_right=10,
-        output_backend="canvas",
-    )
-    if chart.rows:
-        _bars(plot, name)
-    else:
-        _lines(plot, name, is_filled=chart.is_filled)
-    _style(plot, chart)
-    return plot
+class _ChartCard(Card):
+    """A card whose plot, and each layer of that, is created when it first has data."""
+
+    def __init__(
+        self, title: str, content: Callable[[JobView], Any], about: str = "", *, height: int = 190,
+        pans: bool = False, **options: Any,
+    ) -> None:  # fmt: skip
+        super().__init__(title, content, about, **options)
+        self._height, self._pans = height, pans
+        self._plot: Any = None
+        self._is_time: bool | None = None
+        self._layers: dict[str, tuple[models.ColumnDataSource, bytes]] = {}  # each with its data, for comparison
+
+    def _frame(self, chart: Lines | Bars, colors: dict[str, str]) -> None:
+        """Show the heading, the plot and its x axis."""
+        if self._plot is None:
+            self._plot = self._new_plot()
+            self._set_body(pn.pane.Bokeh(self._plot, margin=0, sizing_mode="stretch_width"))
+        self._set_body(self._body)
+        put(self._head, self._heading(chart.note, chart.legend))
+        if self._is_time != chart.is_time:
+            self._is_time = chart.is_time
+            self._plot.below[0].update(
+                ticker=models.FixedTicker() if chart.is_time else models.BasicTicker(min_interval=1),
+                formatter=models.DatetimeTickFormatter(**CLOCK) if chart.is_time else models.NumeralTickFormatter(),
+            )
+        if chart.is_time:  # Bokeh's DatetimeTicker consists of a dozen models
+            least_s = (chart.end - chart.start) * TICK_WIDTH / self._pixels()
+            interval_s = next((one for one in TICKS_S if one >= least_s), 86_400 * (least_s // 86_400 + 1))
+            ticks = np.arange(chart.start // interval_s, chart.end / interval_s) * interval_s
+            self._plot.below[0].ticker.ticks = self._x(ticks).tolist()
+        self._plot.x_range.update(start=self._x(chart.start), end=self._x(chart.end))
+        for axis in (*self._plot.below, *self._plot.left):
+            axis.major_label_text_color = colors.get("dim", GREY)
+
+    def _new_plot(self) -> models.Plot:
+        plot = models.Plot(
+            x_range=models.Range1d(syncable=False), y_range=models.Range1d(syncable=False),
+            below=[models.LinearAxis(**AXIS)], left=[models.LinearAxis(**AXIS)], title=None, toolbar_location=None,
+            height=self._height, sizing_mode="stretch_width", frame_align=False, min_border_top=6, min_border_right=10,
+            background_fill_color=None, border_fill_color=None, outline_line_color=None,
+        )  # fmt: skip
+        if self._pans:
+            plot.add_tools(models.PanTool(dimensions="width"))
+        return plot
+
+    def _layer(self, name: str, glyphs: Callable[[], Sequence[Any]], *tooltips: str, **columns: Any) -> None:
+        """Draw `columns` with `glyphs`, of which the first has the `tooltips`. Unchanged data is not sent again."""
+        source, before = self._layers.get(name, (None, b""))
+        if (data := pickle.dumps(columns)) == before or (source is None and not any(map(len, columns.values()))):
+            return
+        with validate(False):  # which would look at every value
+            if source is None:
+                source = models.ColumnDataSource(columns, name=f"{self._key}:{name}", syncable=False)
+                first, *_ = (self._plot.add_glyph(source, glyph) for glyph in glyphs())
+                if tooltips:
+                    self._plot.add_tools(models.HoverTool(renderers=[first], tooltips=[("", one) for one in tooltips]))
+            else:
+                source.data = columns
+        self._layers[name] = source, data
+
+    def _x(self, x: Any) -> Any:
+        return 1000 * x if self._is_time else x
+
+    def _pixels(self) -> int:
+        try:
+            return int(self._plot.inner_width) or USUAL_WIDTH
+        except UnsetValueError:  # the browser has not reported it yet
+            return USUAL_WIDTH
 
 
-def _lines(plot: figure, name: str, *, is_filled: bool) -> None:
-    data = ColumnDataSource(
-        {"xs": [], "ys": [], "color": [], "label": [], "width": [], "alpha": []}, name=f"{name}:data"
-    )
-    if is_filled:
-        area = ColumnDataSource({"x": [], "y": []}, name=f"{name}:area")
-        plot.varea("x", 0, "y", source=area, color="#2dd4a7", alpha=0.16)
-    lines = plot.multi_line("xs", "ys", source=data, line_color="color", line_width="width", line_alpha="alpha")
-    plot.add_tools(
-        HoverTool(renderers=[lines], tooltips=[("", "@label"), ("", "$data_y{0,0.[0000]}")], line_policy="nearest")
-    )
-    _markers(plot, name)
+class LineCard(_ChartCard):
+    """A `Card` whose `content` returns `Line` objects, which it draws over the period that the viewer has chosen.
+
+    `height` is in pixels. With `pans`, the viewer can drag the chart sideways.
+    """
+
+    def _new_plot(self) -> models.Plot:
+        plot: Any = super()._new_plot()
+        ticker = models.BasicTicker(desired_num_ticks=5)
+        plot.left[0].update(ticker=ticker, formatter=models.CustomJSTickFormatter(code=NUMBERS))
+        plot.add_layout(models.Grid(dimension=1, ticker=ticker, grid_line_color=GREY, grid_line_alpha=0.16))
+        return plot  # type: ignore[no-any-return]
+
+    def _show(self, content: Lines | Sequence[Line], job: JobView, colors: dict[str, str]) -> None:
+        chart = content if isinstance(content, Lines) else lines.over_time(job, content)
+        self._frame(chart, colors)
+        low, high = chart.bounds()
+        self._plot.y_range.update(start=low, end=high)
+        shown, dots = chart.lines, chart.dots()
+        if chart.is_filled:
+            x, y = self._x(shown[0].x), np.nan_to_num(shown[0].y)
+            self._layer("area", lambda: [models.VArea(y1=0, y2="y", fill_color=GREEN, fill_alpha=0.16)], x=x, y=y)
+        self._layer(
+            "data", lambda: [models.MultiLine(line_color="color", line_width="width", line_alpha="alpha")],
+            "@label", "$data_y{0,0.[0000]}", xs=[self._x(line.x) for line in shown], ys=[line.y for line in shown],
+            **{field: [getattr(line, field) for line in shown] for field in ("label", "color", "width", "alpha")},
+        )  # fmt: skip
+        self._layer(
+            "dots", lambda: [models.Scatter(size=5, fill_color="color", line_color=None)], "@y",
+            x=[self._x(x) for x, _, _ in dots], y=[y for _, y, _ in dots], color=[color for _, _, color in dots],
+        )  # fmt: skip
+        self._layer(
+            "marks", lambda: [models.Scatter(marker="triangle", size=8, fill_color=PHASES["checkpoint"], line_width=0)],
+            "@label", x=[self._x(mark.at_s) for mark in chart.marks], label=[mark.label for mark in chart.marks],
+            y=[low + 0.03 * (high - low)] * len(chart.marks),
+        )  # fmt: skip
+        places = markers.placed(chart.flags, chart.start, chart.end, self._pixels())
+        rows = [places.get(flag, (0, "left")) for flag in chart.flags]
+        self._layer(
+            "flags", _flag_glyphs, x=[self._x(flag.at_s) for flag in chart.flags],
+            y=[high - 0.085 * (high - low) * row for row, _ in rows], align=[side for _, side in rows],
+            offset=[markers.APART * (1 if side == "left" else -1) for _, side in rows],
+            text=[flag.label if flag in places else "" for flag in chart.flags],
+            color=[colors.get(flag.hue, GREY) for flag in chart.flags], behind=[colors.get("card")] * len(rows),
+        )  # fmt: skip
 
 
-def _markers(plot: figure, name: str) -> None:
-    """Add glyphs for events: labeled dashed lines for failures, joins and Raft terms, and triangles for checkpoints."""
-    flags = ColumnDataSource({key: [] for key in ("x", "color", "label", "y", "align", "offset")}, name=f"{name}:flags")
-    plot.vspan("x", source=flags, line_color="color", line_dash=[3, 3], line_width=1.5, line_alpha=0.8)
-    words = plot.text(
-        "x", "y", "label", source=flags, text_color="color", text_font=value(FONT), text_font_size="10px",
-        x_offset="offset", text_align="align", text_baseline="top", text_font_style="bold", name=f"{name}:words",
-    )  # fmt: skip
-    words.glyph.update(padding=2, border_radius=3, background_fill_alpha=0.9)  # keeps labels readable on top of lines
-    marks = ColumnDataSource({"x": [], "y": [], "label": []}, name=f"{name}:marks")
-    triangles = plot.scatter("x", "y", source=marks, marker="triangle", size=8, color="#7fb650", line_color=None)
-    plot.add_tools(HoverTool(renderers=[triangles], tooltips=[("", "@label")]))
+class BarCard(_ChartCard):
+    """A `Card` whose `content` returns `Bars`."""
+
+    def _show(self, content: Bars, job: JobView, colors: dict[str, str]) -> None:
+        self._frame(content, colors)
+        self._ticks = min(MOST_TICKS, 2 * (1 + len(content.label) // BARS_PER_S))
+        axis, names = self._plot.left[0], dict(enumerate(content.rows))
+        if axis.major_label_overrides != names:
+            axis.update(ticker=[*names], major_label_overrides=names)
+            self._plot.y_range.update(start=1.025 * len(names) - 0.5, end=-0.025 * len(names) - 0.5)
+            self._body.height = max(self._height, ROW_HEIGHT * len(names) + 44)
+        self._layer(
+            "data",
+            lambda: [models.HBar(left="left", height="tall", fill_color="color", line_color="color", line_width=0.5)],
+            "@label", y=content.row.astype(np.int16), left=self._x(content.left), right=self._x(content.right),
+            tall=np.full(len(content.row), content.tall, np.float32), color=content.color, label=content.label,
+        )  # fmt: skip
+        pixels = (content.right - content.left) * self._pixels() / (content.end - content.start)
+        words = {bar: word for bar, word in content.words.items() if pixels[bar] > markers.pixels(word)}
+        self._layer(
+            "words", lambda: [models.Text(text_color="#0b0f14", x_offset=4, text_baseline="middle", **LABEL)],
+            x=self._x(content.left[[*words]]).tolist(), y=content.row[[*words]].tolist(), text=[*words.values()],
+        )  # fmt: skip
 
 
-def _bars(plot: figure, name: str) -> None:
-    columns: dict[str, list[Any]] = {key: [] for key in ("row", "left", "right", "color", "label", "word", "tall")}
-    data = ColumnDataSource(columns, name=f"{name}:data")
-    bars = plot.hbar("row", "tall", "right", "left", source=data, color="color", line_width=0.5)
-    plot.add_tools(HoverTool(renderers=[bars], tooltips=[("", "@label")]))
-    plot.text("left", "row", "word", source=data, text_color=ON_BARS, text_font=value(FONT), text_font_size="10px",
-              text_font_style="bold", x_offset=4, text_baseline="middle")  # fmt: skip
-
-
-def _style(plot: figure, chart: Chart) -> None:
-    for axis in plot.axis:
-        axis.update(axis_line_color=None, major_tick_line_color=None, minor_tick_line_color=None)
-        axis.update(major_label_text_color=TEXT, major_label_text_font=FONT, major_label_text_font_size="11px")
-    plot.xgrid.grid_line_color = None
-    plot.ygrid.grid_line_color = None if chart.rows else GRID
-    if chart.is_time:
-        plot.xaxis.formatter = CLOCK.clone()
-    plot.xaxis.ticker = (DatetimeTicker if chart.is_time else BasicTicker)(desired_num_ticks=5)
-    if not chart.rows:
-        plot.yaxis.formatter = CustomJSTickFormatter(code=NUMBERS)
-        plot.yaxis.ticker = BasicTicker(desired_num_ticks=5)
-
-
-def all_charts() -> dict[str, Any]:
-    return {name: draw(name, chart) for name, chart in CHARTS.items()}
+def _flag_glyphs() -> list[Any]:
+    label = models.Text(text_color="color", x_offset="offset", text_align="align", text_baseline="top", **LABEL)
+    label.update(padding=2, border_radius=3, background_fill_color="behind", background_fill_alpha=0.9)
+    return [models.VSpan(line_color="color", line_dash=[3, 3], line_width=1.5, line_alpha=0.8), label]

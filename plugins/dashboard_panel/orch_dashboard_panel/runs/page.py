@@ -44,19 +44,22 @@ def compare(*jobs: str, home: Home = None) -> pn.viewable.Viewable:
     known = [*catalog.folders()]
     if missing := [name for name in jobs if name not in known]:
         raise ConfigurationError(f"there is no job called {missing[0]!r} in {catalog.home}: orch jobs lists them")
-    return RunsPage(Snapshot(catalog), jobs or known[:1]).layout
+    page = RunsPage(Snapshot(catalog), jobs or known[:1])
+    if _is_served():
+        pn.state.add_periodic_callback(page.follow, REFRESH_MS)
+    return page.layout
 
 
-class RunsPage:
+class RunsPage(pn.viewable.Viewer):
     """One viewer's Runs page for the jobs in `snapshot`.
 
-    In a server it follows running jobs, and keeps its state in the URL, which takes precedence over `selected`.
+    In a server it keeps its state in the URL, which takes precedence over `selected`.
     """
 
     def __init__(self, snapshot: Snapshot, selected: Sequence[str]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
         self._snapshot = snapshot
-        is_served = pn.state.curdoc is not None and pn.state.curdoc.session_context is not None
-        self._location = pn.state.location if is_served else None
+        self._location = pn.state.location if _is_served() else None
         query = parse_qs("" if self._location is None else self._location.search.lstrip("?"), keep_blank_values=True)
         self._names = [*dict.fromkeys(query.get("job", selected))]
         self._chosen_metrics = query.get("metric")  # None: the first few
@@ -65,7 +68,7 @@ class RunsPage:
         self._charts: dict[tuple[str, str, bool], Chart] = {}
         self._is_updating = False
         self._table = JobTable(self._select)
-        self._plugins = [plugin_tabs.PluginTab(name) for name in plugin_tabs.installed()]
+        self._plugins = [plugin_tabs.PluginTab(name) for name in plugin_tabs.with_tab()]
         self._legend, self._notice = style.text(), style.text(visible=False)
         self._grid = pn.Column(**style.widget(styles=GRID, sizing_mode="stretch_width"))
         curves = _stack(self._controls(query), self._notice, self._grid)
@@ -73,12 +76,16 @@ class RunsPage:
         self._tabs = pn.Tabs(*tabs, **style.widget(sizing_mode="stretch_width"))
         self._tabs.param.watch(lambda _: self._show_tab(), "active")
         body = self._tabs if self._plugins else curves
-        self._is_hidden = pn.widgets.Checkbox(visible=False, tags=["is-hidden"])  # runs.js sets it for a hidden tab
-        self.layout = _stack(self._table.card, pn.Column(self._legend, **style.card()), body, self._is_hidden)
+        self.layout = _stack(self._table.card, pn.Column(self._legend, **style.card()), body)
         snapshot.read()
         self._show_snapshot()
-        if is_served:
-            pn.state.add_periodic_callback(self._follow, REFRESH_MS)
+
+    def __panel__(self) -> pn.Column:
+        return self.layout
+
+    def follow(self) -> None:
+        """Show what running jobs have added, if a reading is due."""
+        self._snapshot.follow(self._show_snapshot)
 
     def show_error(self, error: Exception) -> None:
         """Show an exception that a widget's callback has raised, in the tab that the viewer is using."""
@@ -111,10 +118,6 @@ class RunsPage:
         return pn.FlexBox(*widgets, gap="8px 20px", align_items="center", **style.card())
 
     # ---- callbacks
-
-    def _follow(self) -> None:
-        if not self._is_hidden.value:
-            self._snapshot.follow(self._show_snapshot)
 
     def _select(self, names: list[str]) -> None:
         self._names = names
@@ -192,6 +195,10 @@ class RunsPage:
 
     def _say(self, text: str, kind: str = "dim") -> None:
         self._notice.param.update(object=f'<div class="{kind}">{html.escape(text)}</div>', visible=bool(text))
+
+
+def _is_served() -> bool:
+    return pn.state.curdoc is not None and pn.state.curdoc.session_context is not None
 
 
 def _stack(*parts: pn.viewable.Viewable) -> pn.Column:

@@ -16,12 +16,13 @@ KIND = "panel"
 logger = logging.getLogger(__name__)
 
 
-def installed() -> list[str]:
-    """Import the panel plugins, whose modules may ask for Panel extensions, and return their names."""
+def with_tab() -> list[str]:
+    """Import the panel plugins, whose modules may ask for Panel extensions, and return those that add a tab."""
     names = [*dict.fromkeys(plugin.name for plugin in plugins.installed().available() if plugin.kind == KIND)]
-    for name in names:
+    for name in names.copy():
         try:
-            plugins.installed().load(KIND, name)
+            if not plugins.installed().implements(KIND, name, "orch_make_panel"):
+                names.remove(name)
         except PluginError as error:  # its tab shows the error
             logger.warning("event=panel-not-loaded name=%s error=%r", name, str(error))
     return names

@@ -1,0 +1,131 @@
+"""The data that the pages' process requests from the dashboard, over a Unix socket in a private folder.
+
+A request is a kind and its arguments. A connection carries a JSON list of requests, and returns a pickled list of their
+results, which contain arrays. No request changes anything, so no Panel callback can act on the job through this socket.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import json
+import logging
+import pickle
+from collections.abc import Callable, Mapping
+from dataclasses import asdict
+from itertools import islice
+from typing import Any, Final
+
+import numpy as np
+import orjson
+
+from orch_dashboard_panel import job_history
+from orch_dashboard_panel.alerts import describe_rule
+from orch_dashboard_panel.api.alerts import rule_health
+from orch_dashboard_panel.api.job import describe_views
+from orch_dashboard_panel.api.spans_and_events import stored_phases
+from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.promql import QueryError, evaluate, parse
+from orch_dashboard_panel.series_buffers import Floats
+from orch_dashboard_panel.store import Span, Store
+
+SERIES_LIMIT, POINTS_LIMIT, QUERY_POINTS = 400, 1200, 400
+EVENTS_LIMIT, RECOVERIES_LIMIT, PHASES_LIMIT = 500, 300, 20_000
+PHASES_S = 600.0  # a script may continue after its last step
+
+Points = tuple[dict[str, str], Floats, Floats]  # labels, times, values
+
+logger = logging.getLogger(__name__)
+
+
+async def serve(board: Board, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    """Respond to the requests of one connection."""
+    with contextlib.closing(writer), contextlib.suppress(OSError, ValueError):  # the pages' process has ended
+        writer.write(pickle.dumps([await result(board, *request) for request in json.loads(await reader.read())]))
+        await writer.drain()
+
+
+async def result(board: Board, kind: str, *arguments: Any) -> Any:
+    """Return the result of one request, or a ValueError with the reason why there is none."""
+    try:
+        found = KINDS[kind](board, *arguments)
+        return await found if inspect.isawaitable(found) else found
+    except Exception as error:
+        if not isinstance(error, QueryError):
+            logger.exception("event=page-data-failed kind=%s", kind)
+        return ValueError(str(error))
+
+
+def _series(board: Board, name: str, period_s: float) -> list[Points]:
+    found, start_s = [], board.now_s - period_s
+    for series in [one for one in board.store.named(name) if one.ring.newest_s >= start_s][-SERIES_LIMIT:]:
+        times, values = board.store.points(series, start_s, np.inf)
+        if len(times) > POINTS_LIMIT:  # a power of two keeps the choice of points stable while the series grows
+            apart_s = 2 ** np.ceil(np.log2(np.ptp(times) / POINTS_LIMIT))
+            kept = np.diff(times // apart_s, append=np.inf) > 0
+            times, values = times[kept], values[kept]
+        if len(times):
+            found.append((dict(series.labels), times, values))
+    return found
+
+
+def _query(board: Board, query: str, period_s: float) -> list[Points]:
+    runs = (board.job.status.get("history") or {}).get("runs")
+    period_s = min(period_s, max(60, board.now_s - (runs[0]["started_at"] if runs else board.job.started_s)))
+    times = board.now_s - np.arange(0, period_s, max(0.5, period_s / QUERY_POINTS))[::-1]
+    rows = [row for row in evaluate(parse(query), board.store, times).rows if row.present.any()]
+    return [({"__name__": row.name, **dict(row.labels)}, times[row.present], row.values[row.present]) for row in rows]
+
+
+def _events(board: Board, name: str) -> list[dict[str, Any]]:
+    """Return the newest events called `name`, or else all but the checkpoints, which the history lists."""
+    with board.store.lock:
+        found = (e for e in reversed(board.store.events) if (e.name == name if name else e.name != "orch.checkpoint"))
+        return [
+            {"at_s": e.at_s, "name": e.name, "text": e.text, "severity": e.severity, "attributes": e.attributes}
+            for e in islice(found, EVENTS_LIMIT)
+        ]
+
+
+def _spans(board: Board) -> list[Span]:
+    with board.store.lock:
+        return [*board.store.spans]
+
+
+async def _replay(board: Board, start_s: float, end_s: float) -> tuple[Floats, dict[int, str]]:
+    excerpt = Store()
+    excerpt.restore_phases(await stored_phases(board, start_s, end_s))
+    return excerpt.phase_columns(start_s, end_s, PHASES_LIMIT)
+
+
+def _rules(board: Board) -> dict[str, Any]:
+    groups = board.alerts.rules.groups
+    rules = [describe_rule(rule) | rule_health(board, one.name, rule.name) for one in groups for rule in one.rules]
+    return {"rules": rules, "file": str(board.rulebook.path), "error": board.rulebook.error}
+
+
+def _catalogue(board: Board) -> list[dict[str, Any]]:
+    return [asdict(one) | {"prometheus": one.prometheus, "series": n} for one, n in board.store.metrics().items()]
+
+
+KINDS: Final[Mapping[str, Callable[..., Any]]] = {
+    "status": lambda board: {**board.describe_job(), "now_s": board.now_s},
+    "series": _series,
+    "query": lambda board, query, period_s: asyncio.to_thread(_query, board, query, period_s),
+    "catalogue": lambda board: asyncio.to_thread(_catalogue, board),
+    "events": _events,
+    "views": describe_views,
+    "hosts": Board.describe_hosts,
+    "reach": lambda board: orjson.loads(orjson.dumps(board.describe_reach())),  # as in the REST API
+    "phases": lambda board: board.store.phase_columns(
+        max(board.job.resumed_s, board.now_s - PHASES_S), np.inf, PHASES_LIMIT
+    ),
+    "replay": _replay,
+    "recoveries": lambda board: [span for span in _spans(board) if span.name == "recovery"][-RECOVERIES_LIMIT:],
+    "trace": lambda board, trace: [span for span in _spans(board) if span.trace == trace],
+    "details": lambda board: job_history.detailed(board.job.status.get("history") or {}, _spans(board)),
+    "alerts": lambda board: [board.describe(alert) for alert in board.alerts.active],
+    "alert_history": lambda board: board.alert_history()[:EVENTS_LIMIT],
+    "rules": _rules,
+    "silences": lambda board: [silence.to_json() for silence in board.alerts.silences.values()],
+    "insights": Board.describe_insights,
+}

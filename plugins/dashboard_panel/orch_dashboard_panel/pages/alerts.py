@@ -1,0 +1,64 @@
+"""The page of alerts and insights, with the rules and their states, the alert history, and silences."""
+
+from typing import Final
+
+from orch_dashboard_panel.pages.cards import Card, Page
+from orch_dashboard_panel.pages.content import lists, markup
+from orch_dashboard_panel.pages.content.colors import SEVERITY_HUES
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, shared, unmeasured
+from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, colored, dim, el, join, number, row, table, tag
+from orch_dashboard_panel.pages.content.units import DASH, lasted, listed, short, when
+
+NO_ALERT: Final = "No alert has fired in this job."
+
+
+class Alerts(Page):
+    def __init__(self) -> None:
+        super().__init__(
+            "Alerts and insights",
+            Card("Alerts", lists.active_alerts),
+            Card("Insights", lists.insights, "what to do next"),
+            Card("Rules", rules, width=8),
+            [Card("History", history, "newest first", width=4), Card("Silences", silences)],
+        )
+
+
+@shared
+def rules(job: JobView) -> Noted:
+    book = job.fetch("rules")
+    rows = [_rule(job, rule) for rule in book["rules"] if rule["kind"] != "record"]
+    note = f"{len(rows)} rules{', as they were at the end' * job.is_over}; add your own in {book['file']}"
+    return Noted(table("rule|state|severity|query|for|value", rows), book["error"] or note)
+
+
+def _rule(job: JobView, rule: Json) -> Html:
+    word = "no data" if rule["state"] == "inactive" and job.status["telemetry"] != "received" else rule["state"]
+    hue = "dim" if job.is_over else {"firing": "bad", "pending": "warn"}.get(word, "dim")
+    return row(
+        bold(rule["name"]),
+        colored("error", "bad") if rule["error"] else colored(word, hue),
+        rule["severity"] and tag(rule["severity"], SEVERITY_HUES.get(rule["severity"], "dim")),
+        join(el("code", rule["query"]), rule["error"] and el("div.failed", rule["error"])),
+        number(lasted(rule["for_s"]) if rule["for_s"] else "at once"),
+        number(listed([short(one["value"]) for one in rule["values"]], 3) or DASH),
+    )
+
+
+@shared
+def history(job: JobView) -> Html:
+    rows = []
+    for one in job.fetch("alert_history"):
+        state = (
+            ("resolved", "ok") if one["state"] == "resolved" else ("fired", SEVERITY_HUES.get(one["severity"], "warn"))
+        )
+        rows.append(row(number(when(one["at_s"], job.now_s)), tag(*state), one["summary"], kind=one["state"]))
+    return table("at||what", rows, unmeasured(job, NO_ALERT, NO_ALERT))
+
+
+def silences(job: JobView) -> Html:
+    rows = []
+    for one in job.fetch("silences"):
+        what, until = el("code", ", ".join(one["matchers"])), number(f"until {when(one['ends_s'], job.now_s)}")
+        end = markup.action("End", f"silences/{one['id']}", "DELETE")
+        rows.append(row(what, until, dim(f"{one['creator']} {one['comment']}"), end))
+    return table("what||by|", rows, "Nothing is silenced.")

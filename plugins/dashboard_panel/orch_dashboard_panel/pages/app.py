@@ -1,0 +1,143 @@
+"""One viewer's session: the header, and the pages, which are built when first opened and updated while visible."""
+
+import logging
+import math
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import unquote
+
+import panel as pn
+
+from orch_dashboard_panel.pages import plugin_panels
+from orch_dashboard_panel.pages.alerts import Alerts
+from orch_dashboard_panel.pages.browser_tab import BrowserTab
+from orch_dashboard_panel.pages.cards import STYLE, Page, pane, put
+from orch_dashboard_panel.pages.cluster import Cluster
+from orch_dashboard_panel.pages.content import header
+from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Missing
+from orch_dashboard_panel.pages.explore import Explore
+from orch_dashboard_panel.pages.incidents import Incidents
+from orch_dashboard_panel.pages.overview import Overview
+from orch_dashboard_panel.pages.reader import Reader
+from orch_dashboard_panel.pages.resources import Resources
+from orch_dashboard_panel.runs import style
+from orch_dashboard_panel.runs.page import RunsPage
+from orch_dashboard_panel.runs.shared_job_cache import Snapshot
+
+TEMPLATE: Final = (Path(__file__).parent / "template.html").read_text()
+PERIODS_S: Final = {"1 min": 60, "5 min": 300, "15 min": 900, "1 h": 3600, "1 day": 86_400, "Whole job": math.inf}
+PATIENCE_TICKS = 3  # for the data of a new page, which costs much less if it is sent in one piece
+
+logger = logging.getLogger(__name__)
+
+
+class App:
+    """The dashboard in one browser tab. `snapshot` has the jobs that its Runs page may show."""
+
+    def __init__(self, reader: Reader, snapshot: Snapshot, job: str) -> None:
+        self._reader, self._job = reader, job
+        self._document: Any = pn.state.curdoc
+        self._tab = tab = BrowserTab()  # type: ignore[no-untyped-call]
+        cards, pages = plugin_panels.create()
+        self._menu: dict[str, tuple[str, Callable[[], Page | RunsPage]]] = {
+            "overview": ("Overview", lambda: Overview(*cards)),
+            "cluster": ("Cluster", Cluster),
+            "incidents": ("Incidents", Incidents),
+            "resources": ("Resources", Resources),
+            "alerts": ("Alerts and insights", Alerts),
+            "explore": ("Explore", lambda: Explore(tab)),
+            "runs": ("Runs", lambda: RunsPage(snapshot, [job])),
+            **pages,
+        }
+        self._slots = {name: pn.Column(css_classes=["slot"], **STYLE) for name in self._menu}
+        self._pages: dict[str, Page | RunsPage] = {}
+        self._choices: dict[str, str] = {}  # by page
+        self._facts, self._clock, self._problems = pane(), pane(), pane()
+        self._period = pn.widgets.Select(options=[*PERIODS_S], value="5 min", **style.widget(width=104))
+        self._pause = pn.widgets.Toggle(label="Pause", **style.widget())
+        self._name, self._changed_tick = "", 0  # the visible page, and when the viewer last changed something
+        self._knows_job = self._is_scheduled = self._is_awaited = False
+        tab.param.watch(self._on_change, ["route", "colors"])
+        self._period.param.watch(self._on_change, "value")
+        self._pause.param.watch(lambda event: event.obj.param.update(label="Resume" if event.new else "Pause"), "value")
+        pn.state.on_session_destroyed(lambda _: reader.listeners.discard(self._schedule))
+
+    def template(self, scope: str) -> pn.Template:
+        """Return the frame of all pages. `scope` says which jobs the Runs page shows."""
+        panes = {"facts": self._facts, "clock": self._clock, "problems": self._problems}
+        # A pane that is a root would make Panel load MathJax, which is its largest script.
+        roots: dict[str, Any] = {name: pn.Row(one, **STYLE) for name, one in panes.items()} | {"tab": self._tab}
+        roots |= {"period": self._period, "pause": self._pause} | {f"page_{k}": v for k, v in self._slots.items()}
+        template = pn.Template(TEMPLATE, items=roots, location=True)
+        titles = {name: title for name, (title, _) in self._menu.items()}
+        for name, value in {"app_favicon": "", "scope": scope, "job": self._job, "titles": titles}.items():
+            template.add_variable(name, value)
+        return template
+
+    def show_error(self, error: Exception) -> None:
+        """Show an exception that a callback has raised. The traceback goes to the log only."""
+        if isinstance(page := self._pages.get(self._name), RunsPage):
+            page.show_error(error)
+        else:
+            logger.error("event=page-failed page=%s", self._name, exc_info=error)
+            self._tab.notify(f"{type(error).__name__}: {error}")
+
+    def _on_change(self, *_: object) -> None:
+        name, _slash, choice = self._tab.route.partition("/")
+        if name not in self._menu:
+            return
+        self._name, self._choices[name] = name, unquote(choice) or self._choices.get(name, "")
+        self._reader.listeners.add(self._schedule)
+        if name not in self._pages:
+            try:
+                self._pages[name] = self._menu[name][1]()
+            except Exception as error:  # noqa: BLE001 - the card shows and logs it
+                self._pages[name] = Page(name, plugin_panels.failed(self._menu[name][0], error))
+        if isinstance(page := self._pages[name], Page):
+            page.invalidate()
+        self._is_awaited, self._changed_tick = True, self._reader.tick
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled and (self._is_awaited or self._tab.painted == self._tab.sent):
+            self._is_scheduled = True
+            self._document.add_next_tick_callback(self._update)
+
+    def _update(self) -> None:
+        self._is_scheduled = False
+        with pn.io.hold(self._document):
+            try:
+                if self._is_awaited or not self._pause.value or self._name == "runs":
+                    self._show_header(self._view())
+                    self._is_awaited = not self._show_page(self._view())
+            except Loading:
+                self._is_awaited = True
+                return
+            except Missing:  # without updates, the tab marks what it shows as outdated
+                return
+            self._tab.sent += 1
+
+    def _view(self) -> JobView:
+        return self._reader.view(PERIODS_S[self._period.value], self._choices[self._name])
+
+    def _show_header(self, job: JobView) -> None:
+        if not self._knows_job and job.status["status"] != "unknown":
+            self._knows_job = True
+            if job.is_over:  # a tab that sees the job end keeps its period
+                self._period.value = "Whole job"
+        put(self._facts, header.facts(job))
+        put(self._clock, header.time_of_day(job))
+        put(self._problems, header.problems(job))
+        self._tab.param.update(title=f"{header.verdict(job)[0]} · {self._job}", is_over=job.is_over)
+
+    def _show_page(self, job: JobView) -> bool:
+        page, slot, is_loaded = self._pages[self._name], self._slots[self._name], True
+        if isinstance(page, Page):
+            is_loaded = page.refresh(job, self._reader.tick, self._tab.colors)
+        else:
+            page.follow()
+        if not len(slot) and (is_loaded or self._reader.tick >= self._changed_tick + PATIENCE_TICKS):
+            slot.param.update(objects=[page.__panel__()], css_classes=[])
+            self._tab.is_ready = True
+        return is_loaded

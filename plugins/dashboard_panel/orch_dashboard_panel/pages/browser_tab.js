@@ -1,0 +1,127 @@
+// The browser's side of browser_tab.py: navigation, the theme, actions, and the state of the connection.
+const COLORS = ["dim", "card", "ok", "warn", "bad", "info", "leader"]
+const FONTS = ["400 13px Inter", "700 10px Inter"]
+const REST = 2 // times the duration of painting, before the next update is accepted
+const SILENT_MS = 15000, RETRY_MS = 2000, NOTICE_MS = 6000
+const root = document.documentElement, byId = id => document.getElementById(id)
+
+export function render({ model }) {
+  if (root.dataset.page) return // Panel has rendered the component again
+  for (const font of FONTS) document.fonts.load(font)
+  followTheme(model)
+  followRoute(model)
+  acknowledgeUpdates(model)
+  watchConnection(model)
+  model.on("title", () => { document.title = model.title })
+  model.on("msg:custom", ({ route, sentence }) => route ? location.assign(`#${route}`) : notify(sentence))
+  addEventListener("orch-action", ({ detail: { action, value } }) =>
+    act(JSON.parse(action, (_, part) => part === "{}" ? value : typeof part === "string" ? part.replace("{}", value) : part)))
+  document.addEventListener("click", onClick)
+  // An update could replace a link of a table between the press and the release of the button.
+  document.addEventListener("pointerdown", event => {
+    if (event.button === 0 && event.pointerType === "mouse") closest(event, "a.host")?.click()
+  })
+}
+
+function followTheme(model) {
+  function turn(theme) {
+    root.dataset.theme = theme
+    byId("theme").textContent = theme === "dark" ? "Light" : "Dark"
+    localStorage.setItem("orch-theme", theme)
+    const style = getComputedStyle(root)
+    model.colors = Object.fromEntries(COLORS.map(name => [name, style.getPropertyValue(`--${name}`).trim()]))
+  }
+  turn(root.dataset.theme)
+  byId("theme").onclick = () => turn(root.dataset.theme === "dark" ? "light" : "dark")
+}
+
+function followRoute(model) {
+  const first = location.pathname.endsWith("/runs") ? "runs" : "overview"
+  const route = () => byId(`page-${location.hash.slice(1).split("/")[0]}`) ? location.hash.slice(1) : first
+  function show() {
+    const name = root.dataset.page = route().split("/")[0]
+    for (const page of document.querySelectorAll(".page")) page.hidden = page.id !== `page-${name}`
+    for (const link of document.querySelectorAll("nav a")) link.ariaCurrent = link.hash === `#${name}` ? "page" : null
+    model.route = route()
+  }
+  history.pushState = history.replaceState // Panel would add an entry for every click on the Runs page
+  addEventListener("hashchange", show)
+  show()
+}
+
+// The server waits for this, so a hidden tab costs nothing, and a slow one never falls behind.
+function acknowledgeUpdates(model) {
+  model.on("sent", () => {
+    const began = performance.now(), { sent, is_ready } = model
+    requestAnimationFrame(() => setTimeout(() => {
+      if (is_ready) root.dataset.ready = "yes"
+      const acknowledge = () => { model.painted = Math.max(sent, model.painted) }
+      setTimeout(acknowledge, Math.min(1000, REST * (performance.now() - began)))
+    }))
+  })
+}
+
+function watchConnection(model) {
+  let updated = new Date(), silence
+  function markOutdated() {
+    byId("updated").textContent = updated.toISOString().slice(0, 19).replace("T", " ")
+    root.dataset.outdated = model.is_over ? "ended" : "running"
+    if (!model.is_over) document.title = "Not connected · orch"
+  }
+  model.on("painted", () => {
+    clearTimeout(silence)
+    if (model.painted === model.sent) silence = setTimeout(markOutdated, SILENT_MS)
+  })
+  model.on("sent", () => {
+    clearTimeout(silence)
+    updated = new Date()
+    if (root.dataset.outdated) document.title = model.title
+    delete root.dataset.outdated
+  })
+  globalThis.Bokeh.documents[0].on_event("connection_lost", async () => {
+    markOutdated()
+    do await new Promise(done => setTimeout(done, RETRY_MS))
+    while (!await fetch("healthz").then(response => response.ok, () => false))
+    location.reload()
+  })
+}
+
+const closest = (event, selector) => event.composedPath().find(element => element.matches?.(selector))
+
+async function onClick(event) {
+  const target = closest(event, "[data-route], [data-copy], [data-action]"), { route, copy, action } = target?.dataset ?? {}
+  if (route && !event.ctrlKey && !event.metaKey) {
+    event.preventDefault()
+    location.hash = route
+  }
+  if (copy) {
+    await navigator.clipboard?.writeText(copy)
+    notify(navigator.clipboard ? "Copied." : "The browser allows copying only over HTTPS: select the text.")
+  }
+  if (action) {
+    target.disabled = true
+    await act(JSON.parse(action))
+    target.disabled = false
+  }
+}
+
+// Actions go to the REST API with the viewer's own cookie, never through Panel.
+async function act({ question, path, body, method = "POST" }) {
+  if (question && !confirm(question)) return
+  try {
+    const headers = { "content-type": "application/json" }
+    const response = await fetch(`api/v1/${path}`, { method, headers, body: JSON.stringify(body) })
+    if (response.status === 401) return notify("This needs the job's token: open the page as /?token=TOKEN (the token is in job.json).")
+    const { said, detail } = await response.json()
+    notify(response.ok ? said ?? "Done." : detail)
+  } catch (error) {
+    notify(`The dashboard does not answer: ${error.message}`)
+  }
+}
+
+let hiding
+function notify(sentence) {
+  Object.assign(byId("said"), { textContent: sentence, hidden: false })
+  clearTimeout(hiding)
+  hiding = setTimeout(() => { byId("said").hidden = true }, NOTICE_MS)
+}

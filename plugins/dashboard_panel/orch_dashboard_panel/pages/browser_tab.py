@@ -1,0 +1,45 @@
+"""The state that a session shares with its browser tab. `browser_tab.js` is the other side."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import panel as pn
+import param
+from panel.custom import JSComponent
+
+from orch_dashboard_panel.runs.style import widget
+
+
+class BrowserTab(JSComponent):
+    """An invisible component that reports the tab's address, theme and progress in painting."""
+
+    route = param.String("", doc="The address after #, such as incidents/3.")
+    colors = param.Dict({}, doc="The colors of the theme, which a canvas cannot take from CSS.")
+    title = param.String("orch")
+    is_over = param.Boolean(False, doc="Whether the job has ended, so that the page stays true without a connection.")
+    is_ready = param.Boolean(False, doc="Whether a page has been sent.")
+    sent = param.Integer(0, doc="The number of the newest update.")
+    painted = param.Integer(0, doc="The newest update that the tab has painted. A hidden tab paints none.")
+
+    _esm = Path(__file__).with_suffix(".js").read_text()
+
+    def navigate(self, route: str) -> None:
+        self._send_msg({"route": route})
+
+    def notify(self, sentence: str) -> None:
+        """Show a sentence for some seconds."""
+        self._send_msg({"sentence": sentence})
+
+
+def action_button(label: str, source: Any, question: str, path: str, **body: Any) -> pn.widgets.Button:
+    """Return a button with which the browser posts to the REST API, if its user confirms `question`.
+
+    "{}" stands for the value of the widget `source`. The button has no Python callback, so the API's check of the
+    viewer's token is the only way to act.
+    """
+    button = pn.widgets.Button(label=label, **widget())
+    code = 'dispatchEvent(new CustomEvent("orch-action", { detail: { action, value: input.value } }))'
+    action = json.dumps({"question": question, "path": path, "body": body})
+    button.js_on_click({"input": source, "action": action}, code)
+    return button

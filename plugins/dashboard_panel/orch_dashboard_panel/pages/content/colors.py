@@ -1,0 +1,36 @@
+"""The colors of phases, states and lines. A *hue*, such as "warn", depends on the theme and is defined in style.css."""
+
+from collections.abc import Iterable
+from typing import Final
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+
+BLUE, GREEN, VIOLET, ORANGE, YELLOW, RED = "#4f9cf9", "#2dd4a7", "#a974f5", "#ef7d57", "#e0b341", "#f4516c"
+LIME, TEAL, AMBER, JADE, GREY = "#7fb650", "#22b8a5", "#f5a524", "#24b58f", "#8494a7"
+LINES: Final = (BLUE, GREEN, VIOLET, ORANGE, YELLOW, RED, LIME, "#22b8c8", "#d27be8", "#9aa7b5")
+EVALUATIONS: Final = (AMBER, GREEN, VIOLET, RED, LIME, "#5aa9ff")
+STEP: Final = {
+    "data": YELLOW,
+    "forward": BLUE,
+    "backward": "#2563c9",
+    "sync": VIOLET,
+    "optimizer": TEAL,
+    "wait": ORANGE,
+}
+PHASES: Final = STEP | {"checkpoint": LIME, "recovery": RED}
+RECOVERY: Final = {"detect": ORANGE, "agree": VIOLET, "reform": BLUE, "redo": TEAL}
+SEVERITY_HUES: Final = {"critical": "bad", "error": "bad", "warning": "warn", "info": "info", "debug": "dim"}
+HEAT: Final = {0.92: (26, 84, 104), 1.08: (45, 170, 150), 1.24: (245, 165, 36), 1.4: (244, 81, 108)}
+
+Packed = NDArray[np.uint32]  # 0xRRGGBBAA, which Bokeh sends as one buffer
+
+
+def packed(colors: Iterable[str]) -> Packed:
+    return np.array([int(f"{color[1:]}ff", 16) for color in colors], np.uint32)
+
+
+def heat(ratios: ArrayLike) -> Packed:
+    """Return the colors of ratios to the median, from teal through amber to red."""
+    channels = [np.interp(np.asarray(ratios), [*HEAT], one).round() for one in zip(*HEAT.values(), strict=True)]
+    return np.asarray(np.dot([1 << 24, 1 << 16, 1 << 8], channels) + 255, np.uint32)

@@ -1,0 +1,77 @@
+"""The header of all pages: the job's health, leader, term and view, and its current problems with their remedies."""
+
+from collections.abc import Iterator
+
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, shared
+from orch_dashboard_panel.pages.content.markup import Html, bold, colored, el, join, link, remedy
+from orch_dashboard_panel.pages.content.units import DASH, lasted, moment
+
+
+def verdict(job: JobView) -> tuple[str, str]:
+    """Return the job's health in a word or two, and its hue."""
+    status, state = job.status["status"], job.progress["state"]
+    if job.is_over:
+        how = (job.status.get("end") or {}).get("how") or status  # "killed" is more specific than "failed"
+        return how.capitalize(), {"failed": "bad", "finished": "ok"}.get(status, "info")
+    firing = [alert for alert in _firing(job) if not alert["muted_by"]]
+    severities = {alert["severity"] for alert in firing}
+    cases = (
+        (any(alert["name"] == "SplitBrain" for alert in firing), "Split brain", "bad"),
+        (job.status.get("received_s") or state == "unknown", "Progress unknown", "warn"),
+        (state == "stalled", "Stalled", "bad"),
+        ("critical" in severities, "Degraded", "bad"),
+        (job.status.get("problems") or "warning" in severities, "Needs attention", "warn"),
+        (status == "unknown", "Waiting for the job", "dim"),
+        (status == "running" and state == "advancing", "Healthy", "ok"),
+        (True, (state if status == "running" and state else status).capitalize(), "info"),
+    )
+    return next((words, hue) for holds, words, hue in cases if holds)
+
+
+@shared
+def facts(job: JobView) -> Html:
+    (words, hue), status, firing = verdict(job), job.status, _firing(job)
+    shown = {"job": status.get("job")}
+    if not job.is_over:
+        shown["leader"] = "none answers" if status.get("stale") else status.get("leader")
+        shown |= {"term": status.get("term"), "view": (status.get("view") or {}).get("number")}
+    alerts = "0" if status["telemetry"] == "received" else DASH
+    if firing:
+        alerts = colored(str(len(firing)), "bad" if any(one["severity"] == "critical" for one in firing) else "warn")
+    return el(
+        "div.headline",
+        el("span.pill", words, id="state", role="status", style=f"--hue:var(--{hue})"),
+        *(el("span.fact", f"{name} ", bold(value or DASH, id=name)) for name, value in shown.items()),
+        not job.is_over and link("a.fact", "alerts", "alerts ", bold(alerts)),
+    )
+
+
+def time_of_day(job: JobView) -> Html:
+    return el("span.fact", el("b.number", moment(job.now_s)[0 if job.is_over else 11 :], id="clock"), " UTC")
+
+
+def problems(job: JobView) -> Html:
+    found = _problems(job)
+    return join(*(el("div.problem", bold(a), remedy(b), style=f"--hue:var(--{hue})") for a, b, hue in found))
+
+
+def _problems(job: JobView) -> Iterator[tuple[str, str, str]]:
+    status, rest = job.status, "Its history and its curves are shown."
+    if not job.is_over:
+        if received_s := status.get("received_s"):
+            age = lasted(round(job.now_s - received_s))
+            yield f"The job's status is {age} old.", f"To see why: orch status --job {status['job']}", "warn"
+        hue = "bad" if job.progress["state"] == "stalled" else "warn"
+        if job.progress["state"] in ("stalled", "unknown"):
+            yield job.progress["text"], "", hue
+        yield from ((one["text"], one["remedy"], hue) for one in status.get("problems") or ())
+    if status["telemetry"] == "off":
+        advice = "For step timings, resources, alerts and insights, add --dashboard when you start or resume a job."
+        yield f"This job was started without --dashboard. {rest}", advice, "dim"
+    if status["telemetry"] == "missing" and status.get("step"):
+        advice = "Start or resume the job with --dashboard, and without OTEL_EXPORTER_OTLP_ENDPOINT."
+        yield f"No telemetry of this run has reached the dashboard. {rest}", advice, "dim"
+
+
+def _firing(job: JobView) -> list[Json]:
+    return [alert for alert in job.fetch("alerts") if alert["state"] == "firing"]

@@ -1,0 +1,74 @@
+"""The cards about the whole job: how it has ended, and where its time went."""
+
+import time
+from typing import Final
+
+from orch_dashboard_panel.pages.content.colors import BLUE, JADE, ORANGE, RED, VIOLET, YELLOW
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, shared
+from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, dim, el, join, row, shares, swatch, table
+from orch_dashboard_panel.pages.content.units import count, is_known, lasted, moment, percent, plural
+
+STORY_LIMIT = 12
+TIMES: Final = {  # label, color, explanation
+    "training_s": ("training", JADE, "steps whose results were kept, and evaluations"),
+    "recomputed_s": ("recomputed steps", YELLOW, "an estimate: the lost steps' share of all steps"),
+    "recovery_s": ("recovery", RED, "pauses after failures"),
+    "waiting_s": ("waiting", ORANGE, "for a slow worker, a host or a leader"),
+    "startup_s": ("startup", BLUE, "from the start of a run to its first step"),
+    "queue_s": ("queue", VIOLET, "waiting for the scheduler to provide hosts"),
+}
+
+
+def running_s(job: JobView) -> float:
+    return sum(job.history["time"].get(field) or 0.0 for field in TIMES)
+
+
+@shared
+def time_spent(job: JobView) -> Noted:
+    spent, parts, facts = job.history["time"], [], []
+    if not (whole_s := running_s(job)):
+        raise Missing("Nothing is known about the job's time yet.")
+    for field, (label, color, meaning) in TIMES.items():
+        amount = bold("0" if spent.get(field) == 0 else "unknown")
+        if seconds := spent.get(field):
+            amount = join(bold(lasted(seconds)), f" {percent(seconds / whole_s)}")
+            parts.append((label, color, seconds / whole_s))
+        facts.append(el("span", swatch(color), f"{label} ", amount, title=meaning))
+    note = f"{lasted(whole_s)} in {plural(job.history['counts']['runs'], 'run')}"
+    if spent.get("between_runs_s"):
+        note += f", and {lasted(spent['between_runs_s'])} between them"
+    if spent.get("unknown_s"):
+        note += f"; nothing is known about the last {lasted(spent['unknown_s'])}"
+    return Noted(el("div.time", shares(parts), el("div.facts", *facts)), note)
+
+
+def ending(job: JobView) -> Html | None:
+    if not (job.is_over and job.status.get("end")):
+        return None
+    story = job.status.get("story") or []
+    rows = [row(dim("..."), dim(f"{len(story) - STORY_LIMIT} earlier ones: orch history"))] * (len(story) > STORY_LIMIT)
+    for one in story[-STORY_LIMIT:]:
+        until = el("span.dim", f" (until {moment(one['until'])[5:16]})") if one.get("until") else ""
+        rows.append(row(el("td.number.dim", moment(one["at"])[5:16]), join(one["text"], until)))
+    happened = el("div", el("h2", "History", el("small", "without routine events")), table("at|what", rows))
+    answers = [join(el("dt", name), el("dd", answer)) for name, answer in _answers(job.status["end"]).items()]
+    return el("div.card.beside", el("dl", *answers), bool(story) and happened)
+
+
+def _answers(end: Json) -> dict[str, str]:
+    saved, step, command = end.get("checkpoint") or {}, end.get("step"), end.get("command")
+    part = (
+        f" of {count(saved['planned'])} ({percent(step / saved['planned'])})" if step and saved.get("planned") else ""
+    )
+    ago_s = (time.time() - end["at"]) // 60 * 60  # in whole minutes, because each change clears a text selection
+    found = {
+        "What happened": join(bold(end["how"]), f": {end['why']}" if end.get("why") else ""),
+        "When": f"{moment(end['at'])} UTC, {lasted(ago_s) if ago_s >= 120 else 'less than 2 min'} ago",
+        "How far": f"step {count(step)}{part}" if is_known(step) else "before the first step",
+    }
+    if command:
+        earlier = ", by an earlier run" if saved.get("earlier") else ""
+        found["What is saved"] = f"step {count(saved['step'])}{earlier}" if saved else "nothing"
+        copy = el("button.small", "Copy", data_copy=command)
+        found["To continue" if saved else "To begin anew"] = join(el("code.typed", command), " ", copy)
+    return found

@@ -1,0 +1,161 @@
+"""The job as a card sees it, and the two reasons why a card may have nothing to show."""
+
+import functools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar, cast
+
+from orch_core.curves.reader import Curve
+from orch_dashboard_panel.job_client import FINAL
+from orch_dashboard_panel.series_buffers import Floats
+
+Request = tuple[Any, ...]  # see `page_data`
+Json = Mapping[str, Any]
+F = TypeVar("F", bound=Callable[..., Any])
+
+FRESH_S = 5.0
+NO_HISTORY: Final[Json] = {"counts": {}, "time": {}, "runs": [], "checkpoints": [], "incidents": []}
+# A large job has a series of these for each worker, host or device, so its pages use their summaries.
+SUMMARIZED: Final = ("orch.train.samples", "orch.pass.", "orch.worker.heartbeat.", "process.", "system.", "hw.")
+
+
+class Loading(Exception):
+    """The data has been requested and has not arrived yet. The card tries again when it has."""
+
+
+class Missing(Exception):
+    """The data does not exist. The card shows the message, which says why."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Line:
+    """The points of one line of a chart, or of one series of a metric. `x` is Unix time in seconds, ascending."""
+
+    label: str
+    x: Floats
+    y: Floats
+    color: str = ""  # default: the next of the palette
+    width: float = 1.7
+    alpha: float = 1.0
+    has_gaps: bool = True  # whether a long pause between two points breaks the line
+    labels: Mapping[str, str] = field(default_factory=dict)  # of a series
+
+
+class JobView:
+    """Read-only access to the job at one moment, over the period that the viewer has chosen.
+
+    Nothing here blocks. Data that has not arrived yet raises an exception, which a card's function must let pass: the
+    card then shows "Loading…", and calls the function again. All viewers share the results, so do not modify them.
+    """
+
+    def __init__(self, results: Callable[[Request], Any], period_s: float, choice: str = "") -> None:
+        self._results, self._period_s = results, period_s
+        self.choice = choice  # the rest of the page's address, such as "3" in #incidents/3
+        self._computed: dict[object, Any] = {}
+
+    @functools.cached_property
+    def status(self) -> Json:
+        """The job's status, as in `orch status --json`."""
+        return cast("Json", self.fetch("status"))
+
+    @property
+    def history(self) -> Json:
+        """The `counts`, `time`, `runs`, `incidents` and `checkpoints` of all the job's runs."""
+        return self.status.get("history") or NO_HISTORY
+
+    @property
+    def events(self) -> Sequence[Json]:
+        """The newest events, newest first, with `at_s`, `name`, `text`, `severity` and `attributes`."""
+        return cast("Sequence[Json]", self.fetch("events", ""))
+
+    @property
+    def curves(self) -> Mapping[str, Curve]:
+        """All that the script has logged, by name, with the arrays `step`, `time` and `value`."""
+        return cast("Mapping[str, Curve]", self.fetch("curves"))
+
+    @property
+    def now_s(self) -> float:
+        """The Unix time, or that of the job's end."""
+        return float(self.status["now_s"])
+
+    @property
+    def start_s(self) -> float:
+        """The Unix time at which the chosen period begins."""
+        if math.isfinite(self._period_s):
+            return self.now_s - self._period_s
+        first = self.history["runs"][0] if self.history["runs"] else self.status
+        return min(self.now_s - 60, float(first.get("started_at") or self.now_s))
+
+    @property
+    def is_over(self) -> bool:
+        return self.status["status"] in FINAL
+
+    @property
+    def is_large(self) -> bool:
+        return bool(self.status.get("is_large"))
+
+    @property
+    def progress(self) -> Json:
+        return self.status.get("progress") or {"state": None}
+
+    def metric(self, name: str) -> list[Line]:
+        """Return the series of a metric. In a large job, those of workers and hosts are replaced by their summary."""
+        if self.is_large and name.startswith(SUMMARIZED):
+            name = f"orch.summary.{name}"
+        return [Line(name, x, y, labels=labels) for labels, x, y in self.fetch("series", name, self._period_s)]
+
+    def query(self, promql: str) -> list[Line]:
+        """Return the result of a query. Each line is named by the shortest label that tells all lines apart."""
+        found = self.fetch("query", promql, self._period_s)
+        keys = sorted({key for one in found for key in one[0]}, key=lambda key: (len(key.removeprefix("orch_")), key))
+        kinds = {key: len({labels.get(key) for labels, _, _ in found}) for key in keys}
+        keys = [key for key in keys if kinds[key] == len(found) > 1][:1] or [key for key in keys if kinds[key] > 1]
+
+        def name(labels: Mapping[str, str]) -> str:
+            return ", ".join(f"{key.removeprefix('orch_')} {labels.get(key, '–')}" for key in keys)
+
+        return [Line(name(labels) or labels["__name__"] or "value", x, y, labels=labels) for labels, x, y in found]
+
+    def fetch(self, *request: Any) -> Any:
+        """Return the result of a request to `page_data`. The requests are not part of the public API."""
+        if isinstance(result := self._results(request), Exception):
+            raise Missing(str(result))
+        return result
+
+
+def shared(function: F) -> F:
+    """Make a function of a `JobView`, and of hashable arguments, compute its result once for all cards and viewers."""
+
+    @functools.wraps(function)
+    def cached(job: JobView, *arguments: Any) -> Any:
+        if (key := (function, arguments)) not in job._computed:
+            job._computed[key] = function(job, *arguments)
+        return job._computed[key]
+
+    return cast("F", cached)
+
+
+def current(job: JobView, metric: str) -> list[Line]:
+    """Return the series of a metric whose newest value is not outdated."""
+    return [line for line in job.metric(metric) if job.now_s - line.x[-1] < FRESH_S]
+
+
+def unmeasured(job: JobView, otherwise: str, if_over: str = "No telemetry of this period is stored.") -> str:
+    """Return why a card that needs telemetry is empty. `otherwise` applies to a running job that sends telemetry."""
+    return {
+        "off": "Not measured: the job was started without --dashboard.",
+        "missing": "No telemetry of this run has reached the dashboard.",
+    }.get(job.status["telemetry"], if_over if job.is_over else otherwise)
+
+
+def unseen(job: JobView, what: str, otherwise: str) -> str:
+    """Return why a card about the script is empty. Under `orch torchrun` the script trains by itself."""
+    return f"orch {job.status['mode']} does not see the script's {what}." if job.status.get("mode") else otherwise
+
+
+def no_workers(job: JobView, otherwise: str = "The job has not reported any workers yet.") -> str:
+    """Return why a card about the present workers is empty."""
+    if job.is_over:
+        return "The job is over: its workers have ended."
+    return "Unknown, because no leader answers." if job.status.get("stale") else otherwise

@@ -1,0 +1,192 @@
+"""The content of line charts: merging, averaging and clipping series, and reducing many of them to a few."""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import cycle
+from typing import Any, Final
+
+import numpy as np
+
+from orch_dashboard_panel.pages.content.colors import BLUE, GREEN, LINES, ORANGE, YELLOW
+from orch_dashboard_panel.pages.content.job_view import FRESH_S, JobView, Line, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.markers import Marker
+from orch_dashboard_panel.pages.content.units import natural, slot
+from orch_dashboard_panel.runs.series import Floats, drawable, outline
+
+LINES_LIMIT, POINTS_LIMIT, BUCKETS = 12, 1500, 240
+STATS: Final = {"lowest": BLUE, "median": GREEN, "p95": YELLOW, "highest": ORANGE}
+Naming = Callable[[Mapping[str, str]], str]  # from the labels of a series to that of its line
+
+
+@dataclass(frozen=True, slots=True)
+class Lines:
+    """A line chart from `start` to `end`, which has at least one finite value."""
+
+    lines: Sequence[Line]
+    start: float
+    end: float
+    legend: Sequence[tuple[str, str]] = ()
+    note: str = ""
+    flags: Sequence[Marker] = ()
+    marks: Sequence[Marker] = ()
+    from_zero: bool = False
+    is_filled: bool = False
+    is_time: bool = True
+
+    def bounds(self) -> tuple[float, float]:
+        """Return the range of the y axis, with room for the labels of flags."""
+        values = np.concatenate([*(line.y for line in self.lines), [0.0] * self.from_zero])
+        low, high = float(np.nanmin(values)), float(np.nanmax(values))
+        room = high - low or abs(high) or 1.0
+        return low if self.from_zero and low == 0 else low - 0.1 * room, high + room * (0.48 if self.flags else 0.12)
+
+    def dots(self) -> list[tuple[float, float, str]]:
+        """Return the points without a neighbor, which a line does not show, and their colors."""
+        found = []
+        for line in self.lines:
+            known = np.concatenate(([False], np.isfinite(line.y), [False]))
+            found += [
+                (line.x[i], line.y[i], line.color) for i in np.flatnonzero(known[1:-1] & ~known[2:] & ~known[:-2])
+            ]
+        return found
+
+
+def over_time(
+    job: JobView, lines: Iterable[Line], absent: str = "There are no values in this period.", **options: Any
+) -> Lines:
+    """Return the chart of the viewer's period, with `options` of `Lines`. Raises Missing if it would be empty."""
+    clipped = [line for one in lines if np.isfinite((line := _clipped(one, job.start_s)).y).any()]
+    if not clipped:
+        raise Missing(absent)
+    shown = [replace(line, color=line.color or color) for line, color in zip(clipped, cycle(LINES))]
+    start_s = min(job.now_s - 1, options.pop("start", np.inf), *(line.x[0] for line in shown))
+    for kind in ("flags", "marks"):
+        options[kind] = [one for one in options.get(kind, ()) if start_s <= one.at_s <= job.now_s]
+    options.setdefault("legend", [(line.label, line.color) for line in shown])
+    return Lines(shown, float(start_s), job.now_s, **options)
+
+
+def thinned(line: Line) -> Line:
+    """Return the highs and lows of a long line."""
+    y = drawable(line.y, is_log=False)
+    kept = outline(y, np.arange(len(y)), POINTS_LIMIT)
+    return replace(line, x=line.x[kept], y=y[kept])
+
+
+def _clipped(line: Line, start_s: float) -> Line:
+    """Drop the points before `start_s`, and break the line with NaN at each gap.
+
+    A pause is a gap only if it is much longer than those beside it: slow steps and old, downsampled data have none.
+    """
+    x, y = np.asarray(line.x, float), np.asarray(line.y, float)
+    x, y = x[x >= start_s], y[x >= start_s]
+    if line.has_gaps and len(x) > 2:
+        pauses = np.diff(x, prepend=x[0], append=x[-1])
+        usual = np.maximum(pauses[:-2], pauses[2:])
+        if len(gaps := np.flatnonzero(pauses[1:-1] > np.maximum(3 * usual, max(3, (x[-1] - x[0]) / 60)))):
+            at = np.repeat(gaps + 1, 2)  # at both ends, where a filled area drops to zero
+            x, y = np.insert(x, at, np.column_stack((x[gaps], x[gaps + 1])).ravel()), np.insert(y, at, np.nan)
+    return thinned(replace(line, x=x, y=y))
+
+
+def merged(series: Iterable[Line], naming: Naming) -> list[Line]:
+    """Merge series with the same name, such as a slot's incarnations or the reports of successive leaders."""
+    groups, found = defaultdict(list), []
+    for line in series:
+        groups[naming(line.labels)].append(line)
+    for label in sorted(groups, key=natural):
+        x, kept = np.unique(np.concatenate([line.x for line in groups[label]]), return_index=True)
+        found.append(Line(label, x, np.concatenate([line.y for line in groups[label]])[kept]))
+    return found
+
+
+def rate(counter: Line) -> Line:
+    """Return a counter's increase per second. The time of its initial 0 is a guess, so the first jump is left out."""
+    rates = np.diff(counter.y) / np.diff(counter.x)
+    kept = (counter.y[:-1] > 0) & (rates >= 0)
+    return replace(counter, x=counter.x[1:][kept], y=rates[kept])
+
+
+def total_rate(counters: Sequence[Line], least_s: float) -> Line:
+    """Return the increase per second of the sum of `counters`, which report at different times.
+
+    A sum of their mean rates would count a dead worker beside those that have taken over its samples.
+    """
+    if not (counters := [replace(c, x=c.x[c.y > 0], y=c.y[c.y > 0]) for c in counters if (c.y > 0).sum() > 1]):
+        return Line("", np.empty(0), np.empty(0))
+    first, last = (np.array([counter.x[end] for counter in counters]) for end in (0, -1))
+    start_s, end_s = first[first < first.min() + least_s].max(), last[last > last.max() - FRESH_S].min()
+    apart_s = _bucket_s(end_s - start_s, least_s)
+    edges = np.unique(np.arange(start_s // apart_s * apart_s, end_s + apart_s, apart_s).clip(start_s, end_s))
+    sums = []  # (counters, 2, buckets): the increase, and the time that reports cover
+    for counter in counters:
+        changes = np.diff([counter.y, counter.x], prepend=[counter.y[:1], counter.x[:1]])
+        totals = (changes * (changes[0] >= 0)).cumsum(1)  # a resume resets the counter
+        sums.append(np.diff([np.interp(edges, counter.x, total) for total in totals]))
+    increase, covered_s = np.sum(sums, axis=0)[0], np.max(sums, axis=0)[1]
+    kept = covered_s > covered_s.max(initial=0) / 2
+    return Line("", edges[1:][kept], increase[kept] / covered_s[kept])
+
+
+def _bucket_s(period_s: float, least_s: float) -> float:
+    """Return the width of buckets as a power of two, so that they stay the same while the period grows."""
+    return max(least_s, float(2 ** np.ceil(np.log2(max(1, period_s) / BUCKETS))))
+
+
+def bucketed(lines: Sequence[Line], least_s: float) -> tuple[Floats, Floats]:
+    """Return the times of the buckets that have values, and each line's mean in them, or NaN: (lines, buckets)."""
+    x, y = (np.concatenate([[], *(getattr(line, axis) for line in lines)]) for axis in "xy")
+    owners, known = np.repeat(np.arange(len(lines)), [len(line.x) for line in lines]), np.isfinite(y)
+    if not known.any():
+        return np.empty(0), np.empty((1, 0))
+    x, y = x[known], y[known]
+    used, buckets = np.unique(x // _bucket_s(np.ptp(x), least_s), return_inverse=True)
+    cells, size = owners[known] * len(used) + buckets, len(lines) * len(used)
+    with np.errstate(invalid="ignore"):
+        means = np.bincount(cells, y, size) / np.bincount(cells, None, size)
+    return np.bincount(buckets, x) / np.bincount(buckets), means.reshape(len(lines), -1)
+
+
+def extremes(lines: Sequence[Line]) -> Sequence[Line]:
+    """Reduce more than LINES_LIMIT lines to their lowest, median and highest values."""
+    if len(lines) <= LINES_LIMIT:
+        return lines
+    x, means = bucketed(lines, 1.0)
+    if not len(x):
+        return []
+    ranked, known, each = np.sort(means, axis=0), np.isfinite(means).sum(0), np.arange(len(x))
+    recent = means[:, max(0, len(x) - 2)]  # the newest bucket is incomplete
+    return [
+        Line(f"lowest of {len(lines)} ({lines[int(np.nanargmin(recent))].label})", x, ranked[0], BLUE),
+        Line("median", x, ranked[known // 2, each], GREEN),
+        Line(f"highest ({lines[int(np.nanargmax(recent))].label})", x, ranked[known - 1, each], ORANGE),
+    ]
+
+
+def process(labels: Mapping[str, str]) -> str:
+    return slot(labels.get("orch_process") or labels.get("orch_worker") or labels.get("instance", "job"))
+
+
+def direction(labels: Mapping[str, str]) -> str:
+    return labels.get("network_io_direction") or labels.get("disk_io_direction", "")
+
+
+@shared
+def of_metric(job: JobView, metric: str, naming: Naming = process, factor: float = 1.0) -> Lines:
+    """Return the chart of a metric, or of its rate if it counts I/O. A large job's shows the metric's summary."""
+    series = job.metric(metric)
+    if any("stat" in line.labels for line in series):
+        shown = _summary(series, job.fetch("hosts")["highest"].get(metric))
+    else:
+        shown = extremes(merged(map(rate, series) if metric.endswith(".io") else series, naming))
+    absent = unmeasured(job, "No values have arrived in this period.")
+    return over_time(job, [replace(line, y=factor * line.y) for line in shown], absent, from_zero=True)
+
+
+def _summary(series: Sequence[Line], highest: str | None) -> Sequence[Line]:
+    kept = [line for line in series if not direction(line.labels) or line.labels["stat"] in ("median", "highest")]
+    found = {line.label: line for line in merged(kept, lambda labels: f"{direction(labels)} {labels['stat']}".strip())}
+    if highest and "highest" in found:
+        found["highest"] = replace(found["highest"], label=f"highest ({highest})")
+    return [replace(found[stat], color=color) for stat, color in STATS.items() if stat in found] or [*found.values()]

@@ -1,0 +1,106 @@
+"""The pieces of HTML that cards are made of. Every value is escaped unless this module has built it."""
+
+import functools
+import json
+from collections.abc import Iterable, Sequence
+from html import escape
+from typing import Any, NamedTuple
+
+from orch_dashboard_panel.pages.content.job_view import Missing
+
+LEGEND_LIMIT = 12
+
+
+class Html(str):
+    """Markup in which all text has been escaped. Any operation of `str` turns it into plain text again."""
+
+
+class Noted(NamedTuple):
+    """The content of a card, and a remark for its heading."""
+
+    body: Html
+    note: str
+
+
+def join(*parts: object) -> Html:
+    """Concatenate markup and text, and leave out None and False."""
+    kept = [part for part in parts if part is not None and part is not False]
+    return Html("".join([part if isinstance(part, Html) else escape(str(part)) for part in kept]))
+
+
+def el(selector: str, *children: object, **attributes: object) -> Html:
+    """Return an element such as "td.dim". An underscore in the name of an attribute stands for a hyphen."""
+    name, opening = _opening(selector)
+    for attribute, value in attributes.items():
+        opening += f' {attribute.replace("_", "-")}="{escape(str(value))}"'
+    return Html(f"<{opening}>{join(*children)}</{name}>")
+
+
+@functools.lru_cache(256)
+def _opening(selector: str) -> tuple[str, str]:
+    name, _, classes = selector.partition(".")
+    return name, f'{name} class="{escape(classes.replace(".", " "))}"' if classes else name
+
+
+def table(heads: str, rows: Iterable[Html], absent: str = "") -> Html:
+    """Return a table whose `heads` are separated by "|". Raises Missing with the reason `absent` if it has no row."""
+    if not (body := join(*rows)) and absent:
+        raise Missing(absent)
+    return el("table", el("thead", el("tr", *(el("th", head) for head in heads.split("|")))), el("tbody", body))
+
+
+def row(*cells: object, kind: str = "", **attributes: object) -> Html:
+    """Return a table's row of the class `kind`. A cell that is False is left out."""
+    kept = [cell for cell in cells if cell is not False]
+    wrapped = [cell if isinstance(cell, Html) and cell.startswith("<td") else el("td", cell) for cell in kept]
+    return el(f"tr.{kind}", *wrapped, **attributes)
+
+
+number, dim, bold = (functools.partial(el, selector) for selector in ("td.number", "td.dim", "b"))
+
+
+def tag(word: str, hue: str) -> Html:
+    return el("span.tag", word, style=f"--hue:var(--{hue})")
+
+
+def colored(word: str, hue: str) -> Html:
+    return el("span.state", word, style=f"--hue:var(--{hue})")
+
+
+@functools.lru_cache(256)
+def swatch(color: str) -> Html:
+    return el("span.key", style=f"--c:{color}")
+
+
+def legend(entries: Sequence[tuple[str, str]]) -> Html:
+    return el("span.legend", *(el("span", swatch(color), label) for label, color in entries[:LEGEND_LIMIT]))
+
+
+def shares(parts: Iterable[tuple[str, str, float]]) -> Html:
+    """Return a bar that is divided into parts, each with its label, color and share."""
+    return el("span.share", *(el("i", style=f"--c:{c};flex:{100 * x:.1f}", title=label) for label, c, x in parts if x))
+
+
+def link(selector: str, route: str, *children: object) -> Html:
+    """Return a link to a page. Panel would take an address that begins with "#" for a CSS selector, and fail."""
+    return el(selector, *children, href=f"./#{route}", data_route=route)
+
+
+def clamped(text: str | None) -> Html:
+    return el("span.clamped", text, title=text or "")
+
+
+def remedy(text: str | None) -> Html:
+    return el("span.remedy", text) if text else Html()
+
+
+def figure(label: str, amount: str, note: str, *, warns: bool = False, spark: str = "") -> Html:
+    """Return a key figure. In `amount`, a space separates the value from its unit."""
+    value, _, unit = amount.partition(" ")
+    selector = "div.figure" + ".drawn" * bool(spark) + ".warns" * bool(warns)
+    return el(selector, el("label", label), bold(value), el("em", unit), el("p", note), spark)
+
+
+def action(label: str, path: str, method: str = "POST", **body: Any) -> Html:
+    """Return a button with which the browser itself calls the REST API, which checks the viewer's token."""
+    return el("button.small", label, data_action=json.dumps({"path": path, "method": method, "body": body}))

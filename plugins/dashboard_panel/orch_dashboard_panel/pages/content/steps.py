@@ -1,0 +1,115 @@
+"""The timings of the newest steps, by worker and phase, and the cards that average them."""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from orch_dashboard_panel.pages.content import lines, markup
+from orch_dashboard_panel.pages.content.colors import STEP
+from orch_dashboard_panel.pages.content.job_view import JobView, Line, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.markup import Html, el, join, swatch
+from orch_dashboard_panel.pages.content.units import natural, percent, slot
+from orch_dashboard_panel.series_buffers import Floats
+
+STEPS_LIMIT, ROWS_LIMIT = 300, 24
+OWN: Final = ("data", "forward", "backward", "optimizer")  # the phases in which a worker waits for no other
+EARLY_PART = 0.2  # all workers finish a step together, so one that ends this much earlier did not finish it
+NO_STEP: Final = "No step has been reported recently."
+
+
+class Steps:
+    """Phases, as `Store.phase_columns` returns them, summed into arrays of shape (steps, workers).
+
+    The arrays have NaN where a worker has not reported a step.
+    """
+
+    def __init__(self, columns: Floats, names: Mapping[int, str]) -> None:
+        codes = {name: code for code, name in names.items()}
+        columns = columns[:, columns[4] != codes.get("step", -1)]
+        repeated = np.flatnonzero(np.diff(columns[2]) < -STEPS_LIMIT // 10)  # the job went back to a checkpoint
+        columns = columns[:, repeated.max(initial=-1) + 1 :]
+        self.numbers = np.unique(columns[2])[1:][-STEPS_LIMIT:]  # the oldest step may be cut off
+        start, end, step, worker, phase = columns[:, columns[2] >= self.numbers.min(initial=np.inf)]
+        workers, column = np.unique(worker, return_inverse=True)
+        self.workers = [names[int(code)] for code in workers]
+        shape = len(self.numbers), len(workers)
+        cell = np.searchsorted(self.numbers, step) * len(workers) + column
+        self.start_s, self.end_s = np.full(shape, np.nan), np.full(shape, np.nan)
+        np.fmin.at(self.start_s.ravel(), cell, start)
+        np.fmax.at(self.end_s.ravel(), cell, end)
+        self.parts_s = {
+            name: np.bincount(cell, (end - start) * (phase == codes[name]), self.end_s.size).reshape(shape)
+            for name in STEP
+            if name in codes
+        }  # 0 in place of NaN
+        self.own_s: Floats = 0 * self.end_s + sum(self.parts_s.get(name, 0) for name in OWN)
+        self.ended_s = np.fmax.reduce(self.end_s, axis=1, initial=0)  # (steps,), like the next
+        self.took_s = np.fmax.reduce(self.end_s - self.start_s, axis=1, initial=0)
+        self.is_finished = self.ended_s[:, None] - self.end_s <= EARLY_PART * self.took_s[:, None]
+        self.is_finished[-1:] = False  # the newest step is still incomplete
+
+
+@shared
+def newest(job: JobView) -> Steps:
+    return Steps(*job.fetch("phases"))
+
+
+def slowest(job: JobView, workers: Iterable[str]) -> tuple[list[str], str]:
+    """Return the slots of at most ROWS_LIMIT of `workers`, and a remark if those are not all of the job's."""
+    rows = sorted({*map(slot, workers)}, key=natural)
+    if len(rows) <= ROWS_LIMIT:
+        return rows, f"a sample of {len(rows)} workers" if job.is_large else ""
+    steps = newest(job)
+    own_s = np.nanmean(steps.own_s, axis=0)
+    # Differences of a few percent do not count, so that the rows stay the same.
+    ratios = dict(zip(map(slot, steps.workers), np.round(own_s / (own_s.sum() or 1) * len(own_s), 1), strict=True))
+    kept = sorted(rows, key=lambda row: -ratios.get(row, 0))[:ROWS_LIMIT]
+    return sorted(kept, key=natural), f"the {ROWS_LIMIT} slowest of {len(rows)}{' sampled' * job.is_large} workers"
+
+
+@shared
+def shares(job: JobView) -> Html:
+    spent = {name: float(part[-200:].sum()) for name, part in newest(job).parts_s.items()}
+    if not (whole := sum(spent.values())):
+        raise Missing(unmeasured(job, NO_STEP))
+    useful = percent(1 - (spent.get("wait", 0) + spent.get("data", 0)) / whole)
+    lead = join(el("span.big", useful), " ", el("small", "of a step is work, not waiting"))
+    if job.status.get("mode"):
+        lead = el("small", "forward includes loading the data, and backward includes waiting for other ranks")
+    parts = [(name, STEP[name], seconds / whole) for name, seconds in spent.items()]
+    rows = [el("div", swatch(color), name, el("span.number", percent(share))) for name, color, share in parts]
+    return join(lead, markup.shares(parts), el("div.shares", *rows))
+
+
+@shared
+def phase_times(job: JobView) -> lines.Lines:
+    steps = newest(job)
+    workers = steps.is_finished.sum(1)
+    shown = [
+        Line(
+            name,
+            steps.ended_s[workers > 0],
+            1000 * (part * steps.is_finished).sum(1)[workers > 0] / workers[workers > 0],
+            STEP[name],
+        )
+        for name, part in steps.parts_s.items()
+    ]
+    note = f"ms, mean over {'the sampled' if job.is_large else 'all'} workers"
+    return lines.over_time(job, shown, unmeasured(job, NO_STEP), from_zero=True, note=note)
+
+
+@shared
+def worker_times(job: JobView) -> lines.Lines:
+    if job.is_large:
+        return replace(lines.of_metric(job, "orch.pass.duration", lines.process, 1000), note="ms per pass")
+    steps = newest(job)
+    series = [
+        Line("", end_s[kept], 1000 * own_s[kept], labels={"orch_worker": worker})
+        for worker, end_s, own_s, kept in zip(
+            steps.workers, steps.end_s.T, steps.own_s.T, steps.is_finished.T, strict=True
+        )
+    ]
+    shown = lines.extremes(lines.merged(series, lines.process))
+    return lines.over_time(job, shown, unmeasured(job, NO_STEP), from_zero=True, note="ms per step, without waiting")

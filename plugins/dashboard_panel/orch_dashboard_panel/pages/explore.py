@@ -1,0 +1,98 @@
+"""The Explore page, which charts any metric or query and exports it as JSON or CSV."""
+
+import re
+from typing import Final
+from urllib.parse import quote, urlencode
+
+import numpy as np
+import pandas as pd
+import panel as pn
+
+from orch_dashboard_panel.pages.browser_tab import BrowserTab
+from orch_dashboard_panel.pages.cards import Card, Page, controls, pane, put
+from orch_dashboard_panel.pages.charts import LineCard
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, shared, unmeasured
+from orch_dashboard_panel.pages.content.lines import Lines, over_time
+from orch_dashboard_panel.pages.content.markup import Html, el, link
+from orch_dashboard_panel.runs.style import widget
+
+LINES_LIMIT = 40
+FIRST_QUERY: Final = "orch_train_loss_ratio"
+HINT: Final = "a metric or a query, such as rate(orch_train_samples_total[10s])"
+SELECTOR: Final = re.compile(r"\b[a-zA-Z_][\w:]*+\s*+(\{[^}]*\})?(?=\s*(\[|$|\)))")
+COLUMNS: Final = {"metric": "19%", "kind": "7%", "unit": "7%", "series": "5%", "in queries": "22%", "meaning": "39%"}
+
+
+class Explore(Page):
+    """The query is the rest of the page's address, so that it can be bookmarked."""
+
+    def __init__(self, tab: BrowserTab) -> None:
+        self._tab, self._shown = tab, ""
+        self._query = pn.widgets.AutocompleteInput(
+            restrict=False, search_strategy="includes", placeholder=HINT, **widget(css_classes=["query"])
+        )
+        self._query.param.watch(lambda event: self._open(event.new), "value")
+        show = pn.widgets.Button(label="Show", on_click=lambda _: self._open(self._query.value_input), **widget())
+        self._exports = pane("", "exports").clone(sizing_mode=None)
+        self._table = pn.widgets.Tabulator(
+            pd.DataFrame(columns=[*COLUMNS]), widths={**COLUMNS}, formatters={"metric": "html", "meaning": "textarea"},
+            disabled=True, selectable=False, show_index=False, pagination=None,
+            **widget(sizing_mode="stretch_width", max_height=620),
+        )  # fmt: skip
+        form = [controls(self._query, show, self._exports)]
+        super().__init__(
+            "Explore",
+            LineCard("Result", self._chart, width=12, height=330, pans=True, controls=form, key="explore"),
+            Card("Metrics", self._catalogue, "click one to see its chart", width=12, key="catalogue"),
+        )
+
+    def _open(self, query: str | None) -> None:
+        if query and query.strip() not in ("", self._shown):
+            self._tab.navigate(_route(query.strip()))
+
+    def _chart(self, job: JobView) -> Lines:
+        if (query := job.choice or FIRST_QUERY) != self._shown:
+            self._shown = query
+            self._query.param.update(value=query, value_input=query)
+            put(self._exports, exports(query))
+        return result(job, query)
+
+    def _catalogue(self, job: JobView) -> pn.widgets.Tabulator:
+        if not (frame := catalogue(job)).equals(self._table.value):
+            self._table.value, self._query.options = frame.copy(), [*frame["in queries"]]
+        return self._table
+
+
+@shared
+def result(job: JobView, query: str) -> Lines:
+    found = job.query(query)
+    if job.is_large:
+        found.sort(key=lambda line: -np.nan_to_num(line.y[-1]))
+    which = f"; the {'highest' if job.is_large else 'first'} {LINES_LIMIT} are shown" * (len(found) > LINES_LIMIT)
+    return over_time(job, found[:LINES_LIMIT], note=f"{len(found)} series{which}")
+
+
+def exports(query: str) -> Html:
+    """Return the links to the exports. Those take only a selector, so they get the first one in `query`."""
+    match = urlencode({"match": found[0] if (found := SELECTOR.search(query)) else query})
+    paths = {"JSON": f"export?format=json&{match}", "CSV": f"export?format=csv&bom=true&{match}"}
+    paths |= {"Steps as CSV": "steps?bom=true", "Everything as JSON": "export?format=json"}
+    return el("div.links", *(el("a.button", text, href=f"api/v1/{path}", download="") for text, path in paths.items()))
+
+
+@shared
+def catalogue(job: JobView) -> pd.DataFrame:
+    rows = []
+    for one in sorted(job.fetch("catalogue"), key=lambda one: one["name"]):
+        query = name = one["prometheus"]
+        if one["kind"] == "histogram":
+            query = f"histogram_quantile(0.5, sum by (le) (rate({name}_bucket[30s])))"
+        metric = el("b", link("a", _route(query), one["name"]), title=one["name"])  # the column sorts by this title
+        rows.append((str(metric), str(one["kind"]), one["unit"], one["series"], name, one["description"]))
+    if not rows:
+        raise Missing(unmeasured(job, "There are no metrics yet."))
+    return pd.DataFrame(rows, columns=[*COLUMNS])
+
+
+def _route(query: str) -> str:
+    return f"explore/{quote(query, safe='')}"

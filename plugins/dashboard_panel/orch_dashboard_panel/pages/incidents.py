@@ -1,0 +1,167 @@
+"""The Incidents page: the history of all runs. Telemetry adds the replay of a recovery and the cost of a checkpoint."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from orch_dashboard_panel.pages.cards import Card, Page
+from orch_dashboard_panel.pages.charts import BarCard
+from orch_dashboard_panel.pages.content import history, job_summary, lists, markup, timelines
+from orch_dashboard_panel.pages.content.colors import GREY, PHASES, RECOVERY
+from orch_dashboard_panel.pages.content.job_view import JobView, Json, Loading, Missing, shared, unmeasured, unseen
+from orch_dashboard_panel.pages.content.markup import Html, Noted, bold, dim, el, join, number, row, swatch, table, tag
+from orch_dashboard_panel.pages.content.units import count, lasted, listed, moment, plural, size, when
+
+AROUND_S = 1.0
+ARRIVAL_S = 15.0  # how long the telemetry of an incident may be on its way
+SPANS_LIMIT = 80
+UNREAD: Final = "The job's history has not been read yet."
+COUNTS: Final = {
+    "runs": "the first, and each resume",
+    "incidents": "of all kinds",
+    "failures": "lost workers and broken runs",
+    "lost_workers": "died or were removed",
+    "lost_hosts": "with all their processes",
+    "lost_steps": "were computed again",
+    "leader_changes": "among the coordinators",
+    "checkpoints": "written completely",
+}
+
+
+class Incidents(Page):
+    def __init__(self) -> None:
+        super().__init__(
+            "Incidents",
+            Card("", counts, width=12),
+            Card("Where the time went", runs, width=12),
+            Card("Incidents", incidents, width=5),
+            [
+                BarCard("Replay", replay, width=7, height=230, pans=True),
+                Card("What happened", incident_events, "events of the chosen incident"),
+                Card("Trace", trace, "spans of its recovery"),
+            ],
+            Card("Checkpoints", checkpoints, width=12),
+        )
+
+
+def counts(job: JobView) -> Html:
+    known = job.history["counts"]
+    return el("div.figures", *(markup.figure(k.replace("_", " "), count(known.get(k)), v) for k, v in COUNTS.items()))
+
+
+def runs(job: JobView) -> Noted:
+    (bar, note), rows = job_summary.time_spent(job), []
+    for run in reversed(job.history["runs"]):
+        times = moment(run["started_at"]), lasted(round((run["ended_at"] or job.now_s) - run["started_at"]))
+        cells = bold(run["number"]), *times, count(run["first_step"]), count(run["last_step"])
+        end = ": ".join(filter(None, (run["how"], run["why"]))) if run["ended_at"] else "has not ended"
+        rows.append(row(*map(number, cells), markup.clamped(end)))
+    return Noted(join(bar, table("run|started|lasted|from step|to step|end", rows)), note)
+
+
+@shared
+def incidents(job: JobView) -> Noted:
+    if not job.history["incidents"]:
+        raise Missing("No incident has been recorded." if job.history["counts"] else UNREAD)
+    note = _newest(job, "incidents")
+    if missing := job.history["counts"].get("missing_events"):
+        note += f"; may be incomplete: {plural(missing, 'event')} missing"
+    return Noted(join(*(_incident(job, one) for one in reversed(job.history["incidents"]))), note)
+
+
+@shared
+def replay(job: JobView) -> timelines.Bars:
+    incident, recovery = _chosen(job)
+    if not incident:
+        raise Missing("There is no incident to replay.")
+    if not incident["views"]:
+        raise Missing("This incident has no recovery to replay.")
+    is_recent = not job.is_over and job.now_s - (recovery.get("end_s") or incident["at"]) < ARRIVAL_S
+    awaited = "The telemetry of this recovery has not arrived yet." if is_recent else ""
+    if not recovery:
+        if incident["id"] not in _recoveries(job):  # the details are older than the history
+            raise Loading
+        untraced = awaited or "The dashboard has no trace of this recovery."
+        raise Missing(unmeasured(job, untraced, untraced))
+    start_s, end_s = recovery["start_s"] - AROUND_S, recovery["end_s"] + AROUND_S
+    phases, spans = job.fetch("replay", start_s - AROUND_S, end_s), job.fetch("trace", recovery["trace"])
+    absent = awaited or "The steps around this recovery are not stored."
+    chart = timelines.timeline(job, phases, spans, start_s, end_s, absent)
+    note = f"{when(recovery['start_s'], job.now_s)} UTC, one second before to one after; {chart.note}"
+    return replace(chart, note=note.removesuffix("; "))
+
+
+@shared
+def incident_events(job: JobView) -> Html | None:
+    found = [event for event in reversed(job.events) if history.incident_of(job, event) is _chosen(job)[0]]
+    return lists.event_table(job, found) if found else None
+
+
+@shared
+def trace(job: JobView) -> Html | None:
+    if not (recovery := _chosen(job)[1]):
+        return None
+    rows = []
+    for span in sorted(job.fetch("trace", recovery["trace"]), key=lambda span: span.start_s)[:SPANS_LIMIT]:
+        after = number(f"{1000 * (span.start_s - recovery['start_s']):z.1f} ms")
+        name = join(swatch((RECOVERY | PHASES).get(span.name, GREY)), span.name)
+        about = next(filter(None, map(span.attributes.get, ("orch.reason", "orch.worker", "orch.cause"))), "")
+        rows.append(row(after, name, number(lasted(span.end_s - span.start_s)), timelines.reporter(span), dim(about)))
+    return table("after|span|took|reported by|about", rows, "The parts of this recovery are no longer stored.")
+
+
+@shared
+def checkpoints(job: JobView) -> Noted:
+    costs, rows = {one["name"]: one["cost"] for one in job.fetch("details")["checkpoints"] if one["cost"]}, []
+    for one in reversed(job.history["checkpoints"]):
+        cost = costs.get(one["name"], {})
+        cells = [when(one["at"], job.now_s), bold(count(one["step"])), count(one["run"])]
+        cells += [size(cost.get("bytes")), lasted(cost.get("copy_s")), lasted(cost.get("write_s"))] * bool(costs)
+        rows.append(row(*map(number, cells), dim(one["name"])))
+    absent = unseen(job, "checkpoints", f"No checkpoint {'was written' if job.is_over else 'has been written yet'}.")
+    heads = f"at|step|run|{'size|training paused|written in|' * bool(costs)}name"
+    body = table(heads, rows, absent if job.history["counts"] else UNREAD)
+    command = el("code", "orch checkpoint ls")
+    return Noted(body, join(_newest(job, "checkpoints"), "; ", command, " shows those that are still kept"))
+
+
+def _newest(job: JobView, kind: str) -> str:
+    shown, total = len(job.history[kind]), job.history["counts"][kind]
+    return f"the newest {shown} of {count(total)}; orch history has all" if shown < total else "newest first"
+
+
+@shared
+def _recoveries(job: JobView) -> dict[Any, Json]:
+    return {one["id"]: one["recovery"] or {} for one in job.fetch("details")["incidents"]}
+
+
+@shared
+def _chosen(job: JobView) -> tuple[Json, Json]:
+    """Return the incident whose id or trace the address names, or else the newest with a recovery, and its recovery."""
+    found = [(one, _recoveries(job).get(one["id"], {})) for one in job.history["incidents"]]
+    named = [(one, recovery) for one, recovery in found if job.choice in (str(one["id"]), recovery.get("trace"))]
+    return (named or [pair for pair in found if pair[1]] or found or [({}, {})])[-1]
+
+
+def _incident(job: JobView, one: Json) -> Html:
+    facts = {"run": len(job.history["runs"]) > 1 and one["run"]}
+    facts |= {"step": "unknown" if one["step"] is None else count(one["step"]), "cause": one["cause"]}
+    facts |= {name: listed(one[name]) for name in ("hosts", "workers", "coordinators")} | {"view": listed(one["views"])}
+    ongoing = one["is_open"] and not job.is_over and tag("ongoing", "warn")
+    top = el("span.top", tag(*history.kind_of(one)), ongoing, el("span.end.number", when(one["at"], job.now_s)))
+    is_end = one["kind"] in ("job-killed", "job-failed") and one["run"] == job.history["counts"]["runs"]
+    recovery = _recoveries(job).get(one["id"])
+    return el(
+        "button.incident.here" if one is _chosen(job)[0] else "button.incident",
+        el("span.row", top, bold(one["text"]), el("span", one["outcome"])),
+        el("span.facts", *(el("span", f"{name} ", bold(value)) for name, value in facts.items() if value)),
+        _parts(recovery) if recovery else None,
+        markup.remedy(one["remedy"] or ((job.status.get("end") or {}).get("command") if is_end else "")),
+        data_route=f"incidents/{one['id']}",
+    )
+
+
+def _parts(recovery: Json) -> Html:
+    parts = [(name, RECOVERY[name], part["duration_s"]) for name, part in recovery["parts"].items() if part]
+    bar = markup.shares((name, color, seconds / (recovery["duration_s"] or 1)) for name, color, seconds in parts)
+    facts = [el("span", swatch(color), f"{name} ", bold(lasted(seconds))) for name, color, seconds in parts]
+    return join(bar, el("span.facts", *facts, recovery["told_by"] and el("span", "on ", bold(recovery["told_by"]))))

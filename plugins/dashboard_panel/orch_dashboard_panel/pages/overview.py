@@ -1,0 +1,52 @@
+"""The Overview page: the job's health, throughput and bottlenecks."""
+
+import panel as pn
+
+from orch_dashboard_panel.pages.cards import Card, Page, UrgentCard, controls, offer
+from orch_dashboard_panel.pages.charts import BarCard, LineCard
+from orch_dashboard_panel.pages.content import job_summary, key_figures, lists, membership, steps, timelines, training
+from orch_dashboard_panel.pages.content.job_view import JobView, Missing, unseen
+from orch_dashboard_panel.pages.content.lines import Lines
+from orch_dashboard_panel.runs.style import widget
+
+
+class Overview(Page):
+    """The first page, which ends with the cards that plugins have `added`."""
+
+    def __init__(self, *added: Card) -> None:
+        evaluations = "what run.evaluate finds, and what is logged between epochs"
+        super().__init__(
+            "Overview",
+            Card("", job_summary.ending, width=12),
+            Card("", key_figures.figures, width=12),
+            Card("Where the time went", job_summary.time_spent, width=12),
+            LineCard("Loss", training.loss, "with incidents, joins and checkpoints", width=5, height=210),
+            LineCard("Evaluation", training.evaluated, evaluations, height=210),
+            LineCard("Throughput", training.throughput, "samples/s", width=4, height=210),
+            Card("Inside a step", steps.shares, "newest steps", width=3),
+            BarCard("Step timeline", timelines.gantt, width=7),
+            BarCard("Stragglers", timelines.heatmap, "computing time of a step, relative to the median", width=5),
+            Card("Alerts", lists.active_alerts, width=3),
+            Card("Insights", lists.insights, "what to do next", width=5),
+            BarCard("Membership and leadership", membership.lanes, width=4),
+            LineCard("Step time by phase", steps.phase_times, width=5),
+            UrgentCard("Events", lists.events, lists.ABOUT_EVENTS, width=7),
+            LoggedValues(),
+            *added,
+        )
+
+
+class LoggedValues(LineCard):
+    """The chart of any value that the script logs, by step or by time."""
+
+    def __init__(self) -> None:
+        self._value = pn.widgets.Select(**widget(width=240))
+        self._axis = pn.widgets.RadioButtonGroup(options=["By step", "By time"], **widget(css_classes=["choices"]))
+        row = controls(self._value, self._axis)
+        super().__init__("Logged values", self._chart, width=12, controls=[row], key="logged")
+
+    def _chart(self, job: JobView) -> Lines:
+        if not (names := training.logged_names(job)):
+            raise Missing(unseen(job, "values", "Nothing has been logged. A script logs with run.log(name=value)."))
+        offer(self._value, names)
+        return training.logged(job, self._value.value, self._axis.value == "By step")

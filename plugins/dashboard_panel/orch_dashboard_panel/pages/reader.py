@@ -1,0 +1,111 @@
+"""The one reader of the job's data, which repeats the requests that visible cards have made recently.
+
+Each result replaces the previous one. So a tab that has been open for a day shows the same as a new one, and needs no
+more memory.
+"""
+
+import asyncio
+import contextlib
+import glob
+import json
+import pickle
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from orch_dashboard_panel.pages.content.job_view import JobView, Loading, Request
+from orch_jobs.curve_table import columns
+from orch_jobs.job import read_curves
+
+TICK_S = 0.5
+KEPT_TICKS = 20  # after a request's last use
+URGENT: Final = frozenset({"status", "events"})  # fetched in every tick, and the others in every second one
+COSTLY: Final = frozenset({"curves", "query", "catalogue", "replay", "details"})  # each has its own task
+COSTLY_SHARE = 0.02  # of the time
+COSTLY_REST_S = (2.0, 30.0)  # at least, at most
+
+
+class Reader:
+    """The cache of what `page_data` returns on `socket`, and of the curves in the job's `folder`."""
+
+    def __init__(self, socket: Path, folder: Path) -> None:
+        self.listeners: set[Callable[[], None]] = set()  # called in each tick, and when a first result has arrived
+        self.tick = 0
+        self._socket, self._folder = socket, folder
+        self._used: dict[Request, int] = {}  # the tick of the last use
+        self._results: dict[Request, Any] = {}
+        self._followers: dict[Request, asyncio.Task[None]] = {}
+        self._views: dict[tuple[float, str], JobView] = {}
+        self._woken = asyncio.Event()
+
+    def view(self, period_s: float, choice: str = "") -> JobView:
+        """Return the newest view of the job. Viewers with the same arguments share it, and its computed content."""
+        return self._views.setdefault((period_s, choice), JobView(self._result, period_s, choice))
+
+    async def run(self) -> None:
+        """Fetch results and call the listeners, until cancelled."""
+        due_at = 0.0
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                self._woken.clear()
+                due = self._used.keys() - self._results.keys()
+                if time.monotonic() >= due_at:
+                    due_at, self.tick = time.monotonic() + TICK_S, self.tick + 1
+                    self._forget_unused()
+                    due |= {request for request in self._used if request[0] in URGENT or self.tick % 2 == 0}
+                for request in self._used.keys() - self._followers.keys():
+                    if request[0] in COSTLY:
+                        self._followers[request] = tasks.create_task(self._follow(request))
+                if cheap := [*due & (self._used.keys() - self._followers.keys())]:
+                    await self._update(cheap)
+                self._views.clear()
+                for listener in [*self.listeners]:
+                    listener()
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._woken.wait(), due_at - time.monotonic())
+
+    def _result(self, request: Request) -> Any:
+        if request not in self._used:
+            self._woken.set()
+        self._used[request] = self.tick
+        if request not in self._results:
+            raise Loading
+        return self._results[request]
+
+    def _forget_unused(self) -> None:
+        for request in [request for request, tick in self._used.items() if tick < self.tick - KEPT_TICKS]:
+            del self._used[request]
+            self._results.pop(request, None)
+            if follower := self._followers.pop(request, None):
+                follower.cancel()
+
+    async def _follow(self, request: Request) -> None:
+        least_s, most_s = COSTLY_REST_S
+        while True:
+            began, is_first = time.monotonic(), request not in self._results
+            await self._update([request])
+            if is_first:  # its duration says little, because the page was being built meanwhile
+                self._woken.set()
+                began = time.monotonic()
+            await asyncio.sleep(min(most_s, max(least_s, (time.monotonic() - began) / COSTLY_SHARE)))
+
+    async def _update(self, requests: Sequence[Request]) -> None:
+        try:
+            results = await self._fetch(requests)
+        except Exception as error:  # noqa: BLE001 - the cards show it
+            results = [ValueError(f"The data cannot be read: {error}")] * len(requests)
+        self._results.update(zip(requests, results, strict=True))
+
+    async def _fetch(self, requests: Sequence[Request]) -> Any:
+        if requests == [("curves",)]:
+            return [await asyncio.to_thread(self._curves)]
+        reader, writer = await asyncio.open_unix_connection(self._socket)
+        with contextlib.closing(writer):
+            writer.write(json.dumps(requests).encode())
+            writer.write_eof()
+            return pickle.loads(await reader.read())
+
+    def _curves(self) -> object:
+        parts = self._folder.parent.glob(f"{glob.escape(self._folder.name.partition('@')[0])}@*")
+        return columns(read_curves(self._folder, [path for path in parts if path != self._folder]))

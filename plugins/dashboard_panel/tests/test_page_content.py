@@ -1,0 +1,249 @@
+"""Tests of what the pages say, without a browser, about the simulated job of synthetic.py."""
+
+import asyncio
+import functools
+import math
+import pickle
+import re
+
+import numpy as np
+import panel as pn
+import pytest
+
+from orch_core.curves.reader import Curve
+from orch_dashboard_panel import page_data
+from orch_dashboard_panel.dashboard_state import Board
+from orch_dashboard_panel.job_client import Job
+from orch_dashboard_panel.pages import Card, JobView, Line, Missing, app, incidents, resources
+from orch_dashboard_panel.pages.content import (
+    header,
+    key_figures,
+    lines,
+    markers,
+    membership,
+    reach,
+    steps,
+    timelines,
+    training,
+)
+from orch_dashboard_panel.pages.content.job_view import Loading
+from orch_dashboard_panel.store import Span
+from synthetic import SyntheticJob, folder_of
+
+NOW_S = 1_700_000_000.0
+TAG = "<img src=x>"
+
+pytestmark = pytest.mark.filterwarnings("ignore:The inplace keyword")  # of pandas, about Bokeh's code
+
+
+def results_of(board):
+    """Return a function that responds to requests as the dashboard's socket does."""
+    pickled = functools.cache(lambda request: pickle.dumps(asyncio.run(page_data.result(board, *request))))
+    return lambda request: {} if request == ("curves",) else pickle.loads(pickled(request))
+
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    job = SyntheticJob(folder_of(tmp_path_factory.mktemp("job"), NOW_S))
+    board = Board(job, clock=lambda: NOW_S)
+    job.begin(board.store, until_s=NOW_S)
+    yield results_of(board)
+    board.history.close()
+
+
+@pytest.fixture
+def view(results):
+    """Return a factory of views in which some results, by kind or by argument, and fields of the status differ."""
+
+    def make(replaced=(), period_s=300.0, **status):
+        def result(request):
+            for key in {*request[:2]} & {*replaced}:
+                if replaced[key] is Loading:
+                    raise Loading
+                return replaced[key]
+            return results(request) | status if request == ("status",) else results(request)
+
+        return JobView(result, period_s)
+
+    return make
+
+
+def series(ago_s, values, **labels):
+    return labels, NOW_S - np.array(ago_s, float), np.full(len(ago_s), values, float)
+
+
+def text(markup):
+    return re.sub("<[^>]*>", "", markup)
+
+
+def shown(viewer, job):
+    viewer.invalidate()
+    viewer.refresh(job, 0, {})
+    return "".join(pane.object for pane in viewer.__panel__().select(pn.pane.HTML) if pane.visible)
+
+
+def all_pages():
+    return [app.Overview(), app.Cluster(), app.Incidents(), app.Resources(), app.Alerts(), app.Explore(None)]
+
+
+def test_an_accuracy_that_levels_off_keeps_its_line(view):
+    values = np.minimum(np.arange(200) / 20, 0.9)
+    job = view({"orch.train.evaluated": [series(range(200, 0, -1), values, orch_name="accuracy")]})
+    [line] = training.evaluated(job).lines
+    assert np.isfinite(line.y).all()
+    assert (line.x[0], line.x[-1], line.y[-1]) == (NOW_S - 200, NOW_S - 1, 0.9)
+
+
+def test_sparse_old_points_keep_their_line_however_many_new_ones_follow(view):
+    _, x, y = series([*range(290, 100, -10), *np.arange(100, 0, -0.25)], 1.0)
+    assert lines.over_time(view(), [Line("", x, y)]).lines[0].y.tolist() == y.tolist()
+
+
+def test_an_outage_breaks_a_line_and_a_single_value_is_a_dot(view):
+    chart = lines.over_time(view(), [Line("", *series([100, 99, 98, 1], 1.0)[1:], "red")])
+    np.testing.assert_array_equal(chart.lines[0].y, [1, 1, 1, np.nan, np.nan, 1])
+    assert chart.dots() == [(NOW_S - 1, 1.0, "red")]
+
+
+def test_a_death_causes_no_peak_of_the_throughput(view):
+    dead = series(range(40, 20, -1), 10 * np.arange(1, 21))
+    survivor = series(range(40, 0, -1), np.cumsum([10] * 20 + [20] * 20))
+    assert {*training.samples_per_s(view({"orch.train.samples": [dead, survivor]})).y} == {20}
+
+
+@pytest.mark.parametrize("late", ["details", "replay", "trace"])
+def test_an_incident_that_is_loading_is_not_reported_as_missing(view, late):
+    markup = shown(incidents.Incidents(), view({late: Loading}))
+    assert "Loading…" in markup
+    assert "missing" not in markup and "stored" not in markup
+
+
+def test_the_steps_of_a_recovery_are_awaited_at_first_and_missing_later(view):
+    nothing, end_s = {"replay": (np.empty((5, 0)), {})}, incidents.replay(view()).end
+    with pytest.raises(Missing, match="not arrived yet"):
+        incidents.replay(view(nothing, now_s=end_s))
+    with pytest.raises(Missing, match="not stored"):
+        incidents.replay(view(nothing, now_s=end_s + 60))
+
+
+def test_every_logged_value_has_a_chart_by_step_and_by_time(view):
+    curve = Curve(step=np.array([7, 8]), time=NOW_S - np.array([3.0, 2.0]), value=np.array([0.3, 0.2]))
+    job = view({"curves": {"lr": curve}, "orch.train.logged": [series([2, 1], [0.2, 0.1], orch_name="lr")]})
+    assert training.logged_names(job) == ["lr", "loss", "eval/accuracy", "eval/loss"]
+    assert training.logged(job, "lr", True).lines[0].x.tolist() == [7, 8]
+    assert training.logged(job, "lr", False).lines[0].y.tolist() == [0.3, 0.2, 0.1]
+
+
+def test_a_recovery_is_a_bar_of_the_live_timeline(view):
+    span = Span("", "", "", "recovery", NOW_S - 1.1, NOW_S - 1, {}, {"orch.worker": "w0.1"})
+    chart = timelines.gantt(view({"recoveries": [span]}))
+    assert (chart.label[-1], chart.color[-1]) == ("w0.1: recovery, 100 ms", 0xF4516CFF)
+    assert ("recovery", "#f4516c") in chart.legend
+
+
+def test_a_partition_is_seen_while_it_lasts_and_when_it_is_healed(view):
+    assert re.search(r"healedw1 and w3[\d:]{8}9 s[^:]*cannot reach each other", text(reach.connectivity(view()).body))
+    one_way = {
+        "leader": "c1", "nodes": ["c1", "w0.1", "w1.1"], "unknown": [],
+        "cut": [{"hearer": "w0.1", "heard": "w1.1", "why": "it says so"}],
+        "partitions": [{"ends": ["w0", "w1"], "text": "", "since_s": NOW_S - 2, "healed_s": None}],
+    }  # fmt: skip
+    body, note = reach.connectivity(job := view({"reach": one_way}))
+    assert re.findall('<td class="cut" title="(.*?)"', body) == ["w0.1 receives nothing from w1.1: it says so"]
+    assert (body.count('<td class="ok"'), note) == (5, "1 direction broken")
+    assert "ongoingw0 and w1" in text(body)
+    assert "w0 and w1: cut off for 2 s" in membership.lanes(job).label
+
+
+def test_labels_of_markers_overlap_neither_each_other_nor_the_edge():
+    flags = [markers.Marker(at_s, "w3.2 died", rank=rank) for rank, at_s in enumerate((0, 1, 50, 99, 99.5))]
+    places = [*markers.placed(flags, 0, 100, 500).values()]
+    assert places == [(0, "left"), (1, "left"), (0, "left"), (0, "right"), (1, "right")]
+    assert 8 <= len(markers.placed([markers.Marker(at_s, "a worker died") for at_s in range(60)], 0, 60, 300)) <= 16
+
+
+def test_accelerators_have_charts_once_one_is_reported(view):
+    assert resources.gpu(view()) is None
+    values = {resources.BUSY: 0.5, resources.USED: 2**30, resources.LIMIT: 2**31}
+    job = view({name: [series([2, 1], x, hw_id="0", hw_name="GPU", host_name="a")] for name, x in values.items()})
+    assert "GPU 0a50.0%1 GiB of 2 GiB" in text(resources.devices(job))
+    assert [resources.gpu(job, name).lines[0].y[-1] for name in values] == [*values.values()]
+
+
+def test_a_coordinator_that_was_killed_and_started_again_leaves_a_gap_in_its_lane(view):
+    job = view({"orch.raft.term": [series([9, 6, 4, 1], 3, orch_process="c7")]})
+    death = {"kind": "coordinator-lost", "at": NOW_S - 5, "coordinators": ["c7"], "workers": []}
+    job.history["incidents"] = [job.history["incidents"][0] | death]
+    assert [label for label in membership.lanes(job).label if "c7: away" in label] == ["c7: away for 1 s"]
+
+
+def test_a_member_that_sends_no_metrics_is_not_away(view):
+    views = [
+        {"at_s": NOW_S - ago, "attributes": {"orch.workers": ids}} for ago, ids in ((20, "w7.1"), (60, "w7.1,w8.1"))
+    ]
+    labels = membership.lanes(view({"orch.view": views}, view=None)).label
+    assert [label for label in labels if re.match("w.: away", label)] == ["w8: away for 20 s"]
+
+
+def test_a_job_of_many_workers_shows_the_slowest_and_the_extremes(view):
+    many = [Line(f"w{index}", *series([2, 1], index)[1:]) for index in range(64)]
+    rows, note = steps.slowest(view(), [f"a{index}" for index in range(63)] + ["w2"])
+    assert (len(rows), rows[-1], note) == (24, "w2", "the 24 slowest of 64 workers")
+    found = [(line.label, line.y[0]) for line in lines.extremes(many)]
+    assert found == [("lowest of 64 (w0)", 0), ("median", 32), ("highest (w63)", 63)]
+
+
+def test_a_job_that_stands_still_is_not_drawn_as_training(view):
+    stalled = {"state": "stalled", "idle_s": 42, "text": "training stands still"}
+    job = view(progress=stalled, problems=[{"text": f"no leader on {TAG}", "remedy": "orch stop"}], stale=True)
+    assert header.verdict(job) == ("Stalled", "bad")
+    assert 'on &lt;img src=x&gt;</b><span class="remedy">orch stop' in header.problems(job)
+    for words in ("no step for 42 s", "throughput0/s", "workers?/4"):
+        assert words in text(key_figures.figures(job))
+    assert "w0.1: paused for 42 s" in membership.lanes(job).label
+
+
+def test_outdated_data_is_shown_with_its_age(view):
+    job = view(progress={"state": "unknown", "text": "no worker reports"}, stale=True, age_s=40)
+    assert header.verdict(job)[0] == "Progress unknown"
+    assert "as of 40 s ago" in key_figures.figures(job)
+    assert "w0.1: no report for 40 s" in membership.lanes(job).label
+    assert "status is 30 s old" in header.problems(view(received_s=NOW_S - 30))
+
+
+def test_without_data_every_card_says_what_is_missing(tmp_path):
+    board = Board(Job(folder_of(tmp_path)))
+    job = JobView(results_of(board), math.inf)
+    assert header.verdict(job)[0] == "Waiting for the job"
+    for page in all_pages():
+        assert "This card has failed" not in shown(page, job)
+        assert not page.__panel__().select(pn.pane.Bokeh)
+        for card in page.__panel__().select(lambda one: "card" in one.css_classes and "hidden" not in one.css_classes):
+            assert re.search(
+                '<p class="none.*?">[A-Z]|<table>', "".join(one.object for one in card.select(pn.pane.HTML))
+            )
+    board.history.close()
+
+
+def test_texts_of_the_job_stay_text_on_every_page(results):
+    texts = {"job", "text", "reason", "outcome", "remedy", "host", "host_name", "orch_name", "doing", "query", "title"}
+
+    def tagged(value):
+        if isinstance(value, dict):
+            return {key: TAG if key in texts else tagged(one) for key, one in value.items()}
+        return type(value)(map(tagged, value)) if isinstance(value, list | tuple) else value
+
+    job = JobView(lambda request: tagged(results(request)), 300.0)
+    for markup in (header.facts(job), *(shown(page, job) for page in all_pages()[:-1])):
+        assert "&lt;img" in markup
+        assert "<img" not in markup and "This card has failed" not in markup
+
+
+def test_a_card_shows_text_objects_and_errors_in_turn(view):
+    contents = iter((lambda: TAG, lambda: int(TAG), lambda: {"a": 1}, lambda: {"a": 2}))
+    card = Card("Mine", lambda _: next(contents)())
+    assert "&lt;img" in shown(card, view())
+    assert re.search("ValueError.*&lt;img", shown(card, view()))
+    for number in (1, 2):
+        assert "failed" not in shown(card, view())
+        assert card.__panel__()[1].object == {"a": number}
