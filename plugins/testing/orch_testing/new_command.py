@@ -1,4 +1,4 @@
-"""The `orch plugins new sync NAME` subcommand, which generates a working sync plugin package as a starting point."""
+"""The `orch plugins new KIND NAME` subcommand, which generates a working plugin package as a starting point."""
 
 import os
 import re
@@ -18,35 +18,40 @@ TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Te
 
 
 @click.command("new")
-@click.argument("kind", metavar="sync")
+@click.argument("kind", metavar="sync|panel")
 @click.argument("name")
 @click.option(
     "--dir",
     "folder",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Folder to create.  [orch-sync-NAME]",
+    help="Folder to create.  [orch-KIND-NAME]",
 )
 def command(kind: str, name: str, folder: Path | None) -> None:
-    """Create a package with a working gradient strategy, an option, tests and a README.
+    """Create a package with a working plugin and a README.
 
-    NAME is the plugin's name on the command line: orch run --sync NAME
+    sync is a gradient strategy with an option and tests, for orch run --sync NAME. panel is a live card of the
+    dashboard.
     """
-    from orch_testing.template import FILES, fill
+    from orch_testing.template import FILES, PANEL_FILES, fill
 
-    if kind != "sync":
-        raise ConfigurationError(f"orch can write sync plugins only: orch plugins new sync {name}")
-    class_name = _check(name)
+    if kind not in ("sync", "panel"):
+        raise ConfigurationError(f"orch can write sync and panel plugins only: orch plugins new sync {name}")
+    class_name = _check(kind, name)
+    files, what, module = (FILES, "strategy", "strategy.py") if kind == "sync" else (PANEL_FILES, "card", "plugin.py")
     folder = Path(f"orch-{kind}-{name}") if folder is None else folder
-    _write(folder, {fill(path, name, class_name): fill(text, name, class_name) for path, text in FILES.items()})
+    _write(folder, {fill(path, name, class_name): fill(text, name, class_name) for path, text in files.items()})
     where = shlex.quote(str(folder))
-    click.echo(f"the strategy is in {folder / f'orch_{kind}_{name}' / 'strategy.py'}, and works as it is. Next:\n")
+    click.echo(f"the {what} is in {folder / f'orch_{kind}_{name}' / module}, and works as it is. Next:\n")
     click.echo(f"  pip install -e {where if folder.is_absolute() else f'./{where}'}")
+    if kind == "panel":
+        click.echo("  orch run --dashboard train.py")
+        return
     click.echo(f"  orch plugins check {kind}:{name}")
     click.echo(f"  orch run --{kind} {name} train.py")
 
 
-def _check(name: str) -> str:
+def _check(kind: str, name: str) -> str:
     """Validate a new plugin's name and return the class name for its strategy. Raises ConfigurationError."""
     from orch_core import plugins
 
@@ -56,9 +61,9 @@ def _check(name: str) -> str:
             f" first and at most {LONGEST} characters"
         )
     class_name = "".join(part.capitalize() for part in name.split("_"))
-    if class_name in TAKEN:
+    if kind == "sync" and class_name in TAKEN:
         raise ConfigurationError(f"a plugin cannot be called {name!r}: its class {class_name} would hide one of orch's")
-    if known := [found for found in plugins.installed().available() if (found.kind, found.name) == ("sync", name)]:
+    if known := [found for found in plugins.installed().available() if (found.kind, found.name) == (kind, name)]:
         raise ConfigurationError(f"{known[0]} is installed already: choose another name, or uninstall {known[0].dist}")
     return class_name
 

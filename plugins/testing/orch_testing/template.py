@@ -1,4 +1,4 @@
-"""Templates of the files that `orch plugins new sync NAME` generates.
+"""Templates of the files that `orch plugins new KIND NAME` generates.
 
 `tests/cli/test_plugins.py` installs the generated package and checks it against this project's style.
 """
@@ -117,6 +117,64 @@ FILES: Mapping[str, str] = {
     "orch_sync_NAME/plugin.py": PLUGIN,
     "orch_sync_NAME/strategy.py": STRATEGY,
     "tests/test_NAME.py": TEST,
+}
+
+PANEL_PYPROJECT = """\
+[build-system]
+requires = ["hatchling"]
+build-backend = "hatchling.build"
+
+[project]
+name = "orch-panel-NAME"
+version = "0.1.0"
+description = "A live card for orch's dashboard"
+readme = "README.md"
+requires-python = ">=3.11"
+dependencies = ["numpy", "orch-core>=0.1.2,<0.2", "orch-dashboard-panel"]
+
+[project.entry-points."orch.panel"]
+NAME = "orch_panel_NAME.plugin"
+
+[tool.hatch.build.targets.wheel]
+packages = ["orch_panel_NAME"]
+"""
+
+PANEL_README = """\
+# orch-panel-NAME
+
+A live chart of the perplexity, at the end of the Overview of orch's dashboard. It is in `orch_panel_NAME/plugin.py`.
+
+```console
+$ pip install -e .
+$ orch run --dashboard train.py
+```
+"""
+
+PANEL = '''\
+"""A live card on the dashboard's Overview. For a page of its own, return `Page("Title", card, ...)`."""
+
+import numpy as np
+
+from orch_core.hookspecs import hookimpl
+from orch_dashboard_panel.pages import Card, JobView, Line, LineCard, Missing
+
+
+def perplexity(job: JobView) -> list[Line]:
+    if (loss := job.curves.get("loss")) is None:
+        raise Missing("The script has not logged a loss yet.")
+    return [Line("perplexity", loss.time, np.exp(loss.value))]
+
+
+@hookimpl
+def orch_make_live_panel() -> Card:
+    return LineCard("Perplexity", perplexity, width=12)
+'''
+
+PANEL_FILES: Mapping[str, str] = {
+    "pyproject.toml": PANEL_PYPROJECT,
+    "README.md": PANEL_README,
+    "orch_panel_NAME/__init__.py": '"""The dashboard card NAME, for orch."""\n',
+    "orch_panel_NAME/plugin.py": PANEL,
 }
 
 

@@ -1,0 +1,60 @@
+"""A browser test of plugins' cards and pages, in a tab that outlives its dashboard."""
+
+import re
+import subprocess
+import sys
+import tomllib
+from contextlib import closing
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from playwright.sync_api import expect
+
+from browser import CHROMIUM, MISSING, Tab, chromium
+from orch_core.contracts.ids import JobName
+from orch_dashboard_panel.process import DashboardProcess
+from tests.support.recorded_jobs import finished_job
+
+MANUAL = Path(__file__).parents[3] / "docs/reference/dashboard/extending.md"
+TAG = "<img src=x onerror=console.error(1)>"
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.skipif(CHROMIUM is None, reason=MISSING)]
+
+
+def install_panels(site: Path) -> None:
+    """Install the generated package, the manual's example and a plugin that cannot be imported, as pip would."""
+    words = [sys.executable, "-m", "orch_core.cli.main", "plugins", "new", "panel", "mine", "--dir", str(site)]
+    subprocess.run(words, check=True)
+    (site / "costs.py").write_text(re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)[0])
+    entries = tomllib.loads((site / "pyproject.toml").read_text())["project"]["entry-points"]["orch.panel"]
+    entries |= {"costs": "costs", "missing": "no_such_module"}
+    (info := site / "mine-1.0.dist-info").mkdir()
+    (info / "METADATA").write_text("Metadata-Version: 2.1\nName: mine\nVersion: 1.0\n")
+    (info / "entry_points.txt").write_text("[orch.panel]\n" + "".join(f"{a} = {b}\n" for a, b in entries.items()))
+
+
+def test_plugins_add_cards_and_pages_and_a_tab_recovers_when_the_server_returns(tmp_path, monkeypatch):
+    folder = finished_job(tmp_path / "home", "demo", {"loss": [2.0, 1.0, 0.5], TAG: [1.0, 2.0, 3.0]})
+    install_panels(tmp_path / "site")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"))
+    with chromium() as browser:
+        with closing(DashboardProcess(JobName("demo"), folder, 0)) as dashboard:
+            tab = Tab(page := browser.new_page(), dashboard.start())
+            tab.open()
+            tab.is_drawn("perplexity")
+            expect(page.locator("p.failed")).to_contain_text("no_such_module")
+            page.locator(".card-logged select").select_option(TAG)
+            expect(page.locator(".card-logged .legend")).to_have_text(f"{TAG} 3")
+            page.get_by_role("button", name="By time").click()
+            page.wait_for_function("Bokeh.documents[0].get_model_by_name('logged:data').data.xs[0][0] > 1e12")
+            tab.show("plugin_costs")
+            expect(page.locator("#repeated")).to_have_text("demo has repeated 0 steps.")
+            expect(page.locator("img")).to_have_count(0)
+            assert tab.faults == []
+        expect(page.locator("#connection")).to_be_visible()
+        with closing(DashboardProcess(JobName("demo"), folder, urlsplit(tab.address).port)) as dashboard:
+            assert dashboard.start() == tab.address
+            expect(page.locator("#connection")).to_be_hidden()
+            expect(page.locator("#repeated")).to_have_text("demo has repeated 0 steps.")
+            tab.is_drawn("best_loss")
