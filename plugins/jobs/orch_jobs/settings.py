@@ -10,7 +10,9 @@ from orch_core.contracts import codec
 from orch_core.contracts.job import JobSpec
 
 #: Fields that identify a job or a start of it, and say nothing about how it trains.
-IGNORED: Final = frozenset({"name", "args", "resume", "auto_resume", "version", "cluster.folder", "cluster.code"})
+IGNORED: Final = frozenset(
+    {"name", "args", "resume", "auto_resume", "version", "cluster.folder", "cluster.code", "code.stored_at"}
+)
 POSITIONAL: Final = "arguments"
 _FLAG: Final = re.compile(r"--?[^\d.-].*", re.DOTALL)  # not a negative number
 _ASSIGNMENT: Final = re.compile(r"[\w.+/]+=.*", re.DOTALL)  # as Hydra takes them
