@@ -1,86 +1,88 @@
-"""A script that takes the docs' screenshots: `python plugins/dashboard_panel/tests/pictures.py FOLDER`.
-
-The committed ones are in docs/reference/dashboard.
-
-They show `synthetic.py --accelerators`. With `--morning FOLDER`, it instead takes one of the finished job that `orch
-demo night` left in that folder.
-"""
+"""The script behind the manual's pictures: `python plugins/dashboard_panel/tests/pictures.py FOLDER [SCENE ...]`."""
 
 import argparse
-import os
+import json
 import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+import tempfile
+import time
+from contextlib import chdir, closing
 from pathlib import Path
 
-from playwright.sync_api import Page
-
-from browser import CHARTS, chromium
+from browser import CHARTS, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
+from orch_demo.command import load, play
+from orch_demo.scenario_context import Stage
+from orch_testing.live import LiveJob, run_job
 
-SYNTHETIC = Path(__file__).with_name("synthetic.py")
-WIDTH, HEIGHT = 1600, 900
-MORNING = 580  # height in pixels of the summary of a finished job
-COMES_LATE = {"overview": '[data-chart="gantt"]:not(.empty)', "alerts": "#history tr"}  # on a busy machine
-STOP_THEN = "what => document.querySelector(what) && (document.getElementById('pause').click(), true)"
-SETTLED_MS = 2500  # time for charts to be redrawn after a layout change
-READY_MS = 180_000.0
+TREE = Path(__file__).parents[3]
+WIDTH, HEIGHT, MORNING_HEIGHT = 1600, 900, 580
+SETTLED_MS = 1500  # for the charts to follow a change of the layout or the theme
+TRAINING_S = 20.0  # before the kill, and after it
 
 
-@contextmanager
-def simulated() -> Iterator[str]:
-    command = [sys.executable, str(SYNTHETIC), "--accelerators"]
+def take(address: str, target: Path, *names: str) -> None:
+    """Save a picture of each of the pages `names` in both themes. "morning" is the top of the Overview."""
+    with chromium() as browser:
+        height = MORNING_HEIGHT if "morning" in names else HEIGHT
+        tab = Tab(browser.new_page(viewport={"width": WIDTH, "height": height}), address)
+        tab.page.goto(address)
+        for name in names:
+            tab.show("overview" if name == "morning" else name)
+            if name == "incidents":
+                tab.page.locator(".incident", has_text="worker lost").first.click()
+            for theme in ("dark",) if name == "runs" else ("dark", "light"):
+                tab.page.mouse.move(0, 0)
+                tab.page.wait_for_timeout(SETTLED_MS)
+                tab.page.screenshot(path=target / f"{name}-{theme}.png", full_page=name != "morning")
+                tab.page.locator("#theme").click()
+        tab.close()
+
+
+def overview(folder: Path, target: Path) -> None:
+    options = ["--dashboard", "--dashboard-port", "0", "--checkpoint-every", "100"]
+    with LiveJob(folder, TREE / "examples/bytegpt/train.py", "--epochs=100", name="bytegpt", options=options) as job:
+        job.wait_step(1)
+        time.sleep(TRAINING_S)
+        job.kill_worker("w1.1")
+        time.sleep(TRAINING_S)
+        take(json.loads((job.home / job.name / "dashboard.json").read_text())["page"], target, "overview")
+
+
+def simulated(_: Path, target: Path) -> None:
+    command = [sys.executable, str(Path(__file__).with_name("synthetic.py")), "--accelerators"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as server:
-        assert server.stdout is not None and server.stdin is not None
-        yield server.stdout.readline().strip()
-        server.stdin.close()
+        assert server.stdout is not None
+        take(server.stdout.readline().strip(), target, *(name for name in CHARTS if name != "overview"))
 
 
-@contextmanager
-def ended(folder: Path) -> Iterator[str]:
-    dashboard = DashboardProcess(JobName(folder.name), folder / ".orch" / folder.name, 0)
-    try:
-        yield dashboard.start()
-    finally:
-        dashboard.close()
+def morning(folder: Path, target: Path) -> None:
+    assert play(load()["night"], Stage(folder, short=True)) == 0
+    dashboard = DashboardProcess(JobName("night"), folder / "night" / ".orch" / "night", 0)
+    with chdir(folder / "night"), closing(dashboard):  # the page shows commands relative to the working directory
+        take(dashboard.start(), target, "morning")
 
 
-def prepare(page: Page, name: str) -> None:
-    """Navigate to the page `name` and make the clicks that its screenshot needs."""
-    page.locator(f'nav a[href="#{name}"]').click()
-    if name == "explore":
-        page.locator("#query").fill("orch_train_loss_ratio")
-        page.get_by_role("button", name="Show", exact=True).click()
-    if name == "incidents":
-        page.locator("#cards .incident", has_text="worker lost").first.click()
-    page.wait_for_timeout(SETTLED_MS)
+def runs(folder: Path, target: Path) -> None:
+    for name, rate in {"low": "0.001", "middle": "0.004", "high": "0.02"}.items():
+        death = {"ORCH_FAILPOINTS": "outer-body:120:kill@w0.1"} if name == "high" else {}
+        script = TREE / "tests/scripts/logs_values.py"
+        assert run_job(folder, script, "--lr", rate, "--epochs=12", name=name, workers=2, shards=2, env=death).code == 0
+    with closing(DashboardProcess(JobName("high"), folder / "home" / "high", 0)) as dashboard:
+        dashboard.start()
+        take(f"{dashboard.addresses['all_jobs']}&job=low&job=middle&job=high", target, "runs")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    scenes = {scene.__name__: scene for scene in (overview, simulated, morning, runs)}
+    parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("folder", type=Path)
-    parser.add_argument("--morning", type=Path)
+    parser.add_argument("scenes", nargs="*", help=f"default: {' '.join(scenes)}")
     given = parser.parse_args()
-    target = given.folder.absolute()
-    if given.morning:
-        os.chdir(given.morning)  # the page shows commands relative to the working directory
-    with ended(Path.cwd()) if given.morning else simulated() as address, chromium() as browser:
-        for theme in ("dark", "light"):
-            page = browser.new_page(viewport={"width": WIDTH, "height": MORNING if given.morning else HEIGHT})
-            page.goto(f"{address}?theme={theme}", timeout=READY_MS)
-            page.wait_for_selector("html[data-ready=yes]", timeout=READY_MS)
-            for name in ("overview",) if given.morning else CHARTS:
-                prepare(page, name)
-                if not given.morning and name in COMES_LATE:
-                    page.wait_for_function(STOP_THEN, arg=COMES_LATE[name], timeout=READY_MS)
-                file = target / f"{'morning' if given.morning else name}-{theme}.png"
-                page.screenshot(path=file, full_page=not given.morning, timeout=READY_MS)
-                print(file, flush=True)
-                if page.locator("#pause").inner_text() == "Resume":
-                    page.locator("#pause").click()
-            page.close()
+    for name in given.scenes or scenes:
+        with tempfile.TemporaryDirectory() as folder:
+            scenes[name](Path(folder), given.folder.absolute())
 
 
 if __name__ == "__main__":
