@@ -78,12 +78,11 @@ def _query(board: Board, query: str, period_s: float) -> list[Points]:
 
 def _events(board: Board, name: str) -> list[dict[str, Any]]:
     """Return the newest events called `name`, or else all but the checkpoints, which the history lists."""
-    with board.store.lock:
-        found = (e for e in reversed(board.store.events) if (e.name == name if name else e.name != "orch.checkpoint"))
-        return [
-            {"at_s": e.at_s, "name": e.name, "text": e.text, "severity": e.severity, "attributes": e.attributes}
-            for e in islice(found, EVENTS_LIMIT)
-        ]
+    found = (e for e in reversed(board.events()) if (e.name == name if name else e.name != "orch.checkpoint"))
+    return [
+        {"at_s": e.at_s, "name": e.name, "text": e.text, "severity": e.severity, "attributes": e.attributes}
+        for e in islice(found, EVENTS_LIMIT)
+    ]
 
 
 def _spans(board: Board) -> list[Span]:
