@@ -66,7 +66,7 @@ def main() -> int:
                         tab = Tab(browser.new_page(), link)
                         began = time.monotonic()
                         tab.page.goto(link)
-                        tab.page.wait_for_selector("html[data-ready=yes]")
+                        tab.page.wait_for_selector("html[data-ready=yes] canvas")
                         ready_s.append(time.monotonic() - began)
                         tab.close()
                         print(f"ready after {ready_s[-1]:.2f} s", file=sys.stderr, flush=True)
