@@ -166,8 +166,8 @@ async def serve_board(
 
 
 def _waiting(board: Board) -> int:
-    """Return the number of connected viewers, plus one if the job has ended, as its user then waits for the exit."""
-    return len(board.feed) + board.job.is_over
+    """Return how many wait for the dashboard: viewers, receivers of alerts, and the user of a job that has ended."""
+    return len(board.feed) + len(board.alerts.rules.receivers) + board.job.is_over
 
 
 async def _first(serving: asyncio.Task[None], ended: asyncio.Event) -> None:
