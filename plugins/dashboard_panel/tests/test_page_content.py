@@ -5,6 +5,7 @@ import functools
 import math
 import pickle
 import re
+from types import SimpleNamespace
 
 import numpy as np
 import panel as pn
@@ -26,6 +27,7 @@ from orch_dashboard_panel.pages.content import (
     timelines,
     training,
 )
+from orch_dashboard_panel.pages.content.history import incident_of
 from orch_dashboard_panel.pages.content.job_view import Loading
 from orch_dashboard_panel.store import Span
 from synthetic import SyntheticJob, folder_of
@@ -247,3 +249,9 @@ def test_a_card_shows_text_objects_and_errors_in_turn(view):
     for number in (1, 2):
         assert "failed" not in shown(card, view())
         assert card.__panel__()[1].object == {"a": number}
+
+
+def test_a_death_belongs_to_its_own_incident_although_another_begins_with_it():
+    known = [{"run": 1, "at": at, "workers": [who]} for at, who in ((5, "w0.1"), (5, "w3.1"), (5, "w1.1"), (9, "w3.1"))]
+    job = SimpleNamespace(history={"incidents": known, "runs": [{"number": 1, "started_at": 0}]})
+    assert incident_of(job, {"name": "orch.died", "at_s": 5, "attributes": {"orch.worker": "w3.1"}}) is known[1]

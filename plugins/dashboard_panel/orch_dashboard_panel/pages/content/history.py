@@ -58,12 +58,14 @@ def incident_of(job: JobView, event: Json) -> Json | None:
     def matches(one: Json) -> bool:
         if name in ("orch.view", "orch.recovered"):
             return attributes.get("orch.view") in one["views"]
-        has_died = name == "orch.died" and attributes.get("orch.worker") in one["workers"]
+        if name == "orch.died":
+            return attributes.get("orch.worker") in one["workers"]
         has_healed = name == "orch.healed" and abs((one["ended_at"] or 0) - at_s) < SAME_S
-        return bool(has_died or has_healed or abs(one["at"] - at_s) < SAME_S)
+        return bool(has_healed or abs(one["at"] - at_s) < SAME_S)
 
     run = run_at(job, at_s).get("number")
-    return next((one for one in reversed(job.history["incidents"]) if one["run"] == run and matches(one)), None)
+    found = [one for one in job.history["incidents"] if one["run"] == run and matches(one)]
+    return min(found, key=lambda one: (abs(one["at"] - at_s), name != f"orch.{one.get('kind')}"), default=None)
 
 
 @shared
