@@ -18,6 +18,18 @@ from tests.support.recorded_jobs import finished_job
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/dashboard/extending.md"
 TAG = "<img src=x onerror=console.error(1)>"
+COUNTER = """
+import gc
+from orch_core.hookspecs import hookimpl
+from orch_dashboard_panel.pages import Card
+
+def sessions(job):
+    return str(sum(type(one).__name__ == "App" for one in gc.get_objects()))
+
+@hookimpl
+def orch_make_live_panel():
+    return Card("Sessions", sessions)
+"""
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.skipif(CHROMIUM is None, reason=MISSING)]
 
@@ -28,7 +40,8 @@ def install_panels(site: Path) -> None:
     subprocess.run(words, check=True)
     (site / "costs.py").write_text(re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)[0])
     entries = tomllib.loads((site / "pyproject.toml").read_text())["project"]["entry-points"]["orch.panel"]
-    entries |= {"costs": "costs", "missing": "no_such_module"}
+    (site / "counter.py").write_text(COUNTER)
+    entries |= {"costs": "costs", "counter": "counter", "missing": "no_such_module"}
     (info := site / "mine-1.0.dist-info").mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: mine\nVersion: 1.0\n")
     (info / "entry_points.txt").write_text("[orch.panel]\n" + "".join(f"{a} = {b}\n" for a, b in entries.items()))
@@ -58,3 +71,17 @@ def test_plugins_add_cards_and_pages_and_a_tab_recovers_when_the_server_returns(
             expect(page.locator("#connection")).to_be_hidden()
             expect(page.locator("#repeated")).to_have_text("demo has repeated 0 steps.")
             tab.is_drawn("best_loss")
+
+
+def test_the_session_of_a_closed_tab_is_freed(tmp_path, monkeypatch):
+    folder = finished_job(tmp_path / "home", "demo", {"loss": [2.0, 1.0]})
+    install_panels(tmp_path / "site")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site"))
+    with chromium() as browser, closing(DashboardProcess(JobName("demo"), folder, 0)) as dashboard:
+        address = dashboard.start()
+        tabs = [Tab(browser.new_page(), address) for _ in range(3)]
+        for tab in tabs:
+            tab.open()
+        expect(tabs[2].page.locator("#sessions")).to_have_text("3")
+        tabs[1].page.close()
+        expect(tabs[2].page.locator("#sessions")).to_have_text("2")

@@ -12,7 +12,9 @@ import logging
 import os
 import sys
 import threading
+import weakref
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +41,8 @@ def _session(reader: Reader, snapshot: Snapshot, job: str, scope: str) -> pn.Tem
     pn.state.onload(_free_when_closed)
     pn.config.theme = "default"  # type: ignore[misc]  # whatever the URL says: see `style`
     app = App(reader, snapshot, job)
-    pn.config.exception_handler = app.show_error  # for this session; Panel would show the viewer a traceback
+    # Without a handler, Panel shows the viewer a traceback. A strong reference would keep the session alive for good.
+    pn.config.exception_handler = partial(App.show_error, weakref.proxy(app))
     return app.template(scope)
 
 
