@@ -56,8 +56,10 @@ def visit(browser: Browser, address: str) -> tuple[Tab, float]:
     """Open the Overview, and return how long it took until its charts were visible."""
     tab, began = Tab(browser.new_page(), address), time.monotonic()
     tab.page.goto(address)
-    tab.page.locator("html[data-ready=yes] canvas").first.wait_for()
-    return tab, time.monotonic() - began
+    tab.page.wait_for_function("() => document.documentElement.dataset.ready")  # a locator looks only twice a second
+    took_s = time.monotonic() - began
+    assert tab.page.locator("canvas").first.is_visible()
+    return tab, took_s
 
 
 def memory_mib(server: psutil.Process) -> float:
