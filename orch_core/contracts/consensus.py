@@ -120,7 +120,7 @@ class Consensus(ABC):
     :meth:`close`.
     """
 
-    encrypts = False  # True if the backend honours `ReplicaSpec.tls_token`; otherwise jobs that set it are refused
+    encrypts = False  # True if the backend honours `ReplicaSpec.tls_token`; otherwise several hosts need --insecure
 
     @abstractmethod
     async def start(self) -> None:

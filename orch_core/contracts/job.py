@@ -203,7 +203,7 @@ class JobFile:
     token: str
     spec: JobSpec
     started_at: float  # Unix time, seconds
-    insecure: bool = False  # connections to other hosts are not encrypted, and the user accepts that
+    insecure: bool = False  # the workers' links to other hosts are not encrypted, and the user accepts that
     again: tuple[str, ...] = ()  # the arguments to `orch` that resume the job
     directory: str = ""  # the working directory for that command
     on: str = ""  # the value of `orch run --on`; "" if no launcher backend starts the agents
@@ -214,5 +214,5 @@ class JobFile:
 
     @property
     def tls_token(self) -> str:
-        """The token used to encrypt connections to other hosts, or "" if they are not encrypted."""
+        """The token used to encrypt the workers' links to other hosts, or "" if they are not encrypted."""
         return "" if self.insecure else self.token

@@ -14,8 +14,9 @@ clients  `links.dial`    `calls.channel`, `calls.aio_channel`
 servers  `links.Server`  `calls.serve`
 =======  ==============  ====================================
 
-Traffic that stays on a host is not encrypted: connections to loopback addresses, and links between workers of one host.
-With `--insecure` nothing is encrypted, because the token that callers pass, `JobFile.tls_token`, is empty.
+Calls to coordinators can change the job's code, so they are always encrypted. Other traffic that stays on a host is
+not: connections to loopback addresses, and links between workers of one host. With `--insecure` no link between workers
+is, because the token that they pass, `JobFile.tls_token`, is empty. Never send the token on such a connection.
 
 **Proxy.** If ORCH_PROXY is set to ``host:port``, every connection is opened through that proxy with HTTP CONNECT. The
 variable is read for each connection, because forked workers have their own environment. `orch demo partition` uses a

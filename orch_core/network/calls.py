@@ -1,6 +1,5 @@
 """Factories for gRPC channels and servers. This module loads grpc, so import it only where gRPC is used."""
 
-import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,13 +10,11 @@ from orch_core import network
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import WORKERS_LIMIT
-from orch_core.network import links, tls
 from orch_core.network.certificate_authority import NAME, identity
 from orch_core.network.hosts import leaves_host
 
 KEEPALIVE_MS = 2_000  # a host that is gone is noticed within twice this; also becomes TCP_USER_TIMEOUT
 CONNECT_MS = 1_000  # with gRPC's default of 20 s, TCP's back-off would cost 3 s or more after a partition heals
-ANSWER_S = 1.0
 CALLS_LIMIT = (
     4 * WORKERS_LIMIT
 )  # concurrent calls per server: a stream for each worker and agent, also while it redials
@@ -35,8 +32,8 @@ _CLIENT: _Options = [
     ("grpc.enable_retries", 0),  # the callers retry
     ("grpc.use_local_subchannel_pool", 1),  # a new channel is a new connection without an inherited back-off
     ("grpc.min_reconnect_backoff_ms", CONNECT_MS),
+    ("grpc.ssl_target_name_override", NAME),
 ]
-_ANY_OF_THE_JOB = ("grpc.ssl_target_name_override", NAME)
 _SERVER: _Options = [
     *_BOTH,
     ("grpc.http2.min_ping_interval_without_data_ms", KEEPALIVE_MS // 2),
@@ -46,44 +43,31 @@ _SERVER: _Options = [
 ]
 
 
-def channel(address: str, token: str = "") -> grpc.Channel:
+def channel(address: str, token: str) -> grpc.Channel:
     """Return a blocking gRPC channel to ``host:port``, which connects on first use.
 
-    If the job's `token` is given, the connection is encrypted unless the address is on loopback. Raises
-    ConfigurationError if a token is given and either the address is malformed or the token can be guessed.
+    It uses TLS, also on loopback, and sends no call before the server has proved that it has the job's `token`.
     """
-    if token and leaves_host(address):
-        return grpc.secure_channel(address, _credentials(token), options=[*_CLIENT, *_proxy_options(), _ANY_OF_THE_JOB])
-    return grpc.insecure_channel(address, options=[*_CLIENT, *_proxy_options()])
+    return grpc.secure_channel(address, _credentials(token), options=[*_CLIENT, *_proxy_options()])
 
 
-def aio_channel(address: str, token: str = "") -> grpc.aio.Channel:
-    """Return an asyncio gRPC channel to ``host:port``. The arguments and errors are those of :func:`channel`."""
-    if token and leaves_host(address):
-        return grpc.aio.secure_channel(
-            address, _credentials(token), options=[*_CLIENT, *_proxy_options(), _ANY_OF_THE_JOB]
-        )
-    return grpc.aio.insecure_channel(address, options=[*_CLIENT, *_proxy_options()])
+def aio_channel(address: str, token: str) -> grpc.aio.Channel:
+    """Return an asyncio gRPC channel like that of :func:`channel`."""
+    return grpc.aio.secure_channel(address, _credentials(token), options=[*_CLIENT, *_proxy_options()])
+
+
+def met_plain_server(error: grpc.RpcError) -> bool:
+    """Return whether a call has failed because the server does not use TLS. gRPC has no status code for that."""
+    return "WRONG_VERSION_NUMBER" in str(error)
+
+
+def met_other_job(error: grpc.RpcError) -> bool:
+    """Return whether a call has failed because the server's certificate is not derived from the caller's token."""
+    return "CERTIFICATE_VERIFY_FAILED" in str(error)
 
 
 def _credentials(token: str) -> grpc.ChannelCredentials:
     return grpc.ssl_channel_credentials(*identity(token))
-
-
-async def is_encrypted(address: str) -> bool | None:
-    """Return whether the gRPC server at `address` expects TLS, or None if it does not answer.
-
-    An unencrypted server's first byte is zero, the start of an HTTP/2 frame (RFC 9113, 3.4).
-    """
-    try:
-        async with asyncio.timeout(ANSWER_S):
-            with await links.dial(address, ANSWER_S) as sock:
-                loop = asyncio.get_running_loop()
-                await loop.sock_sendall(sock, tls.greeting())
-                first = await loop.sock_recv(sock, 1)
-                return first != b"\0" if first else None
-    except (OSError, ConfigurationError):
-        return None
 
 
 def _proxy_options() -> _Options:
@@ -103,24 +87,26 @@ async def serve(
     *,
     reserved: bool = False,
     host: str = "",
+    spares_loopback: bool = True,
 ) -> tuple[grpc.aio.Server, int]:
     """Start a gRPC server and return it with its port.
 
     Args:
         address: The ``host:port`` to listen on. Port 0 selects a free port.
         add_services: A function that registers the services with the server.
-        token: The job's token. If it is given and the address is not on loopback, clients must use TLS.
+        token: The job's token. If it is given, clients must use TLS with a certificate of the job.
         reserved: Whether the parent process holds the port with a socket from `links.reserve`.
         host: An additional name for the certificate, for third-party clients; see `identity`.
+        spares_loopback: Whether to ignore `token` if the address is on loopback.
 
     Raises:
-        ConfigurationError: If the port is in use, or the token can be guessed.
+        ConfigurationError: If the port is in use.
     """
     options = [*_SERVER, ("grpc.so_reuseport", int(reserved))]
     server = grpc.aio.server(options=options, maximum_concurrent_rpcs=CALLS_LIMIT)
     add_services(server)
     try:
-        if token and leaves_host(address):
+        if token and (leaves_host(address) or not spares_loopback):
             authority, key, certificate = identity(token, host)
             credentials = grpc.ssl_server_credentials([(key, certificate)], authority, require_client_auth=True)
             port = server.add_secure_port(address, credentials)

@@ -4,8 +4,8 @@ Every process derives the same authority key from the token, and signs its own c
 those who have the token can therefore make a certificate, and there is nothing to distribute or renew. For the same
 reason certificates never expire, so wrong clocks do no harm.
 
-Anyone who connects receives a certificate and could try tokens offline until one matches its signature. The token must
-therefore be too random to guess; see :func:`check_random`.
+Anyone who connects receives a certificate and could try tokens offline until one matches its signature. So commands
+check a token that the user has chosen with :func:`is_random`.
 """
 
 import datetime
@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 
 NAME = "orch"  # the name in every certificate, which proves membership in the job, not an address
 ISSUER = "orch job"
+ADVICE = (
+    "give --token-file the name of a new file to have a good one made, or take 32 random hexadecimal digits "
+    "(openssl rand -hex 16)"
+)
 _CONTEXT = b"orch job certificate authority 1"  # of the derived key (RFC 5869, "info")
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of the curve P-256
 _SEED_BYTES = 48  # 16 more than a key has, so that the remainder is as good as random (FIPS 186-5, A.2.1)
@@ -37,17 +41,19 @@ class Identity(NamedTuple):
     certificate: bytes
 
 
-def check_random(token: str) -> None:
-    """Raise ConfigurationError unless `token` looks like at least 128 random bits.
+def is_random(token: str) -> bool:
+    """Return whether `token` looks like at least 128 random bits.
 
     Randomness cannot be verified, and passwords are not random. So the token must have 32 or more hexadecimal digits,
     at least 8 of them distinct, which people do not make up by hand.
     """
-    if re.fullmatch(r"[0-9a-fA-F]{32,}", token) is None or len(set(token.lower())) < 8:
-        raise ConfigurationError(
-            "the token can be guessed, so it cannot protect connections to other hosts: give --token-file the name of "
-            "a new file to have a good one made, or take 32 random hexadecimal digits (openssl rand -hex 16)"
-        )
+    return re.fullmatch(r"[0-9a-fA-F]{32,}", token) is not None and len(set(token.lower())) >= 8
+
+
+def check_random(token: str) -> None:
+    """Raise ConfigurationError if `token` can be guessed."""
+    if not is_random(token):
+        raise ConfigurationError(f"the token can be guessed, so it cannot protect connections to other hosts: {ADVICE}")
 
 
 @functools.cache
@@ -55,10 +61,8 @@ def identity(token: str, host: str = "") -> Identity:
     """Return this process's TLS credentials for the job with `token`, creating them on first use.
 
     `host` is an additional name or address for the certificate, for third-party clients that verify it. The
-    certificate is then also valid for 127.0.0.1, for those that connect through a local relay. Raises
-    ConfigurationError if the token can be guessed.
+    certificate is then also valid for 127.0.0.1, for those that connect through a local relay.
     """
-    check_random(token)
     from cryptography import x509  # 100 ms that a job on one host does not need
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat

@@ -85,7 +85,7 @@ async def dial(
         A connected, non-blocking socket, which the caller must close.
 
     Raises:
-        ConfigurationError: If the address is malformed, the name is unknown, or the token can be guessed.
+        ConfigurationError: If the address is malformed, or the name is unknown.
         OSError: If the connection or the TLS handshake fails or times out.
     """
     via = network.proxy()

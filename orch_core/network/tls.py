@@ -23,7 +23,7 @@ from collections.abc import Iterable, Sequence
 from types import TracebackType
 from typing import Any, Self, cast
 
-from orch_core.network.certificate_authority import NAME, Identity, identity
+from orch_core.network.certificate_authority import Identity, identity
 from orch_core.network.hosts import stays_here
 
 HANDSHAKE_S = 15.0  # the peer may be overloaded; TCP's keepalives detect one that is gone much sooner
@@ -167,8 +167,7 @@ def prepare(token: str) -> None:
 async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.socket:
     """Perform a TLS handshake on a non-blocking socket, verify that the peer belongs to the job, and return the result.
 
-    `accepted` selects the server side. `sock` must not be used afterwards, and is closed on failure. Raises OSError, or
-    ConfigurationError if the token can be guessed.
+    `accepted` selects the server side. `sock` must not be used afterwards, and is closed on failure. Raises OSError.
     """
     try:
         context = _context(token, accepted)
@@ -184,16 +183,6 @@ async def seal(sock: socket.socket, token: str, *, accepted: bool) -> socket.soc
         sealed.close()
         raise
     return cast(socket.socket, Sealed(sealed))
-
-
-def greeting() -> bytes:
-    """Return a TLS ClientHello that needs no credentials and that any TLS server answers, if only with an alert."""
-    said, context = ssl.MemoryBIO(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    try:
-        context.wrap_bio(ssl.MemoryBIO(), said, server_hostname=NAME).do_handshake()
-    except ssl.SSLWantReadError:
-        pass
-    return said.read()
 
 
 async def is_plain_from_here(sock: socket.socket) -> bool:

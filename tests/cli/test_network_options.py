@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from orch_runtime.cli.options.network_options import check_addresses
+
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 GUESSED = "the token can be guessed, so it cannot protect connections to other hosts: give --token-file the name of"
 TWO = ["coordinator", "--job", "x", "--id", "c0", "--replica", "c0=127.0.0.1:1,2", "--replica", "c1=127.0.0.1:3,4"]
@@ -68,3 +70,12 @@ def test_what_is_wrong_is_said_in_one_sentence(
     assert code == 2
     assert words in told
     assert len(told.strip().splitlines()) == 1
+
+
+@pytest.mark.parametrize(("address", "insecure"), [("127.0.0.1:1", False), ("10.0.0.5:1", True)])
+@pytest.mark.parametrize(("token", "is_short"), [("secret", True), ("0123456789abcdef" * 2, False)])
+def test_a_short_token_works_with_a_warning(
+    address: str, insecure: bool, token: str, is_short: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    check_addresses([address], token, insecure=insecure)
+    assert ("the token can be guessed" in capsys.readouterr().err) == is_short

@@ -49,7 +49,7 @@ def install(spec, home, archives=()):
             addresses = []
             for archive in archives:
                 add = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, Coordinator(archive))
-                server, port = await serve("127.0.0.1:0", add)
+                server, port = await serve("127.0.0.1:0", add, "token", spares_loopback=False)
                 stack.push_async_callback(server.stop, None)
                 addresses.append(f"127.0.0.1:{port}")
             return await sent_folder.install(spec, home / "job@host", addresses, "token", "")

@@ -13,6 +13,7 @@ from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.ids import AgentId, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState
 from orch_core.network.calls import aio_channel
+from orch_core.network.certificate_authority import NAME, identity
 from orch_runtime.coordinator import service
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
@@ -22,7 +23,7 @@ from tests.support.control import HANG_S, ControlPlane, worker_status
 
 
 def channel(plane: ControlPlane, name: str = "c0") -> grpc.aio.Channel:
-    return aio_channel(plane.address(name))
+    return aio_channel(plane.address(name), plane.token)
 
 
 def stub(opened: grpc.aio.Channel) -> Any:
@@ -59,6 +60,27 @@ def test_malformed_statuses_are_dropped_in_one_line_each_and_the_stream_goes_on(
         asyncio.run(scenario())
     assert sum("status-malformed" in line for line in caplog.messages) == len(nonsense)
     assert all("\n" not in line for line in caplog.messages)
+
+
+@pytest.mark.parametrize("certificate", ["no TLS", "none", "another job's"])
+def test_a_command_needs_the_jobs_certificate_even_on_loopback_and_with_insecure(certificate: str) -> None:
+    def connect(plane: ControlPlane) -> grpc.aio.Channel:
+        options = [("grpc.ssl_target_name_override", NAME), ("grpc.enable_http_proxy", 0)]
+        if certificate == "no TLS":
+            return grpc.aio.insecure_channel(plane.address("c0"), options)
+        own = () if certificate == "none" else identity("another")[1:]
+        credentials = grpc.ssl_channel_credentials(identity(plane.token).authority, *own)
+        return grpc.aio.secure_channel(plane.address("c0"), credentials, options)
+
+    async def scenario() -> None:
+        async with ControlPlane(1, insecure=True) as plane, connect(plane) as stranger, channel(plane) as member:
+            await plane.elect("c0")
+            stop, metadata = pb.CommandRequest(version=1, name="stop"), wire.metadata(plane.token, "cli")
+            with pytest.raises(grpc.aio.AioRpcError, match="UNAVAILABLE"):
+                await stub(stranger).Command(stop, metadata=metadata)
+            assert (await stub(member).Command(stop, metadata=metadata)).revision
+
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("metadata", [None, [(wire.TOKEN_KEY, "guessed"), (wire.WHO_KEY, "eve")]])

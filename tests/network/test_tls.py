@@ -191,7 +191,7 @@ def test_a_link_has_the_options_of_its_socket(tcp_pair):
 )
 def test_a_token_that_can_be_guessed_is_refused(token):
     with pytest.raises(ConfigurationError, match="--token-file"):
-        identity(token)
+        certificate_authority.check_random(token)
 
 
 # ---- who gets in

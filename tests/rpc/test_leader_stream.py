@@ -58,7 +58,12 @@ class Scripted(control_pb2_grpc.CoordinatorServicer):
 
 @contextlib.asynccontextmanager
 async def serving(servicer: Scripted) -> AsyncIterator[str]:
-    server, port = await serve("127.0.0.1:0", partial(control_pb2_grpc.add_CoordinatorServicer_to_server, servicer))
+    server, port = await serve(
+        "127.0.0.1:0",
+        partial(control_pb2_grpc.add_CoordinatorServicer_to_server, servicer),
+        TOKEN,
+        spares_loopback=False,
+    )
     try:
         yield f"127.0.0.1:{port}"
     finally:
@@ -322,7 +327,7 @@ def test_a_leader_that_keeps_hanging_up_is_not_dialled_in_a_hurry() -> None:
     asyncio.run(scenario())
 
 
-def test_a_wrong_token_is_never_let_in_and_leaves_a_line_on_the_other_side(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_wrong_token_is_never_let_in_and_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
         async with ControlPlane(1) as plane:
             await plane.elect("c0")

@@ -45,7 +45,12 @@ async def coordinators():
     async with contextlib.AsyncExitStack() as stack:
         made = [Coordinator(f"c{number}") for number in range(3)]
         for one in made:
-            server, port = await serve("127.0.0.1:0", partial(control_pb2_grpc.add_CoordinatorServicer_to_server, one))
+            server, port = await serve(
+                "127.0.0.1:0",
+                partial(control_pb2_grpc.add_CoordinatorServicer_to_server, one),
+                TOKEN,
+                spares_loopback=False,
+            )
             stack.push_async_callback(server.stop, 0)
             one.address = f"127.0.0.1:{port}"
         yield made

@@ -1,59 +1,83 @@
 """Tests of `--insecure` mismatches.
 
-They use 0.0.0.0, which reaches this host but is encrypted like a remote address.
+They use 0.0.0.0, which reaches this host but counts as a remote address.
 """
 
 import asyncio
-from functools import partial
-from typing import Any
 
-import grpc
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.calls import serve
-from orch_runtime.rpc import wire
+from orch_runtime.coordinator import service
+from orch_runtime.rpc import client
+from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
-from orch_runtime.rpc.v1 import control_pb2_grpc
-
-TOKEN = "0123456789abcdef" * 2
-
-
-class Coordinator(control_pb2_grpc.CoordinatorServicer):
-    def __init__(self) -> None:
-        self.called_by: list[dict[str, str]] = []
-
-    async def Inspect(self, _: Any, context: Any) -> None:
-        self.called_by.append(dict(context.invocation_metadata()))
-        await context.abort(grpc.StatusCode.UNAUTHENTICATED, "")
+from orch_testing.polling import await_until
+from tests.support.control import TOKEN, ControlPlane
 
 
-def checked(theirs: str, ours: str) -> tuple[str, list[dict[str, str]]]:
-    """Run `check_tls_mode` with token `ours` against a coordinator with `theirs`; return what each side gets."""
+@pytest.fixture
+def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """What the coordinators print."""
+    printed = list[str]()
+    monkeypatch.setattr(service, "say", printed.append)
+    return printed
+
+
+def check(theirs: str, ours: str, host: str = "0.0.0.0") -> None:
+    """Run `check_tls_mode` with the TLS token `ours`, against a coordinator with `theirs` and an absent one."""
 
     async def scenario() -> None:
-        add = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, coordinator)
-        server, port = await serve("0.0.0.0:0", add, theirs)
-        try:
-            await check_tls_mode([f"0.0.0.0:{port}", "0.0.0.0:1"], TOKEN, ours, "b")
-        finally:
-            await server.stop(0)
+        async with ControlPlane(2, host="0.0.0.0", insecure=not theirs) as plane:
+            await plane.stop("c0")
+            await check_tls_mode([one.replace("0.0.0.0", host) for one in plane.addresses], TOKEN, ours, "b")
 
-    coordinator = Coordinator()
-    try:
-        asyncio.run(scenario())
-    except ConfigurationError as error:
-        return str(error), coordinator.called_by
-    return "", coordinator.called_by
+    asyncio.run(scenario())
 
 
 @pytest.mark.parametrize("token", ["", TOKEN])
-def test_who_was_started_in_the_same_way_calls_nobody(token: str) -> None:
-    assert checked(token, token) == ("", [])
+def test_equal_settings_pass_without_a_warning(token: str, warnings: list[str]) -> None:
+    check(token, token)
+    assert warnings == []
 
 
 @pytest.mark.parametrize(("theirs", "ours", "how"), [("", TOKEN, "with"), (TOKEN, "", "without")])
-def test_who_was_started_otherwise_is_refused_and_says_so(theirs: str, ours: str, how: str) -> None:
-    sentence, calls = checked(theirs, ours)
-    assert f" was started {how} --insecure, and this one " in sentence
-    assert [(one[wire.WHO_KEY], one[wire.TOKEN_KEY], wire.MISFIT_KEY in one) for one in calls] == [("b", "", True)]
+def test_different_settings_are_reported_on_both_sides(theirs: str, ours: str, how: str, warnings: list[str]) -> None:
+    with pytest.raises(ConfigurationError, match=f" was started {how} --insecure, and this one "):
+        check(theirs, ours)
+    [warning] = warnings
+    assert warning.startswith("'b' at ")
+    assert f"and this one {how} it" in warning
+
+
+def test_a_coordinator_for_other_hosts_is_not_joined_through_loopback() -> None:
+    with pytest.raises(ConfigurationError, match="is for other hosts, too"):
+        check(TOKEN, TOKEN, "127.0.0.1")
+
+
+def test_a_stream_with_another_setting_finds_no_leader(warnings: list[str]) -> None:
+    async def scenario() -> None:
+        async with ControlPlane(1, host="0.0.0.0") as plane:
+            await plane.elect("c0")
+            async with LeaderStream(plane.addresses, TOKEN, "b") as misfit:
+                await await_until(lambda: bool(warnings))
+                async with LeaderStream(plane.addresses, TOKEN, "a", TOKEN) as fitting:
+                    await await_until(lambda: fitting.leader is not None)
+                assert misfit.leader is None
+
+    asyncio.run(scenario())
+
+
+def test_a_coordinator_without_tls_is_named_as_one_of_an_earlier_release() -> None:
+    async def scenario() -> None:
+        server, port = await serve("127.0.0.1:0", lambda _: None)
+        try:
+            with pytest.raises(ConfigurationError, match="earlier release"):
+                await check_tls_mode([f"127.0.0.1:{port}"], TOKEN, TOKEN, "b")
+            with pytest.raises(ConfigurationError, match="earlier release"):
+                await asyncio.to_thread(client.inspect, [f"127.0.0.1:{port}"], TOKEN)
+        finally:
+            await server.stop(0)
+
+    asyncio.run(scenario())

@@ -28,6 +28,7 @@ from orch_runtime.coordinator.service import Service
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import Decide
 from orch_runtime.protocol.leader.pluggable_rules import Rules
+from orch_runtime.rpc import wire
 from orch_testing.consensus_fake import FakeCluster
 from orch_testing.polling import await_until
 
@@ -56,13 +57,15 @@ class ControlPlane:
         min_workers: int = 1,
         decide: Decide = next_cluster_state.decide,
         folder: Path | None = None,
+        host: str = "127.0.0.1",
+        insecure: bool = False,
     ) -> None:
         self.token = TOKEN
         ids = [CoordinatorId(f"c{i}") for i in range(replicas)]
-        self._reserved = [links.reserve("127.0.0.1:0") for _ in ids]
+        self._reserved = [links.reserve(joined(host, 0)) for _ in ids]
         rows = tuple(CoordinatorAddress(i, joined(*s.getsockname())) for i, s in zip(ids, self._reserved, strict=True))
         spec = JobSpec(JobName("test"), workers=workers, min_workers=min_workers, max_workers=workers)
-        self.job = JobFile(JobName("test"), 0, rows, TOKEN, spec, started_at=1000.0)
+        self.job = JobFile(JobName("test"), 0, rows, TOKEN, spec, started_at=1000.0, insecure=insecure)
         self.consensus = FakeCluster(ids)
         self.coordinators: dict[str, Coordinator] = {}
         self._decide = decide
@@ -102,9 +105,11 @@ class ControlPlane:
         )
         if (folder := self._folder and self._folder / name) is not None:
             folder.mkdir(exist_ok=True)
-        service = Service(self.job, consensus, board, leader, folder)
+        service = Service(
+            self.job, consensus, board, leader, folder, wire.link_mode(self.address(name), self.job.tls_token)
+        )
         stack = contextlib.AsyncExitStack()
-        await start_server(service, self.address(name), stack)
+        await start_server(service, self.address(name), stack, TOKEN)
         self.coordinators[name] = Coordinator(board, leader, service, stack)
         self._tasks[name] = [asyncio.create_task(leader.run()), asyncio.create_task(service.follow())]
 

@@ -27,6 +27,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
 from orch_core.network import calls, links
+from orch_core.network.certificate_authority import check_random
 from orch_core.network.hosts import leaves_host, to_listen_on
 from orch_runtime.coordinator.election_monitor import ElectionMonitor, Obstacles
 from orch_runtime.coordinator.leader_loop import Leader
@@ -34,6 +35,7 @@ from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
 from orch_runtime.local.priority import raise_priority
 from orch_runtime.local.resource_limits import raise_file_limit
+from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
 from orch_runtime.rpc.v1 import control_pb2_grpc
@@ -90,6 +92,8 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
         is_ignored = number == signal.SIGTERM and job.spec.coordinators_move
         asyncio.get_running_loop().add_signal_handler(number, (lambda: None) if is_ignored else stop.set)
     row = _row(job, me)
+    if job.tls_token and any(map(leaves_host, (row.address, row.peer_address))):
+        check_random(job.token)
     raise_file_limit()
     _private(folder)
     async with contextlib.AsyncExitStack() as stack:
@@ -116,10 +120,10 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             rules=rules,
             first=_read(ClusterState, folder.parent / SAVED_STATE, "the cluster state in") if is_founder else None,
         )
-        service = Service(job, consensus, board, leader, folder.parent)
+        service = Service(job, consensus, board, leader, folder.parent, wire.link_mode(row.address, job.tls_token))
         stack.push_async_callback(consensus.close)  # also if the start fails halfway
         await consensus.start()
-        await start_server(service, _serving(job, row.address), stack, job.tls_token)
+        await start_server(service, _serving(job, row.address), stack, job.token)
         gc.freeze()  # later collections, which stop consensus, skip all that has been imported
         logger.info("event=serving address=%s peers=%s", row.address, row.peer_address)
         async with asyncio.TaskGroup() as group:
@@ -170,10 +174,10 @@ def _serving(job: JobFile, address: str) -> str:
     return _listening(address)
 
 
-async def start_server(service: Service, address: str, stack: contextlib.AsyncExitStack, token: str = "") -> None:
+async def start_server(service: Service, address: str, stack: contextlib.AsyncExitStack, token: str) -> None:
     """Start the gRPC server and register its shutdown with `stack`. For `token`, see :func:`calls.serve`."""
     add_service = partial(control_pb2_grpc.add_CoordinatorServicer_to_server, service)
-    server, _ = await calls.serve(address, add_service, token, reserved=True)
+    server, _ = await calls.serve(address, add_service, token, reserved=True, spares_loopback=False)
     stack.push_async_callback(server.stop, GRACE_S)
 
 
@@ -202,11 +206,10 @@ async def _check_others(job: JobFile, me: CoordinatorId) -> None:
 
 
 def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.socket) -> ReplicaSpec:
+    """Return the replica's configuration. It asks for TLS even with `--insecure`: the log says which code runs."""
     moves = job.spec.coordinators_move
     peers = {row.id: row.peer_address for row in job.coordinators if row.id == me or not moves}
-    return ReplicaSpec(
-        me, peers, folder, job.token, listener, tls_token=job.tls_token, joins=moves and me != job.founder
-    )
+    return ReplicaSpec(me, peers, folder, job.token, listener, tls_token=job.token, joins=moves and me != job.founder)
 
 
 def _read(kind: type[T], path: Path, what: str) -> T:

@@ -47,7 +47,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
     """The gRPC service through which workers, agents and the command line talk to one replica."""
 
     def __init__(
-        self, job: JobFile, consensus: Consensus, board: Publisher, leader: Leader, folder: Path | None = None
+        self, job: JobFile, consensus: Consensus, board: Publisher, leader: Leader, folder: Path | None, link_mode: str
     ) -> None:
         self._job = job
         self._folder = folder  # the job's folder on this host
@@ -57,6 +57,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
         self._stacks = StackRelay(board)
         self._newest: Committed | None = None
         self._read_newest: ClusterState | None = None  # `_newest`, decoded on demand
+        self._link_mode = link_mode
         self._misfits: set[str] = set()  # callers reported for disagreeing with this process about --insecure
 
     async def follow(self) -> None:
@@ -88,6 +89,8 @@ class Service(control_pb2_grpc.CoordinatorServicer):
 
     async def Inspect(self, request: pb.InspectRequest, context: Context) -> pb.InspectReply:  # noqa: N802
         await self._authenticate(context)
+        if wire.PROBE_KEY in dict(context.invocation_metadata()):
+            return pb.InspectReply(version=wire.VERSION)
         board = self._board
         leads = board.term is not None
         status = status_json(
@@ -152,21 +155,19 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             logger.debug("event=stream-broken who=%s why=%r", who, str(error))
 
     async def _authenticate(self, context: Context) -> str:
-        """Return the caller's name. Abort the call if it does not carry the job's token."""
+        """Return the caller's name. Abort the call if it lacks the job's token, or disagrees about `--insecure`."""
         given: Mapping[str, str | bytes] = dict(context.invocation_metadata() or ())
         who = str(given.get(wire.WHO_KEY, "?"))[:64]
-        if wire.MISFIT_KEY in given:
-            self._report_misfit(who, context.peer())
         if not wire.knows(self._job.token, given.get(wire.TOKEN_KEY, "")):
             logger.warning("event=token-refused who=%r peer=%s", who, context.peer())
             await context.abort(grpc.StatusCode.UNAUTHENTICATED, "the token is not this job's")
+        if given.get(wire.MODE_KEY, "") not in ("", self._link_mode):
+            self._report_misfit(who, context.peer())
+            await context.abort(grpc.StatusCode.FAILED_PRECONDITION, "give --insecure on all hosts, or on none")
         return who
 
     def _report_misfit(self, who: str, address: str) -> None:
-        """Warn that a caller disagrees with this process about `--insecure`.
-
-        No token is needed to trigger the warning, so it is printed once per caller, for a limited number of callers.
-        """
+        """Warn that a caller disagrees with this process about `--insecure`, once for each of the first callers."""
         if who not in self._misfits and len(self._misfits) < MISFITS_LIMIT:
             self._misfits.add(who)
             say(f"{who!r} at {address} {difference(insecure=not self._job.insecure)}")

@@ -10,8 +10,10 @@ import grpc
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed, wait_random
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
-from orch_core.network.calls import channel
+from orch_core.network.calls import channel, met_other_job, met_plain_server
+from orch_core.network.hosts import leaves_host
 from orch_runtime.rpc import wire
+from orch_runtime.rpc.tls_mismatch import EARLIER_RELEASE
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
 
@@ -61,9 +63,9 @@ class Inspector:
         return self.inspect()
 
     def _inspect(self, timeout_s: float) -> StatusJson:
-        answers, refusals = self._ask(self._addresses, timeout_s)
+        answers, refusal = self._ask(self._addresses, timeout_s)
         if not answers:
-            raise _no_answer_error(self._addresses, refusals)
+            raise _no_answer_error(self._addresses, refusal)
         moved = [row["address"] for row in merge(answers).get("coordinators", ()) if row.get("host")]
         if moved:
             answers += self._ask([address for address in moved if address not in self._addresses], timeout_s)[0]
@@ -72,12 +74,14 @@ class Inspector:
                 self._hang_up(address)
         return merge(answers)
 
-    def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], int]:
-        """Query coordinators at the same time, and return their answers and how many have refused the token."""
-        answers, refusals = [], 0
+    def _ask(self, addresses: Sequence[str], timeout_s: float) -> tuple[list[StatusJson], str]:
+        """Query coordinators at the same time, and return their answers and any `_refusal`."""
+        answers, refusal = [], ""
         calls = {
             address: self._stub(address).Inspect.future(
-                pb.InspectRequest(version=wire.VERSION), metadata=wire.metadata(self._token, WHO), timeout=timeout_s
+                pb.InspectRequest(version=wire.VERSION),
+                metadata=wire.metadata(self._token, WHO, wire.link_mode(address, self._tls_token)),
+                timeout=timeout_s,
             )
             for address in addresses
         }
@@ -85,16 +89,16 @@ class Inspector:
             try:
                 answers.append(_status(call.result().status))
             except grpc.RpcError as error:
-                refusals += _code(error) is grpc.StatusCode.UNAUTHENTICATED
+                refusal = refusal or _refusal(address, error)
                 self._hang_up(address)  # a new connection does not inherit the back-off of this one
             except MalformedMessage:
                 continue
-        return answers, refusals
+        return answers, refusal
 
     def _stub(self, address: str) -> Any:
         if address not in self._connections:
             stack = ExitStack()
-            self._connections[address] = stack, _stub(stack, address, self._tls_token)
+            self._connections[address] = stack, _stub(stack, address, self._token)
         return self._connections[address][1]
 
     def _hang_up(self, address: str) -> None:
@@ -161,7 +165,7 @@ def _ask_leader(
     addresses: Sequence[str], token: str, tls_token: str, request: pb.CommandRequest, timeout_s: float
 ) -> int:
     """Try each coordinator once, following redirects, until the leader executes or refuses the request."""
-    todo, asked, refusals = list(addresses), set[str](), 0
+    todo, asked, refusal = list(addresses), set[str](), ""
     with ExitStack() as stack:
         while todo:
             address = todo.pop(0)
@@ -169,11 +173,13 @@ def _ask_leader(
                 continue
             asked.add(address)
             try:
-                reply = _stub(stack, address, tls_token).Command(
-                    request, metadata=wire.metadata(token, WHO), timeout=max(0.2, timeout_s / len(addresses))
+                reply = _stub(stack, address, token).Command(
+                    request,
+                    metadata=wire.metadata(token, WHO, wire.link_mode(address, tls_token)),
+                    timeout=max(0.2, timeout_s / len(addresses)),
                 )
             except grpc.RpcError as error:
-                refusals += _code(error) is grpc.StatusCode.UNAUTHENTICATED
+                refusal = refusal or _refusal(address, error)
                 continue
             if reply.error:
                 raise ConfigurationError(reply.error)
@@ -181,11 +187,11 @@ def _ask_leader(
                 return int(reply.revision)
             if reply.leader:
                 todo.insert(0, reply.leader)
-    raise _no_answer_error(addresses, refusals, leads=True)
+    raise _no_answer_error(addresses, refusal, leads=True)
 
 
-def _stub(stack: ExitStack, address: str, tls_token: str) -> Any:  # the generated stubs are untyped
-    return control_pb2_grpc.CoordinatorStub(stack.enter_context(channel(address, tls_token)))
+def _stub(stack: ExitStack, address: str, token: str) -> Any:  # the generated stubs are untyped
+    return control_pb2_grpc.CoordinatorStub(stack.enter_context(channel(address, token)))
 
 
 def _status(data: bytes) -> StatusJson:
@@ -198,17 +204,22 @@ def _status(data: bytes) -> StatusJson:
     return status
 
 
-def _code(error: grpc.RpcError) -> grpc.StatusCode | None:
-    code = getattr(error, "code", None)  # gRPC's errors are also Call objects, although their types do not declare it
-    return code() if callable(code) else None
+def _refusal(address: str, error: grpc.RpcError) -> str:
+    """Return why the coordinator at `address` will never answer, or "" if it only counts as absent.
+
+    So does another job's on another host: this job's coordinators may have moved from there.
+    """
+    if met_other_job(error) and not leaves_host(address):
+        return "the coordinators refuse the token: use the job.json of the job that runs there"
+    return f"the coordinator at {address} {EARLIER_RELEASE}" if met_plain_server(error) else ""
 
 
 def _no_answer_error(
-    addresses: Sequence[str], refusals: int, *, leads: bool = False
+    addresses: Sequence[str], refusal: str, *, leads: bool = False
 ) -> ConfigurationError | Unreachable:
     """Return the error to raise when no coordinator answered or, with `leads`, when no leader was found."""
-    if refusals:
-        return ConfigurationError("the coordinators refuse the token: use the job.json of the job that runs there")
+    if refusal:
+        return ConfigurationError(refusal)
     where = ", ".join(addresses)
     if leads:
         return Unreachable(f"no leader could be found at {where}: look at `orch status`, and try again")

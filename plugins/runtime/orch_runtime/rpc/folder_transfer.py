@@ -119,7 +119,7 @@ async def _upload(address: str, job: JobFile, data: bytes, sha256: str) -> str:
     """Send an archive of the code to one coordinator, and return why that has failed, or ""."""
     chunks = (pb.FolderChunk(data=data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
     try:
-        async with aio_channel(address, job.tls_token) as channel:
+        async with aio_channel(address, job.token) as channel:
             stub = control_pb2_grpc.CoordinatorStub(channel)
             reply = await stub.StoreCode(chunks, metadata=wire.metadata(job.token, "agent"), timeout=UPLOAD_S)
     except grpc.aio.AioRpcError as error:
@@ -128,11 +128,10 @@ async def _upload(address: str, job: JobFile, data: bytes, sha256: str) -> str:
 
 
 async def _download(address: str, token: str, tls_token: str, path: Path, code: str) -> None:
-    async with aio_channel(address, tls_token) as channel:
+    metadata = wire.metadata(token, "agent", wire.link_mode(address, tls_token))
+    async with aio_channel(address, token) as channel:
         stub = control_pb2_grpc.CoordinatorStub(channel)
-        call = stub.FetchFolder(
-            pb.FolderRequest(version=wire.VERSION, code=code), metadata=wire.metadata(token, "agent")
-        )
+        call = stub.FetchFolder(pb.FolderRequest(version=wire.VERSION, code=code), metadata=metadata)
         with path.open("wb") as file:
             while chunk := await asyncio.wait_for(call.read(), SILENCE_S):  # the end of the stream is false
                 file.write(chunk.data)

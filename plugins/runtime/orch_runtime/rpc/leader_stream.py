@@ -32,7 +32,7 @@ from tenacity import AsyncRetrying, retry_if_exception_type, stop_never, wait_ex
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, OrchError
 from orch_core.contracts.status import Status
-from orch_core.network.calls import aio_channel
+from orch_core.network.calls import aio_channel, met_other_job
 from orch_core.network.hosts import read_list
 from orch_runtime.protocol.leader.failure_detector import LARGE_JOB_SILENCE_S
 from orch_runtime.protocol.leader.log_recovery import Mark, knows, mark
@@ -113,7 +113,7 @@ class LeaderStream:
         addresses: The coordinators' addresses, as ``host:port``.
         token: The job's token.
         who: This process's id, for the leader's log. A worker id selects the short form of the cluster state.
-        tls_token: The token from which TLS certificates are derived, or "" for no encryption.
+        tls_token: The token, or "" with `--insecure`. The coordinators must agree; the stream is always encrypted.
         whereabouts: The path of a file that lists the coordinators' current addresses, a function that returns
             them and may block, or "".
     """
@@ -124,12 +124,12 @@ class LeaderStream:
         self.leader: str | None = None  # address of the connected leader
         self.has_forgotten = False  # the leader lacks a cluster state that this stream received earlier
         self._order = deque(addresses)  # in which they are asked
-        self._metadata = wire.metadata(token, who)
-        self._tls_token = tls_token
+        self._token, self._tls_token = token, tls_token
         self._look = whereabouts if callable(whereabouts) else partial(read_list, whereabouts) if whereabouts else None
         self._reading: asyncio.Future[Sequence[str]] | None = None  # a pending call of `_look`, in a thread
         self._looked_up = {*addresses}  # its last result, which may be older than what the leader has sent since
         self._who = who
+        self._has_met_other_job = False
         self._is_large = False  # according to the last update
         self._status: Status | None = None
         self._status_changed = asyncio.Event()
@@ -262,15 +262,19 @@ class LeaderStream:
 
     async def _ask(self, address: str) -> _Connection | Redirect:
         async with AsyncExitStack() as stack:
-            channel = aio_channel(address, self._tls_token)
+            metadata = wire.metadata(self._token, self._who, wire.link_mode(address, self._tls_token))
+            channel = aio_channel(address, self._token)
             stack.push_async_callback(channel.close, None)
             stub = control_pb2_grpc.CoordinatorStub(channel)
             try:
                 async with asyncio.timeout(BUSY_S):
-                    call = stub.Report(metadata=self._metadata)
+                    call = stub.Report(metadata=metadata)
                     answer = await _read(call)
             except (grpc.RpcError, MalformedMessage, TimeoutError) as error:
                 logger.debug("event=coordinator-failed who=%s address=%s error=%r", self._who, address, _cause(error))
+                if isinstance(error, grpc.RpcError) and met_other_job(error) and not self._has_met_other_job:
+                    self._has_met_other_job = True
+                    logger.warning("event=token-refused who=%s address=%s", self._who, address)
                 return Redirect("")
             if isinstance(answer, Redirect):
                 return answer

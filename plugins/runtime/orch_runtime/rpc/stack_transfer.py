@@ -25,7 +25,7 @@ async def fetch_stacks(leader: str, job: JobFile) -> tuple[list[HostStacks], boo
     """
     answers, has_led = [], True
     try:
-        async with aio_channel(leader, job.tls_token) as channel:
+        async with aio_channel(leader, job.token) as channel:
             call = control_pb2_grpc.CoordinatorStub(channel).CollectStacks(
                 pb.StacksRequest(version=wire.VERSION), metadata=wire.metadata(job.token, "cli"), timeout=3 * HOSTS_S
             )
@@ -41,7 +41,7 @@ async def fetch_stacks(leader: str, job: JobFile) -> tuple[list[HostStacks], boo
 async def send_stacks(leader: str, job: JobFile, request: str, stacks: bytes) -> None:
     """Answer a request with an encoded `HostStacks`. If that fails, the command shows the host as silent."""
     try:
-        async with aio_channel(leader, job.tls_token) as channel:
+        async with aio_channel(leader, job.token) as channel:
             await control_pb2_grpc.CoordinatorStub(channel).SendStacks(
                 pb.StacksAnswer(request=request, stacks=stacks),
                 metadata=wire.metadata(job.token, "agent"),

@@ -1,26 +1,24 @@
 """Detection of a job that was started with `--insecure` on only some of its hosts.
 
-One side encrypts its connections and the other does not, so each looks absent to the other. A process that starts later
-therefore probes whether the coordinators expect TLS, and exits if that differs from its own setting. Before it exits,
-it calls the coordinator in the way that it expects, so that the coordinator reports the mismatch in its terminal, too.
+One side's workers would encrypt their links and the other's would not, so each would look absent to the other. A caller
+therefore sends its `wire.link_mode`. A coordinator with another one refuses the call, and reports that in its terminal.
+A process that finds no leader probes for such a refusal, and exits.
 """
 
 import asyncio
-import logging
 from collections.abc import Sequence
 
 import grpc
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.network.calls import aio_channel, is_encrypted
+from orch_core.network.calls import aio_channel, met_plain_server
 from orch_core.network.hosts import leaves_host
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
 
-NOTIFY_S = 1.0
-
-logger = logging.getLogger(__name__)
+PROBE_S = 1.0
+EARLIER_RELEASE = "does not use TLS, so it runs an earlier release of orch: use that release until its job has ended"
 
 
 async def check_tls_mode(addresses: Sequence[str], token: str, tls_token: str, who: str) -> None:
@@ -28,15 +26,9 @@ async def check_tls_mode(addresses: Sequence[str], token: str, tls_token: str, w
 
     Coordinators that do not answer are ignored. `who` names this process in the coordinator's warning.
     """
-    found = await asyncio.gather(*map(is_encrypted, addresses))
-    for address, encrypted in zip(addresses, found, strict=True):
-        encrypts = bool(tls_token) and leaves_host(address)
-        if encrypted is None or encrypted == encrypts:
-            continue
-        if not leaves_host(address):
-            raise ConfigurationError(f"{address} is for other hosts, too: use the address that is in its --replica")
-        await _notify(address, token if encrypted else "", who)
-        raise ConfigurationError(f"the coordinator at {address} {difference(insecure=not encrypted)}")
+    for problem in await asyncio.gather(*(_probe(address, token, tls_token, who) for address in addresses)):
+        if problem:
+            raise ConfigurationError(problem)
 
 
 def difference(*, insecure: bool) -> str:
@@ -45,12 +37,18 @@ def difference(*, insecure: bool) -> str:
     return f"was started {theirs} --insecure, and this one {ours} it: give it on all hosts of a job, or on none"
 
 
-async def _notify(address: str, tls_token: str, who: str) -> None:
-    """Notify the coordinator at `address` of the mismatch, without sending the token, which could be overheard."""
+async def _probe(address: str, token: str, tls_token: str, who: str) -> str:
+    """Return how the coordinator at `address` disagrees with this process, or ""."""
+    metadata = (*wire.metadata(token, who, wire.link_mode(address, tls_token)), (wire.PROBE_KEY, "yes"))
     try:
-        async with aio_channel(address, tls_token) as channel:
-            metadata = (*wire.metadata("", who), (wire.MISFIT_KEY, "yes"))
+        async with aio_channel(address, token) as channel:
             stub = control_pb2_grpc.CoordinatorStub(channel)
-            await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=NOTIFY_S)
-    except (grpc.RpcError, ConfigurationError) as error:  # without a token, the call is always refused
-        logger.debug("event=misfit-told address=%s answer=%r", address, str(error))
+            await stub.Inspect(pb.InspectRequest(version=wire.VERSION), metadata=metadata, timeout=PROBE_S)
+    except grpc.aio.AioRpcError as error:
+        if met_plain_server(error):
+            return f"the coordinator at {address} {EARLIER_RELEASE}"
+        if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
+            if not leaves_host(address):
+                return f"{address} is for other hosts, too: use the address that is in its --replica"
+            return f"the coordinator at {address} {difference(insecure=bool(tls_token))}"
+    return ""

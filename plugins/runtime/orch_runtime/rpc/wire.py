@@ -8,12 +8,13 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import MalformedMessage
 from orch_core.contracts.ids import Term
 from orch_core.contracts.status import AgentStatus, Status, WorkerStatus
+from orch_core.network.hosts import leaves_host
 from orch_runtime.rpc.v1 import control_pb2 as pb
 
 VERSION = 1
 TOKEN_KEY, WHO_KEY = "orch-token", "orch-who"
 MAIN_AGENT = "agent"  # the name under which the agent of `orch run` calls
-MISFIT_KEY = "orch-misfit"  # the caller only reports that it disagrees about --insecure: see `tls_mismatch`
+MODE_KEY, PROBE_KEY = "orch-links", "orch-probe"  # see `tls_mismatch`
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,8 +40,14 @@ class Redirect:
     leader: str  # host:port, or empty if the replica knows no leader
 
 
-def metadata(token: str, who: str) -> tuple[tuple[str, str], ...]:
-    return ((TOKEN_KEY, token), (WHO_KEY, who))
+def metadata(token: str, who: str, mode: str = "") -> tuple[tuple[str, str], ...]:
+    """Return a call's metadata, which only an encrypted channel may carry. `mode` is from :func:`link_mode`."""
+    return ((TOKEN_KEY, token), (WHO_KEY, who), (MODE_KEY, mode))
+
+
+def link_mode(coordinator: str, tls_token: str) -> str:
+    """Return how the workers' links are protected in a job with a coordinator at the address `coordinator`."""
+    return "tls" if tls_token and leaves_host(coordinator) else "plain"
 
 
 def knows(token: str, given: str | bytes) -> bool:

@@ -49,7 +49,6 @@ from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobFile
-from orch_core.network.hosts import leaves_host
 from orch_core.network.tls import prepare
 from orch_runtime.local import script_location
 from orch_runtime.worker import script_loader
@@ -88,8 +87,7 @@ def load() -> None:
         job = codec.decode(JobFile, Path(os.environ["ORCH_JOB_FOLDER"], "job.json").read_bytes())
         plugins.installed().make_sync(job.spec.sync, job.spec.sync_options)
         plugins.make_exporter(job.spec, "nursery", "worker")
-        if job.tls_token and any(leaves_host(coordinator.address) for coordinator in job.coordinators):
-            prepare(job.tls_token)
+        prepare(job.token)
     except (OrchError, OSError, KeyError) as error:
         print(f"orch: {error}", file=sys.stderr)  # each worker will report it, too
 

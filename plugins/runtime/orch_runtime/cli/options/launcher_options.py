@@ -79,7 +79,7 @@ def on_options() -> list[click.Parameter]:
             help="With --on: address at which the other hosts reach this one. Default: the one that it has on the way "
             "there, or its name.",
         ),
-        click.Option(["--insecure"], is_flag=True, help="With --on: do not encrypt connections to other hosts."),
+        click.Option(["--insecure"], is_flag=True, help="With --on: do not encrypt gradients and weights."),
         click.Option(["--dry-run"], is_flag=True, help="With --on: only print what would be started."),
     ]
 

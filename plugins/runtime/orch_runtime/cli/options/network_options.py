@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_core.network.certificate_authority import check_random
+from orch_core.network.certificate_authority import ADVICE, check_random, is_random
 from orch_core.network.hosts import leaves_host
 
 TOKEN = "ORCH_TOKEN"
@@ -30,8 +30,8 @@ def token_options() -> list[click.Parameter]:
         option(
             "--insecure",
             is_flag=True,
-            help="Do not encrypt connections to other hosts: everybody on the network can read them. Give it on all "
-            "hosts of a job, or on none.",
+            help="Do not encrypt gradients and weights between hosts: everybody on the network can read them. Give it "
+            "on all hosts of a job, or on none.",
         ),
     ]
 
@@ -65,15 +65,17 @@ def token(file: Path | None, *, make: bool) -> str:
 def check_addresses(addresses: Sequence[str], secret: str, *, insecure: bool) -> None:
     """Raise ConfigurationError if an address is malformed, or if the token is too weak to encrypt remote connections.
 
-    With `insecure`, print a warning instead of checking the token.
+    On loopback and with `insecure`, a weak token only gets a warning.
     """
     encrypted = [address for address in addresses if leaves_host(address) and not insecure]
     if encrypted:
         check_random(secret)
+    elif not is_random(secret):
+        click.echo(f"orch: the token can be guessed, and whoever has it can run code as you: {ADVICE}", err=True)
     if insecure:
         warn()
 
 
 def warn() -> None:
-    """Print a warning that `--insecure` disables encryption."""
-    click.echo("orch: --insecure: token, gradients and weights are sent unencrypted", err=True)
+    """Print a warning that `--insecure` disables the encryption of the workers' links."""
+    click.echo("orch: --insecure: gradients and weights are sent unencrypted", err=True)
