@@ -211,6 +211,7 @@ class JobFile:
     version: Literal[1] = 1
     founder: str = ""  # if the coordinators move: the one that founds their group, until another one has joined it
     revision: int = 0  # if the coordinators move: that of the cluster state from which `coordinators` are taken
+    credentials: tuple[str, ...] = ()  # as secret as the token; see `certificate_authority.adopt`
 
     @property
     def tls_token(self) -> str:

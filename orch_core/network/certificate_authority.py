@@ -1,6 +1,6 @@
 """A certificate authority derived from the job's token.
 
-Every process derives the same authority key from the token, and signs its own certificate with it on first use. Exactly
+Every process can derive the same authority key from the token, and sign its own certificate with it. Exactly
 those who have the token can therefore make a certificate, and there is nothing to distribute or renew. For the same
 reason certificates never expire, so wrong clocks do no harm.
 
@@ -9,9 +9,9 @@ check a token that the user has chosen with :func:`is_random`.
 """
 
 import datetime
-import functools
 import ipaddress
 import re
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from orch_core.contracts.errors import ConfigurationError
@@ -41,6 +41,9 @@ class Identity(NamedTuple):
     certificate: bytes
 
 
+_identities: dict[tuple[str, str], Identity] = {}  # by token and host
+
+
 def is_random(token: str) -> bool:
     """Return whether `token` looks like at least 128 random bits.
 
@@ -56,14 +59,25 @@ def check_random(token: str) -> None:
         raise ConfigurationError(f"the token can be guessed, so it cannot protect connections to other hosts: {ADVICE}")
 
 
-@functools.cache
+def adopt(token: str, credentials: Sequence[str]) -> None:
+    """Use another process's `identity`, given as text, which saves this one 40 ms of imports. It may be empty."""
+    if len(credentials) == len(Identity._fields):
+        _identities.setdefault((token, ""), Identity(*(part.encode() for part in credentials)))
+
+
 def identity(token: str, host: str = "") -> Identity:
     """Return this process's TLS credentials for the job with `token`, creating them on first use.
 
     `host` is an additional name or address for the certificate, for third-party clients that verify it. The
     certificate is then also valid for 127.0.0.1, for those that connect through a local relay.
     """
-    from cryptography import x509  # 100 ms that a job on one host does not need
+    if (token, host) not in _identities:
+        _identities.setdefault((token, host), _create(token, host))  # another thread may have been faster
+    return _identities[token, host]
+
+
+def _create(token: str, host: str) -> Identity:
+    from cryptography import x509
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 

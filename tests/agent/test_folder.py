@@ -3,6 +3,8 @@ import fcntl
 import os
 import shutil
 import stat
+import subprocess
+import sys
 
 import pytest
 
@@ -19,6 +21,20 @@ def test_a_described_job_can_be_read_by_others_and_is_private(tmp_path):
     assert len({c.address for c in described.coordinators} | {c.peer_address for c in described.coordinators}) == 6
     assert described.agent_pid == os.getpid()
     folder.close()
+
+
+def test_a_reader_of_the_description_has_certificates_without_importing_cryptography(tmp_path):
+    folder = folders.claim(tmp_path, "job")
+    folder.describe(JobSpec(name="job"), 1)
+    folder.close()
+    code = """if True:
+        import pathlib, sys
+        from orch_core.network import tls
+        from orch_runtime.agent.folder import read_description
+        tls.prepare(read_description(pathlib.Path(sys.argv[1])).token)
+        assert "cryptography" not in sys.modules
+    """
+    subprocess.run([sys.executable, "-c", code, folder.path], check=True)
 
 
 def test_a_name_that_is_alive_is_refused(tmp_path):

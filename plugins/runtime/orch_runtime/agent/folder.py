@@ -24,6 +24,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import CoordinatorId, JobName
 from orch_core.contracts.job import CoordinatorAddress, JobFile, JobSpec
 from orch_core.filesystem import write_atomically
+from orch_core.network.certificate_authority import adopt, identity
 from orch_runtime.agent import previous_runs, saved_states
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_runtime.local import own_files, proc
@@ -95,6 +96,7 @@ class JobFolder:
         `host` is the address at which workers reach the coordinators. The other optional arguments are
         fields of `JobFile`. Raises ConfigurationError.
         """
+        token = secrets.token_hex(16)
         peers_at = host if spec.coordinators_move else HOST
         described = JobFile(
             job=spec.name,
@@ -103,7 +105,7 @@ class JobFolder:
                 CoordinatorAddress(CoordinatorId(f"c{i}"), self._reserve(host), self._reserve(peers_at))
                 for i in range(coordinators)
             ),
-            token=secrets.token_hex(16),
+            token=token,
             spec=spec,
             started_at=started_at or time.time(),
             insecure=insecure,
@@ -111,6 +113,7 @@ class JobFolder:
             directory=directory,
             on=on,
             founder="c0" if spec.coordinators_move else "",
+            credentials=tuple(part.decode() for part in identity(token)),
         )
         with _using(self.path):
             for one in described.coordinators:
@@ -306,7 +309,9 @@ def read_description(path: Path) -> JobFile:
     Raises ConfigurationError if the description is missing or unreadable.
     """
     try:
-        return _found_again(path, codec.decode(JobFile, (path / DESCRIPTION).read_bytes()))
+        described = codec.decode(JobFile, (path / DESCRIPTION).read_bytes())
+        adopt(described.token, described.credentials)
+        return _found_again(path, described)
     except FileNotFoundError as error:
         raise ConfigurationError(f"there is no job in {path}") from error
     except OSError as error:

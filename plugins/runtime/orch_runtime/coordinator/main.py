@@ -27,7 +27,7 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import SAVED_STATE, CoordinatorAddress, JobFile
 from orch_core.network import calls, links
-from orch_core.network.certificate_authority import check_random
+from orch_core.network.certificate_authority import adopt, check_random
 from orch_core.network.hosts import leaves_host, to_listen_on
 from orch_runtime.coordinator.election_monitor import ElectionMonitor, Obstacles
 from orch_runtime.coordinator.leader_loop import Leader
@@ -61,6 +61,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     try:
         failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), options.id)
         job = _read(JobFile, options.job_file, "the job file")
+        adopt(job.token, job.credentials)
         folder = options.folder or options.job_file.parent / f"coordinator-{options.id}"
         logger.info("event=starting pid=%d priority=%s", os.getpid(), raise_priority(inherit=True))
         asyncio.run(serve(job, CoordinatorId(options.id), folder))

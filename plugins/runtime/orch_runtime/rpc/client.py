@@ -204,12 +204,17 @@ def _status(data: bytes) -> StatusJson:
     return status
 
 
+def _code(error: grpc.RpcError) -> grpc.StatusCode | None:
+    code = getattr(error, "code", None)  # gRPC's errors are also Call objects, although their types do not declare it
+    return code() if callable(code) else None
+
+
 def _refusal(address: str, error: grpc.RpcError) -> str:
     """Return why the coordinator at `address` will never answer, or "" if it only counts as absent.
 
-    So does another job's on another host: this job's coordinators may have moved from there.
+    Another job's coordinator on another host counts as absent, because this job's may have moved from there.
     """
-    if met_other_job(error) and not leaves_host(address):
+    if _code(error) is grpc.StatusCode.UNAUTHENTICATED or (met_other_job(error) and not leaves_host(address)):
         return "the coordinators refuse the token: use the job.json of the job that runs there"
     return f"the coordinator at {address} {EARLIER_RELEASE}" if met_plain_server(error) else ""
 

@@ -49,6 +49,7 @@ from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import JobFile
+from orch_core.network.certificate_authority import adopt
 from orch_core.network.tls import prepare
 from orch_runtime.local import script_location
 from orch_runtime.worker import script_loader
@@ -87,6 +88,7 @@ def load() -> None:
         job = codec.decode(JobFile, Path(os.environ["ORCH_JOB_FOLDER"], "job.json").read_bytes())
         plugins.installed().make_sync(job.spec.sync, job.spec.sync_options)
         plugins.make_exporter(job.spec, "nursery", "worker")
+        adopt(job.token, job.credentials)
         prepare(job.token)
     except (OrchError, OSError, KeyError) as error:
         print(f"orch: {error}", file=sys.stderr)  # each worker will report it, too
