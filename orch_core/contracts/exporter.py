@@ -73,8 +73,8 @@ class Dashboard(ABC):
 
         An https://HOST:PORT endpoint requires a certificate of the job
         (:mod:`orch_core.network.certificate_authority`). An http://HOST:PORT endpoint requires the job's token as
-        ``authorization: Bearer``. If the job's coordinators move, senders connect through a relay on their own host, so
-        the certificate must also be valid for 127.0.0.1.
+        ``authorization: Bearer``, which exposes the token, so agents warn of it. If the job's coordinators move,
+        senders connect through a relay on their own host, so the certificate must also be valid for 127.0.0.1.
         """
         return ""
 

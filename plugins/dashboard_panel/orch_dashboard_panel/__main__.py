@@ -81,7 +81,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--host",
         default="127.0.0.1",
-        help="address to listen on; if it is not on loopback, every request needs the job's token",
+        help="address to listen on; if it is not on loopback, every request needs the page's token",
     )
     parser.add_argument("--url", default="", help="where a proxy shows the page to others, who need the token, too")
     parser.add_argument(

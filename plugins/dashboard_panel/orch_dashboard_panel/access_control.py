@@ -9,7 +9,7 @@
   X-Forwarded-Host. A site cannot forge that header, because browsers first send a CORS preflight request.
 
 The token is either the job's token or :func:`page_token`. Only the page token is printed, because URLs leak into
-browser histories and proxy logs, and the job's token would allow joining the job. Either is sent as ``Authorization:
+browser histories and proxy logs, and the job's token would allow running code. Either is sent as ``Authorization:
 Bearer``, or once as ``?token=`` in a URL, which is exchanged for a cookie. The cookie holds a different keyed hash,
 because other servers on this host receive the cookie too.
 
@@ -111,8 +111,8 @@ class Guard:
         if _is_browser_navigation(scope, headers):
             return HTMLResponse(ASKING.read_text(), 401)
         if self._is_open and not is_here:
-            return _refused(421, f"this server is not {host!r}: use http://localhost:PORT, or show the job's token")
-        return _refused(401, "show the job's token (in job.json) as Authorization: Bearer TOKEN")
+            return _refused(421, f"this server is not {host!r}: use http://localhost:PORT, or show the page's token")
+        return _refused(401, "show the page's token (in dashboard.json) as Authorization: Bearer TOKEN")
 
     def _may(self, scope: Scope, headers: Headers, *, is_write: bool, is_here: bool) -> bool:
         reads = not is_write or scope["type"] == "websocket" or scope["path"].startswith(OTLP_PREFIX)

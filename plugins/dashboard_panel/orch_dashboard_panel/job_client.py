@@ -49,7 +49,6 @@ class Job:
             described = json.loads((self.folder / DESCRIPTION).read_bytes())
             self.name, self.token = str(described["job"]), str(described["token"])
             self.spec: dict[str, Any] = dict(described.get("spec") or {})
-            self.is_insecure = bool(described.get("insecure"))
             self.coordinators_move = bool((self.spec.get("cluster") or {}).get("coordinators"))
             # this host's address for remote agents; "" if the job has none
             self.host = host or (_host(described, moves=self.coordinators_move) if described.get("on") else "")

@@ -1,7 +1,6 @@
 """The dashboard's two OTLP/gRPC ports: one for the job's local processes and one for those on other hosts.
 
-The second port accepts only connections with the job's certificates, as coordinators do. If the job is insecure or its
-address is on loopback, that port is not encrypted and requires the job's token instead.
+The second port accepts only connections with the job's certificates, as coordinators do, even with `--insecure`.
 Telemetry does not go through the coordinators, because they must respond within milliseconds, however much a thousand
 workers send.
 """
@@ -11,7 +10,7 @@ import grpc.aio
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network.hosts import to_listen_on
-from orch_dashboard_panel.access_control import is_loopback
+from orch_dashboard_panel.access_control import is_loopback, page_token
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.receiver import serve_grpc
@@ -41,29 +40,26 @@ class OtlpPorts:
             ConfigurationError: No port can be opened.
         """
         job = self._job
-        token = None if is_loopback(host) and not job.stands_in else job.token
-        self.here = f"http://{joined(host, await self._open(host, here, token))}"
+        tokens = () if is_loopback(host) and not job.stands_in else (page_token(job.token), job.token)
+        self.here = f"http://{joined(host, await self._open(host, here, tokens))}"
         if not job.host or job.is_over:
             return
         bound = to_listen_on(job.host)
-        if job.is_insecure or is_loopback(job.host):
-            self.hosts = f"http://{joined(job.host, await self._open(bound, hosts, job.token))}"
-        else:
-            self.hosts = f"https://{joined(job.host, await self._open(bound, hosts, None, job.token))}"
+        self.hosts = f"https://{joined(job.host, await self._open(bound, hosts, (), job.token))}"
 
     async def close(self) -> None:
         for server in self._opened:
             await server.stop(grace=0.2)
 
-    async def _open(self, host: str, before: str, token: str | None, tls_token: str = "") -> int:
+    async def _open(self, host: str, before: str, tokens: tuple[str, ...], tls_token: str = "") -> int:
         """Start a receiver on the port of the URL `before`, or else on any free port, and return the port."""
         port = int(before.rpartition(":")[2]) if before else 0
         try:
             address = joined(host, port)
-            server, found = await serve_grpc(self._intake, address, token, tls_token=tls_token, host=self._job.host)
+            server, found = await serve_grpc(self._intake, address, tokens, tls_token=tls_token, host=self._job.host)
         except ConfigurationError:
             if not port:
                 raise
-            return await self._open(host, "", token, tls_token)
+            return await self._open(host, "", tokens, tls_token)
         self._opened.append(server)
         return found

@@ -7,7 +7,7 @@ not supported.
 
 import hmac
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from types import ModuleType
 from typing import Any, Final
@@ -83,25 +83,27 @@ def take(intake: Intake, signal: Signal, body: bytes) -> bytes:
 
 
 async def serve_grpc(
-    intake: Intake, address: str, token: str | None = None, *, tls_token: str = "", host: str = ""
+    intake: Intake, address: str, tokens: Sequence[str] = (), *, tls_token: str = "", host: str = ""
 ) -> tuple[grpc.aio.Server, int]:
     """Start an OTLP/gRPC server, and return it with its port. Raises ConfigurationError if the port is in use.
 
     Args:
         intake: Stores the received data.
         address: The HOST:PORT to listen on.
-        token: The token that senders must present as `authorization: Bearer`, or None to require none.
+        tokens: If there are any, senders must present one as `authorization: Bearer`.
         tls_token: If set, only processes of the job can connect, over TLS. See `calls.serve`.
         host: Passed to `calls.serve` together with `tls_token`.
     """
-    services = [_service(intake, signal, token) for signal in SIGNALS]
-    return await calls.serve(address, lambda server: server.add_generic_rpc_handlers(services), tls_token, host=host)
+    services = [_service(intake, signal, tokens) for signal in SIGNALS]
+    return await calls.serve(
+        address, lambda server: server.add_generic_rpc_handlers(services), tls_token, host=host, spares_loopback=False
+    )
 
 
-def _service(intake: Intake, signal: Signal, token: str | None) -> Any:
+def _service(intake: Intake, signal: Signal, tokens: Sequence[str]) -> Any:
     async def export(body: bytes, context: Any) -> bytes:
-        if token is not None and not _shows(dict(context.invocation_metadata()), token):
-            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the job's token as authorization: Bearer")
+        if tokens and not any(_shows(dict(context.invocation_metadata()), token) for token in tokens):
+            await context.abort(grpc.StatusCode.UNAUTHENTICATED, "show the page's token as authorization: Bearer")
         try:
             return take(intake, signal, body)
         except Malformed as error:

@@ -85,6 +85,7 @@ class Addresses:
     visit: str = ""  # the URL to open in a browser, including a token if one is needed
     all_jobs: str = ""  # the URL of the Runs page with the owner's token
     ends_with: int = 0  # see `Settings`
+    token: str = ""  # the page's own, which actions need on loopback too
 
 
 async def serve(settings: Settings, announce: Any, ended: asyncio.Event, pages: PagesProcess | None = None) -> None:
@@ -303,5 +304,6 @@ def _addresses(settings: Settings, port: int, otlp: OtlpPorts, token: str, note:
         "; ".join(filter(None, notes)),
         otlp_hosts=otlp.hosts,
         visit=visit,
+        token=page_token(token),
         ends_with=settings.ends_with,
     )

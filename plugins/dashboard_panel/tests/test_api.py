@@ -177,7 +177,7 @@ def test_who_sends_telemetry_and_may_not_is_told_so_in_its_own_words(board: Boar
     with TestClient(app, base_url="http://localhost:8080") as client:
         answer = client.post("/v1/traces", content=b"", headers={"content-type": "application/x-protobuf"})
     assert (answer.status_code, answer.headers["content-type"]) == (401, "application/x-protobuf")
-    assert "the job's token" in Status.FromString(answer.content).message
+    assert "the page's token" in Status.FromString(answer.content).message
 
 
 @pytest.mark.parametrize(

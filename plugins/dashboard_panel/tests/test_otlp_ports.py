@@ -11,6 +11,7 @@ import grpc
 import pytest
 from opentelemetry.proto.collector.metrics.v1 import metrics_service_pb2 as metrics_pb
 
+from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.job_client import Job
 from orch_dashboard_panel.otlp import Intake
 from orch_dashboard_panel.otlp_ports import OtlpPorts
@@ -50,9 +51,10 @@ def send(address: str, credentials: grpc.ChannelCredentials | None, metadata: An
     return grpc.StatusCode.OK
 
 
-def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: Path) -> None:
+@pytest.mark.parametrize("facts", [{}, {"insecure": True}, {"coordinators": [{"id": "c0", "address": "127.0.0.1:1"}]}])
+def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: Path, facts: dict[str, Any]) -> None:
     async def main() -> None:
-        first = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1"))
+        first = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1", **facts))
         await first.open("127.0.0.1", "", "")
         told = variables(first.hosts, tmp_path, TOKEN, {})
         authority, key, certificate = certificates(told)
@@ -65,7 +67,7 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
         assert await asyncio.to_thread(send, first.here, None) is grpc.StatusCode.OK
         await first.close()
 
-        second = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1"))
+        second = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1", **facts))
         await second.open("127.0.0.1", first.here, first.hosts)
         assert (second.here, second.hosts) == (first.here, first.hosts), "agents still send there"
         await second.close()
@@ -73,17 +75,22 @@ def test_only_the_jobs_processes_can_send_from_other_hosts(run: Run, tmp_path: P
     run(main())
 
 
-def test_without_encryption_they_show_the_token(run: Run, tmp_path: Path) -> None:
+def test_other_programs_show_the_pages_token_or_the_jobs(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
-        ports = OtlpPorts(Intake(Store()), job(tmp_path, on="ssh:h1", insecure=True))
-        await ports.open("127.0.0.1", "", "")
-        assert variables(ports.hosts, tmp_path, TOKEN, {})[f"{OF_METRICS}HEADERS"] == f"authorization=Bearer%20{TOKEN}"
-        shown = [("authorization", f"Bearer {TOKEN}")]
-        assert await asyncio.to_thread(send, ports.hosts, None) is grpc.StatusCode.UNAUTHENTICATED
-        assert await asyncio.to_thread(send, ports.hosts, None, shown) is grpc.StatusCode.OK
+        ports = OtlpPorts(Intake(Store()), job(tmp_path))
+        await ports.open(HOST, "", "")
+        assert await asyncio.to_thread(send, ports.here, None) is grpc.StatusCode.UNAUTHENTICATED
+        for token in (page_token(TOKEN), TOKEN):
+            shown = [("authorization", f"Bearer {token}")]
+            assert await asyncio.to_thread(send, ports.here, None, shown) is grpc.StatusCode.OK
         await ports.close()
 
     run(main())
+
+
+def test_a_plugin_without_tls_gets_the_token_with_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert variables("http://h1:1", tmp_path, TOKEN, {})[f"{OF_METRICS}HEADERS"] == f"authorization=Bearer%20{TOKEN}"
+    assert "upgrade the plugin" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("facts", [{}, {"on": ""}])

@@ -178,7 +178,7 @@ def test_alerts_fire_and_are_resolved_and_insights_say_what_to_do(open_page: Cal
 def test_acting_without_the_token_is_said(open_page: Callable[..., Tab]) -> None:
     tab = open_page()
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Silence").click()
-    expect(tab.page.locator("#said")).to_contain_text("the job's token")
+    expect(tab.page.locator("#said")).to_contain_text("the page's token")
     tab.show("cluster")
     tab.page.on("dialog", lambda dialog: dialog.accept())
     for button in ("Remove", "Replace", "Scale"):  # which are Panel's widgets

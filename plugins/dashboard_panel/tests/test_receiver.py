@@ -343,7 +343,7 @@ def test_grpc_refuses_what_is_malformed_or_has_no_token(run: Run) -> None:
     store = Store(clock=lambda: T0 + 0.0)
 
     async def main() -> list[tuple[grpc.StatusCode, str]]:
-        server, port = await serve_grpc(Intake(store), "127.0.0.1:0", token="secret")
+        server, port = await serve_grpc(Intake(store), "127.0.0.1:0", tokens=["secret"])
         said = []
         async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
             export = channel.unary_unary(method)

@@ -197,7 +197,7 @@ def test_an_order_to_a_job_that_does_not_run_is_refused_by_the_command_line(runn
     request = urllib.request.Request(
         running.addresses["page"] + "api/v1/workers/w0/drain",
         b"{}",
-        {"authorization": f"Bearer {TOKEN}", "content-type": "application/json"},
+        {"authorization": f"Bearer {running.addresses['token']}", "content-type": "application/json"},
     )
     with pytest.raises(urllib.error.HTTPError) as refused:
         urllib.request.urlopen(request, timeout=30)

@@ -111,7 +111,7 @@ async function act({ question, path, body, method = "POST" }) {
   try {
     const headers = { "content-type": "application/json" }
     const response = await fetch(`api/v1/${path}`, { method, headers, body: JSON.stringify(body) })
-    if (response.status === 401) return notify("This needs the job's token: open the page as /?token=TOKEN (the token is in job.json).")
+    if (response.status === 401) return notify("This needs the page's token: open the page as /?token=TOKEN (the token is in dashboard.json).")
     const { said, detail } = await response.json()
     notify(response.ok ? said ?? "Done." : detail)
   } catch (error) {

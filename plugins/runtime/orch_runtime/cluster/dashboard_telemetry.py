@@ -33,6 +33,7 @@ from orch_runtime.cluster.relay import Relay
 from orch_runtime.cluster.submit_host_state import Submission
 
 FILES = {"CERTIFICATE": "authority.pem", "CLIENT_KEY": "key.pem", "CLIENT_CERTIFICATE": "certificate.pem"}
+EXPOSED = "the dashboard plugin asks for the job's token without encryption, so others may read it: upgrade the plugin"
 
 
 @contextlib.contextmanager
@@ -96,8 +97,8 @@ def send_to_dashboard(folder: Path, token: str) -> bool:
 def variables(receiver: str, folder: Path, token: str, environment: Mapping[str, str]) -> dict[str, str]:
     """Return the OTLP variables that send telemetry to `receiver` with the job's credentials.
 
-    For an https receiver, certificate files are written to `folder`; otherwise the token is sent in a header. Signals
-    that have their own endpoint in `environment` keep it.
+    For an https receiver, certificate files are written to `folder`. Only plugins of earlier releases have another one,
+    which needs the token in a header. Signals that have their own endpoint in `environment` keep it.
     """
     if receiver.startswith("https:"):
         known = identity(token)
@@ -105,6 +106,7 @@ def variables(receiver: str, folder: Path, token: str, environment: Mapping[str,
             write_atomically(folder / name, text, mode=0o600)
         proof = {option: str(folder / name) for option, name in FILES.items()}
     else:
+        print(f"orch: {EXPOSED}", file=sys.stderr)
         proof = {"HEADERS": f"authorization=Bearer%20{token}"}
     shown = {
         f"{OTLP}{signal}_{option}": value
