@@ -31,6 +31,7 @@ MANIFEST = "manifest.json"
 LAST = "last"  # a manifest's first entry: whether its writers have saved the state because they end
 FINISHED = "steps"  # the value of Stepper.over when the script has done all its steps
 WEIGHTS = "model/"  # the key prefix of parameters and buffers
+SCALES = "quantization scales"  # the object in a state that has the scales of quantized weights
 CLAIM = "claim"  # the file that decides which of several failing workers writes a checkpoint
 COMPARED = "compared"  # an empty file: the members' states were equal when the checkpoint was taken
 

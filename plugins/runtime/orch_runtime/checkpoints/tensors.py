@@ -267,8 +267,11 @@ def weights(manifest: Mapping[str, Any]) -> list[dict[str, str]]:
 
     A shared tensor has several names.
     """
-    there = {*manifest["tensors"]}
+    keys, state = manifest["tensors"], manifest["header"]["state"]
+    key_of = {key.removeprefix(manifests.WEIGHTS): key for key in keys if key.startswith(manifests.WEIGHTS)}
+    if scales := state.get("others", {}).get(manifests.SCALES):
+        key_of |= {name: keys[state["others_from"] + packed["tensor"]] for name, packed in scales["dict"]}
     return [
-        {exported(name): key for name, stored in model.items() if (key := f"{manifests.WEIGHTS}{stored}") in there}
+        {exported(name): key_of[stored] for name, stored in model.items() if stored in key_of}
         for model in manifest["models"]
     ]

@@ -145,6 +145,9 @@ def export(path: Path, name: str | None, form: str | None, job: str | None, loca
     click.echo(f"{what} of {chosen} are in {path}")
     for tensor, dtype in (missing or {}).items():
         click.echo(f"{tensor} has an extra dimension, because the format lacks {dtype}; export to .pt to avoid that")
+    if absent := [key for model in manifest["models"] for key, stored in model.items() if not stored]:
+        more = f" and {len(absent) - 1} more" if len(absent) > 1 else ""
+        click.echo(f"the export lacks {absent[0]}{more}, which state_dict() computes: save the model in your script")
 
 
 def _exporter(form: str, path: Path) -> tuple[Exporter, str]:

@@ -23,7 +23,7 @@ from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.filesystem import write_atomically
 from orch_runtime.checkpoints import tensors
-from orch_runtime.checkpoints.manifests import WEIGHTS, global_step
+from orch_runtime.checkpoints.manifests import SCALES, WEIGHTS, global_step
 from orch_runtime.checkpoints.verified_reads import OnProgress
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.local.parameter_names import exported
@@ -79,8 +79,13 @@ def state_of(manifest: Mapping[str, Any], found: Mapping[str, Tensor], *, by_nam
     labels = _labels(manifest["models"]) if by_name else None
     optimizers = [_optimizer(raw, inside, labels) for raw in state["optimizers"]]
     others = {name: unpack(raw, inside[state["others_from"] :]) for name, raw in state["others"].items()}
+    entries = others.pop(SCALES, {}) | others
     models = [
-        {exported(name): found.get(f"{WEIGHTS}{stored}", others.get(stored)) for name, stored in model.items()}
+        {
+            exported(name): found.get(f"{WEIGHTS}{stored}", entries.get(stored))
+            for name, stored in model.items()
+            if stored
+        }
         for model in manifest["models"]
     ]
     return {

@@ -32,7 +32,8 @@ from orch_runtime.worker.resume.initial_hyperparameters import changed, describe
 from orch_runtime.worker.resume.lr_schedules import SCHEDULED, ScheduleState, plain, resume_schedules, schedulers_of
 from orch_runtime.worker.resume.saved_state import Group, Options, SavedOptimizer, SavedState
 from orch_runtime.worker.sharded import local_shards
-from orch_runtime.worker.state.capture import Start, capture, value_of, without_params
+from orch_runtime.worker.state import paged_optimizers
+from orch_runtime.worker.state.capture import Start, capture, restored_from_host, value_of, without_params
 from orch_runtime.worker.state.digests import raw
 from orch_runtime.worker.state.packing import Frozen, copied
 from orch_runtime.worker.state.prepared import EXTRA_STATE, Prepared
@@ -89,7 +90,7 @@ class Fitted:
 
 def fitted(prepared: Prepared, stored: Stored) -> Fitted:
     """Adapt the checkpoint `stored` to the prepared objects. Raise ConfigurationError at the first mismatch."""
-    before = SavedState(stored)
+    before = SavedState(stored, restored_from_host(prepared))
     messages = [] if before.options is not None else [OLD]
     match = counterparts(prepared.named_others(), before.others)
     try:
@@ -300,7 +301,7 @@ def _load(
         optimizer.param_groups = [{**g.options, "params": [parameters[name] for name in g.members]} for g in groups]
     packed = [{**group.options, "params": [number[name] for name in group.members]} for group in groups]
     try:
-        optimizer.load_state_dict({**state, "param_groups": packed})
+        paged_optimizers.load_on_host(optimizer, {**state, "param_groups": packed})
     except (ValueError, LookupError, TypeError, RuntimeError, AttributeError) as error:
         raise ConfigurationError(f"{kind} does not take the state that was saved of it: {error!r}") from error
 

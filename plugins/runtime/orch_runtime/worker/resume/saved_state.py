@@ -1,6 +1,6 @@
 """The contents of another run's checkpoint, unpacked for :mod:`orch_runtime.worker.resume.adapt_state`."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -50,9 +50,12 @@ class SavedOptimizer:
 
 
 class SavedState:
-    """The unpacked weights, optimizers and other objects of a checkpoint, with wrapper prefixes removed from names."""
+    """The unpacked weights, optimizers and other objects of a checkpoint, with wrapper prefixes removed from names.
 
-    def __init__(self, stored: Stored) -> None:
+    The tensors of the objects named in `on_host` are not moved to the device.
+    """
+
+    def __init__(self, stored: Stored, on_host: Collection[str]) -> None:
         state = stored.snapshot.state
         self._tensors = list(state.tensors)
         for index, parameter in stored.like.items():
@@ -73,7 +76,7 @@ class SavedState:
         self.habit: str = state.header.get("old_grads_are", "")
         arrived = self._tensors[state.header["others_from"] :]
         self.others = {
-            _true_name(name): unpack(packed, arrived, there=present())
+            _true_name(name): unpack(packed, arrived, there=None if name in on_host else present())
             for name, packed in state.header["others"].items()
         }
         # initial options; None in older checkpoints

@@ -18,9 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_runtime.checkpoints.manifests import SCALES
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.worker.accelerator import present
 from orch_runtime.worker.sharded import local_shards
+from orch_runtime.worker.state import paged_optimizers
 from orch_runtime.worker.state.digests import digests_of, raw
 from orch_runtime.worker.state.leftover_gradients import unwatched
 from orch_runtime.worker.state.packing import Frozen, Packer, copied, sharded_in, shifted, tensors_in, unpack
@@ -75,7 +77,7 @@ class Captured:
     def digests(self) -> list[int]:
         """Return a checksum for each compared tensor and object, and one for the rest, mostly optimizer options."""
         values = [*self._others.values(), {**self._compared, "others": None}]
-        digests = (zlib.crc32(json.dumps(value, sort_keys=True).encode()) for value in values)
+        digests = (zlib.crc32(_compared_text(value)) for value in values)
         return [*digests_of([tensor for _, tensor in self._shared]), *digests]
 
     def tensor_digest(self) -> int:
@@ -84,17 +86,22 @@ class Captured:
 
     def header_digest(self) -> int:
         """Return one checksum of everything that is compared and is no tensor."""
-        return zlib.crc32(json.dumps(self._compared, sort_keys=True).encode())
+        return zlib.crc32(_compared_text(self._compared))
 
     def entries(self) -> list[str]:
         """Return a label for each checksum in :meth:`digests`, for messages."""
         return [*(name for name, _ in self._shared), *self._others, OPTIONS]
 
     def sha256(self) -> str:
-        digest = hashlib.sha256(json.dumps(self._compared, sort_keys=True).encode())
+        digest = hashlib.sha256(_compared_text(self._compared))
         for _, tensor in self._shared:
             digest.update(raw(tensor))
         return digest.hexdigest()
+
+
+def _compared_text(packed: Any) -> bytes:
+    """Return packed values as JSON without the places of their tensors, which `load_state_dict` may change."""
+    return json.dumps(packed, sort_keys=True).replace(', "there": true}', "}").encode()  # a string escapes its quotes
 
 
 def _without_positions(packed: Any) -> Any:
@@ -275,10 +282,15 @@ def _kept(prepared: Prepared) -> dict[str, Any]:
     return {f"keep({name})": obj for name, obj in prepared.kept.items()}
 
 
+def restored_from_host(prepared: Prepared) -> set[str]:
+    """Return the names of the objects that copy their state from host memory, and so need no copy on the device."""
+    return {SCALES, *(name for name, obj in _kept(prepared).items() if _copies_in_place(obj))}
+
+
 def _install_others(prepared: Prepared, packed: Mapping[str, Any], tensors: list[Tensor]) -> None:
     """Restore the objects in `packed`, which are neither models nor optimizers."""
     own, kept = prepared.named_others(), _kept(prepared)
-    in_place = {name for name, obj in kept.items() if _copies_in_place(obj)}
+    in_place = restored_from_host(prepared)
     others = {name: unpack(raw, tensors, there=None if name in in_place else present()) for name, raw in packed.items()}
     for name, value in others.items():
         try:
@@ -386,7 +398,7 @@ def _install_optimizer(
     if "own" in raw:
         state = unpack(raw["own"], tensors)
         plain = torch.optim.Optimizer.state_dict(optimizer)
-        optimizer.load_state_dict({**state, "param_groups": plain["param_groups"]})
+        paged_optimizers.load(optimizer, {**state, "param_groups": plain["param_groups"]})
         return
     on_device = {
         name

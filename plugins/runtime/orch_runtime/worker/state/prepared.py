@@ -21,6 +21,7 @@ from orch_runtime.worker.sharded import fsdp_state, local_shards
 from orch_runtime.worker.state.carried_values import CarriedValues
 from orch_runtime.worker.state.leftover_gradients import LeftoverGradients
 from orch_runtime.worker.state.loop_variables import LoopVariables
+from orch_runtime.worker.state.quantization_scales import QuantizationScales
 
 PLAIN_KEPT = (dict, list, Tensor, torch.Generator)
 PARALLEL = (nn.DataParallel, nn.parallel.DistributedDataParallel)
@@ -99,7 +100,7 @@ class Prepared:
         self.optimizers: list[torch.optim.Optimizer] = []
         self.others: list[Any] = []  # schedulers, a GradScaler, whatever has state_dict and load_state_dict
         self.kept: dict[str, Any] = {}
-        self.internal: set[str] = set()  # names, as in a state, of an adapter's objects that a checkpoint may lack
+        self.internal: set[str] = set()  # names, as in a state, of orch's own objects that a checkpoint may lack
         self.loose: list[nn.Parameter] = []  # parameters that belong to no model
         self.closed = False
         self.names: list[str] = []
@@ -109,6 +110,7 @@ class Prepared:
         self.name_of: dict[int, str] = {}  # id of a parameter -> its name
         self.modules: list[tuple[str, nn.Module]] = []
         self.fsdp_modules: list[Any] = []  # those to which `fully_shard` has been applied
+        self._scales = QuantizationScales({})
         self._by_sharding: dict[object, str] = {}  # the name of the first parameter that is sharded in each way
         self._shaped: list[nn.Module] = []
         self._shape: list[list[int]] = []  # the parameters and submodules of each of those modules
@@ -193,6 +195,10 @@ class Prepared:
                     self.others.append(ExtraState(f"{EXTRA_STATE}{prefix}{inside}", module))
                 self.modules.append((f"{prefix}{bare(f'{path}.').rstrip('.')}", module))
         self._shaped = [module for _, module in self.modules]
+        self._scales = QuantizationScales.of(self._shaped, self.name_of)
+        if self._scales.layers:
+            self.others.append(self._scales)
+            self.internal.add(self._scales.name)
         self._shape, self._all_ids = [_ids([module]) for module in self._shaped], _ids(self._shaped)
         for name, parameter in zip(self.names, self.parameters, strict=True):
             if local_shards.is_sharded(parameter):
@@ -297,14 +303,15 @@ class Prepared:
         """Return, for each model, a map from its `state_dict()` keys to the names used in a captured state.
 
         A shared tensor has several keys, and a non-persistent buffer has none. Wrappers such as `DataParallel` are
-        removed first.
+        removed first. An entry that is in no state, such as one that a hook computes, has the name "".
         """
         name_of = self.name_of | {id(buffer.tensor): buffer.name for buffer in self.buffers}
         extra = {id(other.module): other.name for other in self.others if isinstance(other, ExtraState)}
         found = []
         for model in map(_unwrapped, self.models):
             state = model.state_dict(keep_vars=True)
-            names = {name: name_of[id(value)] for name, value in state.items() if id(value) in name_of}
+            names = {name: name_of.get(id(value), "") for name, value in state.items()}
+            names |= self._scales.layout(names)
             for path, module in model.named_modules(remove_duplicate=False):
                 if id(module) in extra:
                     names[f"{path}._extra_state" if path else "_extra_state"] = extra[id(module)]
@@ -315,7 +322,7 @@ class Prepared:
         """Return the objects other than models and optimizers by their names in a state, as in "GradScaler 1"."""
         return {
             other.name
-            if isinstance(other, ExtraState | CarriedValues | LoopVariables)
+            if isinstance(other, ExtraState | CarriedValues | LoopVariables | QuantizationScales)
             else f"{type(other).__name__} {index}": other
             for index, other in enumerate(self.others)
         }

@@ -1,0 +1,70 @@
+"""The scales of weights that bitsandbytes has quantized, as a part of the training state.
+
+They are neither parameters nor buffers, but a quantized weight means nothing without them. A worker that received only
+the weights would decode them with the scales of whatever model its script has built.
+"""
+
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from orch_runtime.checkpoints.manifests import SCALES
+
+
+class QuantizationScales:
+    """A `state_dict` object for the 4-bit and 8-bit `layers`, which are given by the names of their weights.
+
+    Its keys are those names, each followed by a space and a key of the layer's own `state_dict()`.
+    """
+
+    name = SCALES
+    changes_in_passes = False
+
+    def __init__(self, layers: Mapping[str, Any]) -> None:
+        self.layers = layers
+
+    @classmethod
+    def of(cls, modules: Iterable[nn.Module], name_of: Mapping[int, str]) -> "QuantizationScales":
+        """Find the quantized layers among `modules`, and keep them from changing their weights in evaluations."""
+        library = sys.modules.get("bitsandbytes.nn")
+        kinds: Any = () if library is None else (library.Linear4bit, library.Linear8bitLt)
+        layers: list[Any] = [module for module in modules if isinstance(module, kinds) and _entries(module)]
+        for layer in layers:
+            # With this flag, an evaluation on a CPU reorders the weight and rounds its scales, on that worker only.
+            if getattr(layer, "support_avx512bf16_for_cpu", False):
+                layer.support_avx512bf16_for_cpu = False
+        return cls({name_of[id(layer.weight)]: layer for layer in layers})
+
+    def layout(self, weights: Mapping[str, str]) -> dict[str, str]:
+        """Map a model's `state_dict()` keys of scales to this object's keys, given that map for its `weights`."""
+        return {
+            f"{key.removesuffix('weight')}{entry}": f"{name} {entry}"
+            for key, name in weights.items()
+            if name in self.layers
+            for entry in _entries(self.layers[name])
+        }
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {f"{name} {key}": one for name, layer in self.layers.items() for key, one in _entries(layer).items()}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Copy `state` to the layers' devices, one layer at a time. Raise ValueError for another quantization."""
+        if other := state.keys() ^ self.state_dict().keys():
+            raise ValueError(f"only one of them has {min(other)}: quantize the model as before")
+        for name, layer in self.layers.items():
+            own, weight = _entries(layer), layer.weight
+            if "SCB" in own:  # 8 bits
+                own["SCB"].copy_(state[f"{name} SCB"])
+            else:  # the layer's own `load_state_dict` does not take them
+                saved = {key: state[f"{name} {key}"].clone() for key in own}
+                layer.quant_state = weight.quant_state = weight.quant_state.from_dict(saved, weight.device)
+
+
+def _entries(layer: nn.Module) -> dict[str, Tensor]:
+    """Return what a layer adds to its `state_dict()` besides parameters and buffers."""
+    found: dict[str, Tensor] = {}
+    layer._save_to_state_dict(found, "", keep_vars=True)
+    registered = {*layer._parameters, *layer._buffers, "_extra_state"}
+    return {key: value for key, value in found.items() if key not in registered}
