@@ -23,7 +23,7 @@ from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker.checkpoint import copy_memory, part_writer, pool_writer
 from orch_runtime.worker.checkpoint.cleanup import RESERVE
 from orch_runtime.worker.checkpoint.storage_format import load
-from orch_runtime.worker.state.capture import Start, capture
+from orch_runtime.worker.state.capture import Start, capture, install
 from orch_runtime.worker.state.prepared import Prepared
 from orch_testing.checkpoint import MemoryStore
 from orch_testing.polling import wait_until
@@ -363,6 +363,34 @@ def test_a_resumed_script_supplies_a_damaged_tensor_only_if_it_has_the_same_cont
     running.model[1].weight.data[5, 5] += 1
     assert running.members[0].checkpoints.reader.read([], running.prepared.model) is None
     assert "is damaged" in running.members[0].checkpoints.reader.error
+
+
+def test_a_resume_reads_only_the_frozen_parameters_that_the_script_lacks(job, monkeypatch):
+    running = job(1)
+    running.save()
+    [name], expected, keys, get = manifests.found(running.store), running.state(), set(), running.store.get
+    monkeypatch.setattr(running.store, "get", lambda key, *span: keys.add(key) or get(key, *span))
+    running.model[1].weight.data[5, 5] += 1
+    stored = load(running.store, name, model=running.prepared.model)
+    torch.testing.assert_close([*stored.snapshot.state.tensors], expected, rtol=0, atol=0)
+    assert sum(key.startswith(POOL) for key in keys) == 2  # with the kept layer
+    assert stored.model["0.weight"].data_ptr() == running.model[0].weight.data_ptr()
+
+
+@pytest.mark.parametrize("change", ["write", "swap"])
+def test_a_borrowed_parameter_that_the_script_changes_is_read_after_all(job, change):
+    running = job(1)
+    running.save()
+    [name], expected = manifests.found(running.store), running.state()
+    stored = load(running.store, name, model=running.prepared.model)
+    first, second, state = running.model[0].weight, running.model[1].weight, stored.snapshot.state
+    if change == "write":
+        first.data[5, 5] += 1
+    else:
+        first.data, second.data = second.data, first.data
+    stored.borrowed.repair(state.tensors, running.prepared.model)
+    install(running.prepared, state)
+    torch.testing.assert_close(running.state(), expected, rtol=0, atol=0)
 
 
 def test_a_checkpoint_that_loses_its_references_while_it_is_written_is_not_completed(job):

@@ -50,6 +50,7 @@ from orch_runtime.dataplane.tensors.side_stream import SideStream, moment
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.protocol.checkpoint.part_writers import Writers
 from orch_runtime.worker.checkpoint import finite_check, pooled_tensors
+from orch_runtime.worker.checkpoint.borrowed_weights import BorrowedWeights
 from orch_runtime.worker.sharded import local_shards
 from orch_runtime.worker.sharded.local_layout import LocalLayout, box_of, sharded_like
 from orch_runtime.worker.state import tensor_pieces
@@ -178,6 +179,7 @@ class Stored:
     shards: Mapping[Shard, Blob] = field(default_factory=dict)  # the sync strategy's state per shard
     #: The tensors of `snapshot.state` that are local shards: by index, a parameter that is sharded in the same way.
     like: Mapping[int, Tensor] = field(default_factory=dict)
+    borrowed: BorrowedWeights | None = None  # the tensors of `snapshot.state` that are the script's own
 
     @property
     def origins(self) -> tuple[str, ...]:
@@ -397,18 +399,18 @@ def load(
 ) -> Stored:
     """Read and verify the checkpoint `name`. Of the tensors that `sharder` selects, only the local shard is read.
 
-    Older checkpoints cannot make up for a damaged pooled tensor, because they refer to it, too. The script's tensor in
-    `model` does, if it has the same SHA-256.
+    Pooled parameters that the script has in its `model` are borrowed, and not read. Any tensor there with the same
+    SHA-256 also makes up for a damaged pooled one. Older checkpoints cannot, because they refer to it, too.
 
     Raises MalformedMessage if it is damaged, KeyError if it has no manifest, OtherModel, and the store's errors.
     """
     manifest = manifests.read(store, name)
-    rows, like = manifest["parts"], dict[int, Tensor]()
+    rows, like, borrowed = manifest["parts"], dict[int, Tensor](), BorrowedWeights(store)
     if sharder is None and manifest["format"] == manifests.FORMAT:
         found = for_each(lambda row: _read(store, row), rows, READ_AT_ONCE)
         tensors = {key: tensor for inside in found for key, tensor in inside.items()}
     else:
-        tensors, like = _read_regions(store, manifest, sharder or (lambda *_: {}), model or {})
+        tensors, like = _read_regions(store, manifest, sharder or (lambda *_: {}), model or {}, borrowed)
     shards = {
         Shard(int(header["shard"])): Blob(header, [tensors[key] for key in keys])
         for row in rows
@@ -423,17 +425,25 @@ def load(
     snapshot = Snapshot.unpack(blob, Step(int(manifest["step"])))
     snapshot = replace(snapshot, state=put_together(snapshot.state, manifest, tensors))
     by_index = {index: like[id(tensor)] for index, tensor in enumerate(snapshot.state.tensors) if id(tensor) in like}
-    return Stored(name, manifest, snapshot, model, shards, by_index)
+    return Stored(name, manifest, snapshot, model, shards, by_index, borrowed)
 
 
 def _read_regions(
-    store: CheckpointStore, manifest: Mapping[str, Any], sharder: Sharder, model: Mapping[str, Tensor]
+    store: CheckpointStore,
+    manifest: Mapping[str, Any],
+    sharder: Sharder,
+    model: Mapping[str, Tensor],
+    borrowed: BorrowedWeights,
 ) -> tuple[dict[str, Tensor], dict[int, Tensor]]:
     """Assemble each tensor or its local shard. Return them by key, and by its id each local shard's parameter."""
     all_parts = parts(store, manifest)
     inside = contents(all_parts)
     like = sharder(manifest, {key: about.shape for key, about in inside.items()})
     regions = {key: box_of(local_shards.region(parameter)) for key, parameter in like.items()}
+    parameters = {*manifest["tensors"][: len(manifest["header"]["state"]["requires_grad"])]}
+    own = {key: tensor for name, tensor in model.items() if (key := f"{manifests.WEIGHTS}{name}") in parameters}
+    own = borrowed.borrow(all_parts, own, regions)
+    inside = {key: about for key, about in inside.items() if key not in own}
     tensors = {}
     for key, about in inside.items():
         dtype, shape = meant(about.stored, about.dims, about.missing)
@@ -451,6 +461,7 @@ def _read_regions(
             logger.warning("event=pooled-tensor-taken-from-script why=%r", str(error))
 
     for_each(fill, range(len(all_parts)), READ_AT_ONCE)
+    tensors |= own
     return tensors, {id(tensors[key]): parameter for key, parameter in like.items()}
 
 

@@ -520,7 +520,10 @@ class TrainingState:
             self._reshard_open_step()
         self.resumed_at, history = self.global_step, snapshot.history
         self._curves.resume(self.global_step, stored.name)
-        self.arrival = IncomingState(snapshot.state, is_from_an_end=bool(snapshot.over), resumed=resumed)
+        state = Blob(snapshot.state.header, tensors := [*snapshot.state.tensors])
+        self.arrival = IncomingState(state, is_from_an_end=bool(snapshot.over), resumed=resumed)
+        if (borrowed := stored.borrowed) is not None:
+            self.arrival.check = lambda: borrowed.repair(tensors, self._prepared.model)
         if not history.cursor.is_epoch_start:
             assert history.training is not None
             same_seed = stored.facts["seed"] == self._spec.seed
