@@ -1,4 +1,4 @@
-"""A real job with a frozen base, which is resumed from its checkpoints and from a copy."""
+"""A real job with a frozen base, which is stopped, and resumed from its checkpoints and from a copy."""
 
 import shutil
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 
 from orch_checkpoint_local.store import LocalStore
 from orch_runtime.checkpoints import manifests, tensor_pool
-from orch_testing.live import plain_weights, run_job
+from orch_testing.live import LiveJob, plain_weights, run_job
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "frozen_base.py"
 BASE = 400_000 * 64 * 4  # bytes
@@ -43,3 +43,13 @@ def test_a_job_resumes_elsewhere_with_the_same_bits_and_stores_its_base_once(tmp
     assert BASE < sum(map(tensor_pool.size_of, pool)) < 1.01 * BASE
     rows = [row for name in manifests.found(store) for row in manifests.read(store, name)["parts"]]
     assert pool == {one.key for row in rows for one in tensor_pool.references(store, row).values()}
+
+
+@pytest.mark.clock
+def test_after_sigterm_the_script_ends_although_its_weights_take_long_to_hash(tmp_path):
+    with LiveJob(tmp_path, SCRIPT.with_name("slow_hash.py"), workers=2, shards=2) as job:
+        job.wait_step(5)
+        job.process.terminate()
+        ended = job.finish()
+    assert (tmp_path / "model.pt").exists(), ended.output[-3000:]
+    assert (ended.summary["status"], ended.summary["weights_sha256"]) == ("interrupted", None)

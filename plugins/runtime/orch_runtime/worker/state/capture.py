@@ -8,7 +8,7 @@ restored in place into the same objects, so tied weights stay tied and scheduler
 import hashlib
 import json
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -29,6 +29,7 @@ from orch_runtime.worker.state.packing import Frozen, Packer, copied, sharded_in
 from orch_runtime.worker.state.prepared import Prepared, state_dicts
 
 VERSION = 1
+ALWAYS_HASHED_BYTES = 64 << 20  # a smaller model has its `weights_sha256` however busy the machine is
 OPTIONS = "an optimizer's options, such as a learning rate"  # the entry for whatever has no digest of its own
 
 
@@ -304,13 +305,17 @@ def _install_others(prepared: Prepared, packed: Mapping[str, Any], tensors: list
             raise ConfigurationError(f"{name} does not take the state that it had: {error!r}") from error
 
 
-def weights_sha256(models: Sequence[nn.Module]) -> str:
+def weights_sha256(models: Sequence[nn.Module], is_too_late: Callable[[], bool] = lambda: False) -> str:
     """Return the SHA-256 of the names, dtypes, shapes and bytes of the models' state dicts, sorted by name.
 
-    Sharded tensors are gathered one at a time, so all local ranks must call this.
+    Sharded tensors are gathered one at a time, so all local ranks must call this. For large models `is_too_late` is
+    called before each tensor, and the result is "" once it returns True.
     """
-    digest = hashlib.sha256()
-    for name, value in state_dicts(models):
+    digest, entries = hashlib.sha256(), [*state_dicts(models)]
+    is_large = sum(value.numel() * value.itemsize for _, value in entries) > ALWAYS_HASHED_BYTES
+    for name, value in entries:
+        if is_large and is_too_late():
+            return ""
         digest.update(f"{name} {str(value.dtype).removeprefix('torch.')} {list(value.shape)}\n".encode())
         digest.update(raw(local_shards.whole(value)))
     return digest.hexdigest()

@@ -87,6 +87,7 @@ from orch_runtime.worker.step.training_state import TrainingState
 from orch_runtime.worker.step.update_hold import UpdateHold
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 
+HASHING_SHARE = 0.1  # of the grace period, which a stopped job needs for its checkpoint and the end of its script
 POLL_S = 0.02  # how often to check whether the last checkpoint is complete
 NOT_DETERMINISTIC = "the sync strategy is not deterministic"
 KERNELS_VARY = "an accelerator's kernels may add in another order each time: see docs/reference/gpus.md"
@@ -826,11 +827,17 @@ class StepDriver:
             inexact = KERNELS_VARY
         if not inexact and (self._spec.mixed_hardware or self._state.lineage.stamp.was_mixed):
             inexact = MIXED_HARDWARE if self._spec.mixed_hardware else OTHER_HARDWARE
-        digests = self._ranks.gather("the end of training", self._state.comparable().sha256())
+        digests = self._ranks.gather("the end of training", self._state.comparable().digests())
+        until = time.monotonic() + HASHING_SHARE * self._spec.grace_s
+
+        def is_too_late() -> bool:
+            is_late = self._bridge.news.is_stopped and time.monotonic() > until
+            return self._ranks.decided("the hash of the weights", lambda: is_late)
+
         return Finished(
             steps=self.global_step,
-            digest=digests[0] if len(digests) == 1 else hashlib.sha256("".join(digests).encode()).hexdigest(),
-            weights_sha256=weights_sha256(self._prepared.models),
+            digest=hashlib.sha256(str([[*one] for one in digests]).encode()).hexdigest(),
+            weights_sha256=weights_sha256(self._prepared.models, is_too_late),
             final=history.means | history.outer,
             training=history.training,
             bit_exact=not inexact,
