@@ -20,7 +20,7 @@ from orch_runtime.cli.resume import auto_resume
 from orch_runtime.cli.resume.find_checkpoints import find_in
 from orch_runtime.protocol.checkpoint.part_writers import alone
 from orch_runtime.protocol.keep_best import Metric
-from orch_runtime.worker.checkpoint import copy_memory, part_writer, pool_writer
+from orch_runtime.worker.checkpoint import copy_memory, part_writer, pool_writer, writer
 from orch_runtime.worker.checkpoint.cleanup import RESERVE
 from orch_runtime.worker.checkpoint.storage_format import load
 from orch_runtime.worker.state.capture import Start, capture, install
@@ -391,6 +391,20 @@ def test_a_borrowed_parameter_that_the_script_changes_is_read_after_all(job, cha
     stored.borrowed.repair(state.tensors, running.prepared.model)
     install(running.prepared, state)
     torch.testing.assert_close(running.state(), expected, rtol=0, atol=0)
+
+
+def test_a_worker_that_saves_a_large_model_alone_reads_only_what_has_changed(job, monkeypatch):
+    monkeypatch.setattr(writer, "HASHED_LATE_BYTES", FROZEN - 1)
+    running = job(2)
+    running.save()
+    wait_until(lambda: all(len(member.checkpoints._pool._learned) == 4 for member in running.members))
+    read, pieces = set(), pool_writer._private_pieces
+    monkeypatch.setattr(pool_writer, "_private_pieces", lambda one, go: read.add(one.data_ptr()) or pieces(one, go))
+    running.step += 1
+    running.model[0].weight.data[5, 5] += 1
+    assert running.members[0].checkpoints.save_alone(alone(WORKERS[0], 1), running.snapshot)
+    assert read == {running.model[0].weight.data_ptr()}
+    running.assert_newest_is(running.state())
 
 
 def test_a_checkpoint_that_loses_its_references_while_it_is_written_is_not_completed(job):

@@ -64,6 +64,7 @@ class PoolWriter:
         self._fingerprints = Fingerprints()
         self._initial: Collection[bytes] = ()  # the fingerprints at this process's first step
         self._stored: Mapping[bytes, Content] = {}  # of the newest part that was written, by fingerprint
+        self._learned: dict[bytes | None, Content] = {}  # likewise, from the one call of `learn` for each tensor
         self._intact: dict[str, None] = {}  # store keys that this process has written or read, least recently first
         self._reread_credit = 0  # bytes
         self._previous_file = ""  # the newest reference file
@@ -89,6 +90,15 @@ class PoolWriter:
         return replace(part, fingerprints=found, live=live)
 
     # ---------------------------------------------------------------- the writer thread
+
+    def learn(self, tensor: Tensor, ready: Any) -> None:
+        """Hash a live tensor in advance, after the device's event `ready`."""
+        try:
+            SideStream(tensor.device).after(None if tensor.is_cpu else ready)
+            found, content = self._measure(tensor, lambda: None, is_live=True)
+            self._learned[found] = content
+        except RuntimeError as error:  # of the device, which the script's thread reports
+            logger.warning("event=pooled-tensor-not-hashed why=%r", str(error))
 
     def write(self, store: CheckpointStore, part: Part, check: Check, find_room: Callable[[int], None]) -> Pooled:
         """Make the pool hold the pooled tensors of `part`, and write the part's reference file.
@@ -144,8 +154,15 @@ class PoolWriter:
         SideStream(tensor.device).after(None if tensor.is_cpu else part.ready)
         fingerprint = part.fingerprints.get(key) or self._fingerprints.of(tensor)
         check()
-        if (known := self._stored.get(fingerprint)) is not None:
+        if (known := self._stored.get(fingerprint) or self._learned.get(fingerprint)) is not None:
             return fingerprint, known
+        found, content = self._measure(tensor, check, is_live=key in part.live)
+        if found not in (None, fingerprint):
+            raise TensorChanged(key)
+        return fingerprint, content
+
+    def _measure(self, tensor: Tensor, check: Check, *, is_live: bool) -> tuple[bytes | None, Content]:
+        """Read a tensor once. Return the fingerprint of what was read if it `is_live`, and the content."""
         sha256, crc32, has_nan, is_finite = hashlib.sha256(), 0, False, True
 
         def measured() -> Iterator[Tensor]:
@@ -157,11 +174,10 @@ class PoolWriter:
                     has_nan, is_finite = has_nan or finite_check.is_non_finite(piece, may_be_infinite=True), False
                 yield piece
 
-        if key not in part.live:
-            for _ in measured():
-                pass
-        elif self._fingerprints.of_pieces(tensor, measured()) != fingerprint:
-            raise TensorChanged(key)
+        pieces = measured()
+        fingerprint = self._fingerprints.of_pieces(tensor, pieces) if is_live else None
+        for _ in pieces:
+            pass
         return fingerprint, Content(sha256.hexdigest(), crc32, has_nan, is_finite)
 
     def _due_for_reading(self, part: Part, reused: Collection[str]) -> list[str]:

@@ -3,7 +3,7 @@
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from orch_runtime.protocol.checkpoint.part_writers import News
@@ -37,6 +37,7 @@ class WriteQueue:
         self._changed = changed
         self._parts: deque[QueuedPart] = deque()
         self._chores: deque[Chore] = deque()
+        self._optional: deque[Chore] = deque()
         self._closed = self._abandoned = False
         self._outdated: list[Part] = []  # uncopied parts whose tensors the script has changed since
         self._progress_at = 0.0  # time.monotonic() when the store last accepted data or answered
@@ -94,6 +95,12 @@ class WriteQueue:
             self._chores.append(chore)
             self._changed.notify_all()
 
+    def add_optional(self, chores: Iterable[Chore]) -> None:
+        """Queue tasks that run only while there is no other work, and not after training."""
+        with self._changed:
+            self._optional.extend(chores)
+            self._changed.notify_all()
+
     def write_and_wait(self, queued: QueuedPart) -> str:
         """Queue an uncopied part that holds the whole state, and wait until it is written or the store stalls.
 
@@ -146,10 +153,13 @@ class WriteQueue:
     def next(self) -> QueuedPart | Chore | None:
         """Wait for the next task, parts first. Return None once the queue is closed and empty."""
         with self._changed:
-            self._changed.wait_for(lambda: self._parts or self._chores or self._closed)
+            if self.has_ended or self._closed:
+                self._optional.clear()
+            self._changed.wait_for(lambda: self._parts or self._chores or self._optional or self._closed)
             if self._parts:
                 return self._parts[0]
-            return self._chores.popleft() if self._chores else None
+            chores = self._chores or self._optional
+            return chores.popleft() if chores else None
 
     def final_part(self) -> Part | None:
         """Return this member's part of the final checkpoint, if that is in the queue."""

@@ -53,6 +53,7 @@ from orch_runtime.worker.state.capture import Captured
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Snapshot
 
+HASHED_LATE_BYTES = 1 << 30  # about a second of hashing, which a worker can afford before it exits
 ANOTHER_S = 10.0  # the wait for another worker that fails at the same time and writes the same state
 
 logger = logging.getLogger(__name__)
@@ -125,7 +126,7 @@ class CheckpointWriter:
         self.compared_at: int | None = None  # the global step at which several members last had the same state
         self._names: Sequence[str] = ()
         self._script: Mapping[str, Any] = {}
-        self._has_observed = False
+        self._has_observed = self._has_learned = False
         self._newest: tuple[int, Part] | None = None  # the global step of the newest part, and the part without tensors
         self._plain: tuple[ViewNumber, int] | None = None  # the view and step of the newest save with plain file names
         self._stopped = False
@@ -295,9 +296,25 @@ class CheckpointWriter:
             self.begun += 1
         if not self._has_observed and self._connection.store_id:
             self._has_observed = True
-            everything = alone(WorkerId(""), self._schedule.view)  # this member's part changes with the views
-            whole, _ = part_of(snapshot(), everything, 0, self._policy.facts, self._names, self._layout)
+            whole = self._whole(snapshot())
             self._pool.observe([whole.tensors[key] for key in whole.pooled])
+        if not self._has_learned and self._schedule.saved_steps and self._connection.store_id:
+            self._has_learned = True
+            self._hash_in_advance(self._whole(snapshot()))
+
+    def _whole(self, snapshot: Snapshot) -> Part:
+        """Return the part of a worker that writes alone. This member's own part changes with the views."""
+        everything = alone(WorkerId(""), self._schedule.view)
+        return part_of(snapshot, everything, 0, self._policy.facts, self._names, self._layout)[0]
+
+    def _hash_in_advance(self, whole: Part) -> None:
+        """Have all pooled tensors hashed in the background, if that would be too slow before an exit.
+
+        A worker that saves alone, or for a dead member, needs the SHA-256 of tensors that others have stored.
+        """
+        pooled = [whole.tensors[key] for key in whole.pooled]
+        if sum(tensor.nbytes for tensor in pooled) > HASHED_LATE_BYTES:
+            self._queue.add_optional(partial(self._pool.learn, tensor, whole.ready) for tensor in pooled)
 
     def save_scored(self, order: int, ended_in: ViewNumber, snapshot: Snapshot) -> None:
         """Save the state with which a step began, after its barrier has agreed to, and before anything changes it.
