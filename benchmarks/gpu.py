@@ -4,7 +4,7 @@
 
 First runs all of `tests/accelerator`, including the long scenarios of failing and hanging devices that CI leaves out.
 With three GPUs or more it also kills workers inside NCCL's operations. The tests include FSDP in workers of
-two processes, which need two GPUs.
+two processes, which need two GPUs, and QLoRA under the Trainer with a paged optimizer.
 
 Then runs jobs in float32, bfloat16 and float16 with a GradScaler, each with one, two and four workers, which share the
 accelerator if there is only one. The weights of each precision must be bit-identical.
@@ -34,6 +34,7 @@ SCRIPT = ROOT / "tests" / "scripts" / "on_accelerator.py"
 PRECISIONS = ("float32", "bfloat16", "float16")
 WORKERS = (1, 2, 4)
 KILLS = "tests/chaos/test_collective.py::test_nobody_hangs_and_no_bit_changes[3-accelerator-4]"
+QLORA = "plugins/integration_transformers/tests/test_qlora.py"
 HANG_S = 3600.0
 
 
@@ -64,7 +65,7 @@ def main() -> int:
 
 def test(*, kills: bool) -> tuple[bool, str]:
     """Run the accelerator tests, and return whether they pass and the end of pytest's output."""
-    code, output = run([sys.executable, "-m", "pytest", "-q", "--cold", "tests/accelerator", *[KILLS] * kills])
+    code, output = run([sys.executable, "-m", "pytest", "-q", "--cold", "tests/accelerator", QLORA, *[KILLS] * kills])
     lines = output.strip().splitlines()
     shown = lines[-1:] if code == 0 else lines[-40:]
     return code == 0, "```\n" + "\n".join(shown) + "\n```"

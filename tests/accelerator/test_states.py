@@ -79,3 +79,18 @@ def test_a_kept_teacher_is_restored_without_a_copy_on_the_device(device):
     install(theirs, arrived)
     assert memory.max_memory_allocated() - before < teacher[0].weight.nbytes / 10
     assert captured(theirs).digests() == captured(ours).digests()
+
+
+def test_a_kept_teacher_is_resumed_without_a_copy_on_the_device(device):
+    def job():
+        teacher = torch.nn.Linear(256, 256).to(device)
+        return Job(model := net().to(device), torch.optim.SGD(model.parameters()), teacher=teacher)
+
+    old, new, memory = job(), job(), getattr(torch, device.type)
+    stored = old.save()
+    stored.snapshot.state.tensors[:] = [tensor.cpu() for tensor in stored.snapshot.state.tensors]
+    memory.reset_peak_memory_stats()
+    before = memory.max_memory_allocated()
+    new.resume(stored)
+    assert memory.max_memory_allocated() - before < new.prepared.kept["teacher"].weight.nbytes / 10
+    assert new.digests == old.digests

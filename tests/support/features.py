@@ -30,6 +30,7 @@ PROMISES = (
     "edited code",
     "healing",
     "pooled checkpoints",
+    "QLoRA",
     "recutting",
     "sharded workers",
     "sent folder",

@@ -446,6 +446,15 @@ def orch(tmp_path, capfd):
     return run
 
 
+def test_an_export_names_the_entries_that_only_state_dict_computes(folder, orch, tmp_path):
+    folder.model.register_state_dict_post_hook(lambda _, state, *__: state.update(scale=torch.ones(1)))
+    for member in folder.members:
+        member.checkpoints.start([*folder.prepared.model], models=folder.prepared.layout())
+    folder.save()
+    assert "the export lacks scale," in orch("export", tmp_path / "run.pt")
+    assert [*torch.load(tmp_path / "run.pt")["model"]] == [*folder.prepared.model]
+
+
 def test_ls_verify_and_export_include_the_pooled_tensors(folder, orch, tmp_path):
     sizes = [(row["pooled_bytes"], row["added_bytes"]) for row in json.loads(orch("ls", "--json"))]
     assert sizes == [(FROZEN, FROZEN), (FROZEN, LAYER)]

@@ -21,6 +21,7 @@ from orch_runtime.dataplane.tensors.dtypes import DTYPES
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.protocol.checkpoint.part_writers import Writers
 from orch_runtime.worker.checkpoint import torch_exports
+from orch_runtime.worker.checkpoint.pool_writer import PoolWriter
 from orch_runtime.worker.checkpoint.storage_format import complete, part_of, write
 from orch_runtime.worker.state.capture import Start, capture, raw
 from orch_runtime.worker.state.history import History
@@ -94,7 +95,7 @@ def stored(*objects):
     names = [*prepared.names, *(buffer.name for buffer in prepared.buffers)]
     for index in (1, 0):
         part, _ = part_of(snapshot, Writers(index, workers, ViewNumber(1)), 1, facts, names)
-        write(store, part, lambda: None)
+        write(store, part, lambda: None, PoolWriter(nothing).write(store, part, lambda: None, nothing))
     complete(store, part)
     return store, manifests.read(store, NAME)
 
