@@ -166,3 +166,14 @@ def test_an_exception_in_one_process_loses_no_step(tmp_path, where, rank, worker
     assert max((manifests.step_of(str(path)) for path in tmp_path.rglob("manifest.json")), default=0) == saved
     resumed, whole = finish(tmp_path, "nowhere", "--resume").summary, finish(tmp_path / "whole", "nowhere").summary
     assert (resumed["resumed_at"], resumed["weights_sha256"]) == (saved, whole["weights_sha256"])
+
+
+@pytest.mark.thorough
+def test_frozen_local_shards_resume_from_the_script(tmp_path):
+    def weights(*more):
+        script = SCRIPTS / "sharded_language_model.py", "--frozen", "--steps", "6", "--width", "1536"  # above 64 MiB
+        options = ["--procs-per-worker", "2", "--coordinators", "1", "--checkpoint-every", "3", *more]
+        with LiveJob(tmp_path, *script, workers=1, shards=1, options=options) as running:
+            return summary_of(running)["weights_sha256"]
+
+    assert weights() == weights("--resume-from", "3") is not None

@@ -155,3 +155,25 @@ def test_it_begins_only_where_there_is_nothing_of_this_command_to_continue(alone
         part.write_bytes(b"damaged")
     with pytest.raises(ConfigurationError, match="can be read: .* is damaged"):
         start(3, args=("a",))
+
+
+def test_a_frozen_weight_that_the_script_changes_before_its_first_batch_is_restored(alone, tmp_path):
+    def train_with_signs(run, stops_at=None):
+        base, head = nn.Linear(2, 256).requires_grad_(False), nn.Linear(256, 1)
+        optimizer = torch.optim.SGD(head.parameters())
+        run.prepare(base, head, optimizer)
+        for _ in run.epochs(2):
+            base.weight.data.neg_()  # so the second epoch's checkpoint has the weight that the script builds
+            for (x,) in run.loader(SAMPLES, batch_size=2):
+                head(base(x)).sum().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+                if run.step == stops_at:
+                    run.stop()
+        return head.weight.detach()
+
+    expected = train_with_signs(alone())
+    train_with_signs(alone(checkpoint=str(tmp_path)), stops_at=7)
+    run = alone(checkpoint=str(tmp_path), resume=(NEWEST,))
+    assert train_with_signs(run).equal(expected)
+    assert 6 < run._session.steps.resumed_at < 12
