@@ -37,6 +37,12 @@ def test_random_jobs_skip_no_duty_of_the_main_worker(part):
         Simulation(seed, draw(random.Random(seed), duties=True)).run()
 
 
+def test_a_job_fails_if_its_only_checkpoint_is_in_the_store_of_a_slot_that_was_scaled_away():
+    simulation = Simulation(186, draw(random.Random(186), duties=True))
+    simulation.run()
+    assert simulation.register.cluster_state.failure.message.startswith("no worker can read a checkpoint")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_schedule_that_broke_a_draft_does_no_harm(name):

@@ -429,9 +429,20 @@ class Checks:
         is_stranded = cluster_state.failure is not None and cluster_state.failure.message == STRANDED
         if is_stranded and len(cluster_state.wanted_slots) == 1 and not self.simulation.swarm.save_every_s:
             return True
-        if self.simulation.duty_checks.explains_failure(cluster_state):
+        if self.simulation.duty_checks.explains_failure(cluster_state) or self._are_checkpoints_elsewhere(
+            cluster_state
+        ):
             return True
         return self.simulation.may_fail or not all(store.answers for store in self.simulation.stores.values())
+
+    def _are_checkpoints_elsewhere(self, cluster_state: ClusterState) -> bool:
+        """Return whether the job cannot restart, because only the stores of slots that it has given up have any."""
+        failure, simulation = cluster_state.failure, self.simulation
+        if failure is None or not failure.message.startswith("no worker can read a checkpoint"):
+            return False
+        filled = {number for number, store in simulation.stores.items() if store.whole}
+        in_reach = {one.saves.number for one in simulation.workers.values() if one.place in cluster_state.wanted_slots}
+        return bool(filled) and filled.isdisjoint(in_reach) and not cluster_state.living_members
 
     def ended(self) -> None:
         cluster_state = self.simulation.register.cluster_state
