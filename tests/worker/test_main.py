@@ -173,7 +173,7 @@ def test_an_interrupt_is_quiet(ended):
 
 
 def test_threads_that_linger_do_not_hold_the_process(ended):
-    code, out, _, _ = ended(
+    code, out, err, _ = ended(
         """
         import threading
         threading.Thread(target=threading.Event().wait).start()
@@ -181,6 +181,28 @@ def test_threads_that_linger_do_not_hold_the_process(ended):
         """
     )
     assert (code, out) == (0, "through\n")
+    assert "its remaining threads and exit handlers are stopped" in err
+
+
+@pytest.mark.clock
+def test_a_thread_that_is_still_saving_may_finish(ended, tmp_path):
+    code, _, err, _ = ended(
+        """
+        import sys, threading, time
+        from orch_runtime.worker import main
+
+        def save(path):
+            with open(path, "wb") as file:
+                for _ in range(25):
+                    file.write(bytes(1 << 20))
+                    time.sleep(0.1)
+
+        main.LINGER_S = 1.0
+        threading.Thread(target=save, args=sys.argv[1:]).start()
+        """,
+        str(tmp_path / "model"),
+    )
+    assert (code, err, (tmp_path / "model").stat().st_size) == (0, "", 25 << 20)
 
 
 def test_exit_handlers_of_the_script_run(ended):

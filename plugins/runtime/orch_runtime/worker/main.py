@@ -15,9 +15,10 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 
 from orch_core import failpoints, plugins
 from orch_core.contracts import codec
@@ -43,6 +44,11 @@ from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.control_thread import ControlThread, ExitProcess, ignore_signal
 
 LINGER_S = 5.0  # for threads and exporters that still run when the script has ended
+BUSY_BYTES = 1 << 20  # read or written within LINGER_S, by a thread or an exit handler that is saving or uploading
+BUSY_S = 1800.0  # the longest wait for those
+CUT_OFF = (
+    b"orch: the script has ended, so its remaining threads and exit handlers are stopped; wait for them in the script\n"
+)
 FLUSH_S = 0.2
 NO_FALLBACK = (
     "orch: --recut-after has cut the batch into {shards} larger shards instead of {full}, and no other worker could "
@@ -295,13 +301,27 @@ _ends: list[socket.socket] = []
 
 
 def _end_soon(code: int) -> None:
-    """Exit with `code` after LINGER_S, in case other threads keep the process alive after the script has ended."""
+    """Exit with `code` if other threads keep the process alive after the script has ended, and save nothing."""
     threading.Thread(target=_end_late, args=(code,), name="orch-linger", daemon=True).start()
 
 
 def _end_late(code: int) -> None:
-    time.sleep(LINGER_S)
+    until, is_busy = time.monotonic() + (0 if code else BUSY_S), True
+    while is_busy:
+        before = _transferred_bytes()
+        time.sleep(LINGER_S)
+        is_busy = _transferred_bytes() - before >= BUSY_BYTES and time.monotonic() < until
+    if not code:
+        with suppress(OSError):
+            os.write(2, CUT_OFF)
     os._exit(code)
+
+
+def _transferred_bytes() -> int:
+    """Return the sum of this process's I/O counters, some of which also grow within one long system call."""
+    with suppress(OSError):
+        return sum(map(int, Path("/proc/self/io").read_text().split()[1::2]))
+    return 0
 
 
 def _end_now(codes: list[int]) -> None:
