@@ -7,6 +7,7 @@ from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_runtime.protocol.worker import catch_up
 from orch_runtime.protocol.worker.catch_up import Backlog, Drops, Item, Joiner, Need, feeder_for, need
 
+GB = 10**9
 ME = WorkerId("w4.1")
 MEMBERS = [WorkerId(name) for name in ("w0.1", "w1.1", "w2.1")]
 
@@ -31,6 +32,14 @@ class TestAFollower:
             asked.append(joiner.ask(MEMBERS, stateful=False))
             joiner.failed()
         assert sorted(asked) == MEMBERS
+
+    def test_returns_a_few_times_to_a_member_whose_transfers_fail(self):
+        joiner, asked = Joiner(ME), []
+        for _ in range(catch_up.RETURNS + 2):
+            asked.append(joiner.ask(MEMBERS, stateful=True))
+            joiner.was_served = True
+            joiner.failed()
+        assert asked == ["w1.1"] * (catch_up.RETURNS + 1) + ["w0.1"]
 
     def test_begins_anew_as_long_as_it_has_no_state(self):
         joiner = Joiner(ME)
@@ -75,27 +84,49 @@ class TestAFollower:
 
 class TestABacklog:
     def test_is_empty_until_a_batch_begins_and_in_order_then(self):
-        backlog = Backlog()
+        backlog = Backlog(lambda: 0)
         assert backlog.add(Item(Step(4), "too early"))
         assert backlog.take() is None
         backlog.begin(Item(Step(5), "state", is_state=True))
         backlog.add(Item(Step(5), "results"))
         assert [backlog.take().payload, backlog.take().payload, backlog.take()] == ["state", "results", None]
 
-    def test_that_grows_too_long_ends_it(self, monkeypatch):
-        monkeypatch.setattr(catch_up, "KEPT_BYTES", 10)
-        backlog = Backlog(waits=False)
-        kept = [backlog.add(Item(Step(step), "", 6)) for step in range(catch_up.KEPT_LEAST + 1)]
-        assert kept == [True] * catch_up.KEPT_LEAST + [False]
-        backlog.take()
-        assert len(backlog) == catch_up.KEPT_LEAST
+    @pytest.mark.parametrize(("state", "results"), [(12 * GB, 4 * GB), (14 * GB, 0.16 * GB), (0.48 * GB, 0.16 * GB)])
+    def test_lets_a_joiner_catch_up_over_a_link_that_is_a_little_faster_than_training(self, state, results):
+        assert follow(state, results, lambda step: 1.1 * results) == "caught up"
+
+    @pytest.mark.parametrize("per_step", [0.06 * GB, 1.5 * GB, 3.6 * GB])
+    def test_drops_a_joiner_on_a_slower_link_before_it_would_have_to_restart(self, per_step):
+        assert follow(12 * GB, 4 * GB, lambda step: per_step) == "dropped without a state"
+
+    @pytest.mark.parametrize(("spare", "outcome"), [(20 * GB, "caught up"), (18 * GB, "dropped")])
+    def test_outlasts_a_minute_of_compiling_if_there_is_the_memory(self, spare, outcome):
+        assert follow(0.48 * GB, 0.16 * GB, lambda step: 0 if 2 <= step < 122 else GB, spare) == outcome
+
+
+def follow(state, results, carried_in, spare=100 * GB):
+    """Return the outcome of 1,000 steps with a state and results of these sizes, and these bytes sent in each step."""
+    backlog, item, left = Backlog(lambda: spare), None, 0
+    backlog.begin(Item(Step(0), "", state, is_state=True))
+    for step in range(1000):
+        budget = carried_in(step)
+        while budget and (item := item or backlog.take()):
+            part = min(budget, left := left or item.size)
+            budget, left = budget - part, left - part
+            backlog.sent(part)
+            if not left:
+                backlog.delivered()
+                item = None
+        if not backlog.add(Item(Step(step), "", results)):
+            return "dropped without a state" if item and item.is_state else "dropped"
+    return "caught up" if len(backlog) == 1 else "behind"
 
 
 def test_a_place_that_was_dropped_twice_is_told_to_join_until_it_has():
     drops = Drops()
-    drops.add(WorkerId("w4.1"))
+    drops.attempts.add((WorkerId("w4.1"), 1))
     assert not drops.outpaced(WorkerId("w4.2"))
-    drops.add(WorkerId("w4.2"))
+    drops.attempts.add((WorkerId("w4.2"), 1))
     assert drops.outpaced(WorkerId("w4.3"))
     assert not drops.outpaced(WorkerId("w3.1"))
     drops.forget([WorkerId("w0.1"), WorkerId("w4.3")])

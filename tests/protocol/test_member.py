@@ -565,6 +565,15 @@ def test_a_follower_greets_from_where_it_is_when_no_more_results_come():
     assert kinds(fed(member, Tick(), now=member.deadline)) == [CloseGroup]
 
 
+def test_an_admitted_joiner_waits_for_results_that_take_seconds_to_arrive():
+    member, seen = taken_in(had=2)
+    fed(member, Fed(Step(2), transfer_s=2.0))
+    for peer in (A, B):
+        fed(member, hello(seen, peer, Position(Step(4), keeps=True)), delivered(seen.number, peer), now=5.0)
+    assert fed(member, Tick(), now=7.5) == []
+    assert kinds(fed(member, Fed(Step(3), transfer_s=2.5), now=7.5)) == [CloseGroup]
+
+
 def test_a_follower_does_not_wait_for_the_hello_of_another_that_joins_with_it():
     seen = replace(view(2, A, B, C), joined=2)
     member = Member(C, SHARDS)

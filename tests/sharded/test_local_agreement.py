@@ -17,7 +17,6 @@ from orch_runtime.local import local_ranks
 from orch_runtime.local.local_ranks import LocalRanks
 from orch_runtime.worker.sharded.local_agreement import LocalAgreement, merged
 from orch_runtime.worker.sharded.lockstep_bridges import OtherRankBridge
-from orch_runtime.worker.view.control_bridge import ARRIVED_BYTES
 
 PART = BarrierPart(0, (0,))
 
@@ -116,7 +115,7 @@ def test_the_data_checksum_covers_all_slices():
 
 def test_results_that_rank_0_has_not_accepted_take_no_room_in_the_next_attempt():
     bridge = OtherRankBridge(JobSpec("job"), LocalRanks(1, 2))
-    for step, size in [(4, 1), (5, ARRIVED_BYTES)]:
+    for step, size in [(4, 1), (5, 1 << 50)]:
         bridge.keep_received(Results(step, 1, (), 1, (), {}), size)
     bridge.drop_received_after(4)
     bridge.await_room_unless(lambda: pytest.fail("there is no room"))

@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from tests.simulator.worker import Worker
 
 AGAIN_S = 0.1
+SPARE_BYTES = 2 << 30
+COMPARED_FROM = 512  # bytes; a smaller state is one message
 
 
 class Wish(NamedTuple):
@@ -27,6 +29,10 @@ class Coming(NamedTuple):
     """Results up to this step are on their way."""
 
     step: Step
+
+
+class Samples(NamedTuple):
+    """The first message of a state."""
 
 
 class Outpaced(NamedTuple):
@@ -48,6 +54,7 @@ class Feeds:
         self.swarm = worker.simulation.swarm
         self.held = False  # set by a scenario: its threads do not run
         self.drops = Drops()
+        self.dropped = 0
         self._backlogs: dict[Connection, Backlog] = {}
         self._busy: set[Connection] = set()  # something is being sent on them
 
@@ -67,7 +74,7 @@ class Feeds:
         if self.drops.outpaced(connection.label.follower):
             connection.send(self.worker, Outpaced())
         else:
-            self._backlogs[connection] = Backlog(wish.had)
+            self._backlogs[connection] = Backlog(lambda: SPARE_BYTES, wish.had)
 
     def lost(self, connection: Connection) -> None:
         self._backlogs.pop(connection, None)
@@ -83,7 +90,7 @@ class Feeds:
                     if snapshot is None:
                         continue
                     self.worker.point("captured")
-                    backlog.begin(Item(step, snapshot, is_state=True))
+                    backlog.begin(Item(step, snapshot, 3 * self.swarm.results_bytes, is_state=True))
                 case Need.RESULTS:
                     backlog.begin(Item(Step(step - 1), script.kept))
                 case Need.NOTHING:
@@ -97,7 +104,8 @@ class Feeds:
             if backlog.add(Item(results.step, results, self.swarm.results_bytes)):
                 self._send(connection)
             else:
-                self.drops.add(connection.label.follower)
+                self.dropped += 1
+                self.drops.attempts.add((connection.label.follower, self.dropped))
                 self._drop(connection)
 
     def _drop(self, connection: Connection) -> None:
@@ -109,12 +117,18 @@ class Feeds:
         if self.held or backlog is None or connection in self._busy or (item := backlog.take()) is None:
             return
         self._busy.add(connection)
+        backlog.sent(0)
         if not item.is_state:
             connection.send(self.worker, Coming(Step(item.step + len(backlog))))
+        elif item.size >= COMPARED_FROM:
+            connection.send(self.worker, Samples())
         self.worker.later(self.swarm.feed_s, self._sent, connection, item)
 
     def _sent(self, connection: Connection, item: Item) -> None:
         self._busy.discard(connection)
+        if (backlog := self._backlogs.get(connection)) is not None:
+            backlog.sent(item.size)
+            backlog.delivered()
         connection.send(self.worker, item)
         self.worker.point("fed beside")
         self._send(connection)
@@ -129,7 +143,7 @@ class Following:
         self.link: Connection | None = None
         self.begun = False
         self._stopped = False
-        self._inbox: deque[Coming | Outpaced | Item] = deque()  # its thread has not read these yet
+        self._inbox: deque[Coming | Samples | Outpaced | Item] = deque()  # its thread has not read these yet
 
     def look(self, cluster_state: ClusterState) -> None:
         view = cluster_state.view
@@ -173,8 +187,9 @@ class Following:
             self.follower.failed()
             self._ask()
 
-    def hear(self, connection: Connection, message: Coming | Outpaced | Item) -> None:
+    def hear(self, connection: Connection, message: Coming | Samples | Outpaced | Item) -> None:
         if connection is self.link:
+            self.follower.was_served = True
             self._inbox.append(message)
             if len(self._inbox) == 1:
                 self.worker.later(self.worker.core_s(), self._read)
@@ -184,7 +199,7 @@ class Following:
         if self._inbox:
             self.worker.later(self.worker.core_s(), self._read)
 
-    def _take(self, message: Coming | Outpaced | Item) -> None:
+    def _take(self, message: Coming | Samples | Outpaced | Item) -> None:
         steps = self.worker.script.steps
         match message:
             case Coming(step):

@@ -272,6 +272,8 @@ forsaken-for-ever: a joiner that no member can serve exits while the others cont
     worker.catch_up.Joiner.is_forsaken: if view is None or view.number != formed: => if True:
 never-told-to-join: a slot whose joiners can never keep up joins without catching up
     worker.catch_up.Drops.outpaced: >= TRIES => < 0
+dropped-by-every-member: one member counts all drops of a joiner
+    worker.catch_up.Joiner.ask: self._returns < RETURNS => False
 rest-without-membership: a worker that is not a member does not run the code after the loops
     worker.member.Member._end: if follows and not gone: => if False:
 taken-in-without-a-state: a joining worker is admitted when it has caught up

@@ -147,6 +147,22 @@ def one_that_can_never_keep_up_joins_all_the_same(play: Play) -> None:
     play.expect("it joins without a state", lambda: bool(play.without_state() - {"w0.1"}))
 
 
+@_follows(workers=4, max_workers=5, steps=200, start_up_s=0.05, feed_s=0.3, results_bytes=1 << 29)
+def a_slow_joiner_is_dropped_twice_however_many_members_there_are(play: Play) -> None:
+    """It returns to the member that has dropped it, and joins without a restart."""
+    play.when(play.applies("w0.1", 2), play.scale(5))
+    play.when(lambda: "w4.1" in play.view(), play.reached)
+    play.expect("two drops", lambda: sum(one.feeds.dropped for one in play.simulation.workers.values()) == 2)
+
+
+@_follows(workers=3, max_workers=4, steps=200, start_up_s=0.05, feed_s=0.3, results_bytes=1 << 29)
+def the_member_to_which_a_dropped_joiner_returns_dies(play: Play) -> None:
+    """The joiner turns to another one."""
+    play.when(play.applies("w0.1", 2), play.scale(4))
+    play.when(lambda: play.worker("w0.1").feeds.dropped > 0, play.kill("w0.1"), play.reached)
+    play.expect("it joins without a restart", lambda: "w3.1" in play.view())
+
+
 @scenario(workers=1, max_workers=2, steps=40, follow=True)
 def a_followers_state_is_the_last_one(play: Play) -> None:
     """The only member dies: training goes on from what the follower has, and not from State(0)."""

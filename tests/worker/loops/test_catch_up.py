@@ -62,7 +62,6 @@ class TestFollowing:
         self, reference, door, monkeypatch, caplog
     ):
         monkeypatch.setattr(catch_up, "KEPT_RESULTS", 1)
-        monkeypatch.setattr(catch_up, "KEPT_LEAST", 1)
         send = state_sender._Feed._send
 
         def slowly(self, item):

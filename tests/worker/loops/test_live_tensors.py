@@ -4,6 +4,7 @@ import asyncio
 import logging
 import re
 import socket
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from functools import partial
@@ -15,8 +16,10 @@ from torch import nn
 
 from orch_core.network import tls
 from orch_runtime.dataplane.wire.peer_group import Blob
+from orch_runtime.worker.state import state_difference
 from orch_runtime.worker.state.live_tensors import ContentChanged
 from orch_runtime.worker.state.state_difference import OwnTensors
+from orch_runtime.worker.step import training_state
 from orch_runtime.worker.view import state_sender
 from orch_runtime.worker.view.state_receiver import read_header, read_state
 from orch_testing.polling import wait_until
@@ -28,12 +31,11 @@ from tests.worker.loops.threaded_job import (
     data,
     door,
     initial,
-    is_asked,
     joins,
     same,
     strategy,
 )
-from tests.worker.view.test_state_sender import snapshot
+from tests.worker.view.test_state_sender import HANG_S, snapshot
 
 __all__ = ["door", "strategy"]  # fixtures
 
@@ -97,8 +99,8 @@ def test_the_members_train_on_while_one_of_them_compares(reference, door, monkey
     """The comparison never ends here."""
     asked = []
 
-    def stall(self, packed, step):
-        asked.append(step)
+    def stall(self, state):
+        asked.append(state)
         self._receive(1)
 
     monkeypatch.setattr(state_sender._Feed, "_lacking", stall)
@@ -140,6 +142,7 @@ def frozen_base(run, happened, spoils=""):
     for _ in run.epochs(EPOCHS):
         if run._session.setting.worker == spoils:
             layers[0].weight.data.zero_()
+            spoils = ""
         for batch in run.batches(data(), BATCH):
             for x, y in batch:
                 happened("pass", run)
@@ -149,58 +152,100 @@ def frozen_base(run, happened, spoils=""):
             optimizer.zero_grad()
 
 
+def joins_after_comparing(job, where, run):
+    """Let w2.1 follow from step 2 on, and hold the members until it has its state or has exited."""
+    if (where, run.step) == ("pass", 2):
+        job.follow("w2.1")
+    if where == "outer" and run._session.setting.worker == "w0.1" and run.step in (3, 4, 6):
+        late, feeder = job.workers["w2.1"], job.workers["w0.1"]
+        wait_until(lambda: late.dead or late.bridge.read().follows or (run.step < 6 and is_idle(feeder.bridge.feeds)))
+
+
+def is_idle(feeds):
+    return any(feed.waits for feed in feeds._living())
+
+
 def test_the_frozen_weights_of_a_large_model_are_neither_copied_nor_sent(door, caplog, monkeypatch):
-    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
     caplog.set_level(logging.INFO)
-    job = Job(["w0.1", "w1.1"], happened=joins("w2.1"), script=frozen_base, door=door)
+    job = Job(["w0.1", "w1.1"], happened=joins_after_comparing, script=frozen_base, door=door)
     same(job.finish(), alone(script=frozen_base))
     assert layers_received(caplog, "captured") == layers_received(caplog, "follows") == [0]
 
 
+@pytest.mark.parametrize(("has_leavers", "copies"), [(False, 0), (True, 3)])
+def test_a_joiner_within_a_view_copies_frozen_weights_only_if_a_member_leaves(monkeypatch, has_leavers, copies):
+    def happened(job, where, run):
+        if (where, run.step) == ("outer", 5):
+            job.add_and_wait("w2.1", late=True)
+
+    def script(run, happened):
+        run._session.steps._bridge.has_leavers = has_leavers
+        frozen_base(run, happened, spoils="w2.1" if has_leavers else "")
+
+    sizes, copy = [], state_difference._host_copy
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
+    monkeypatch.setattr(state_difference, "_host_copy", lambda tensor: sizes.append(tensor.nbytes) or copy(tensor))
+    job = Job(["w0.1"], happened=happened, script=script)
+    same(job.finish(), alone(script=frozen_base))
+    assert job.view == ("w0.1", "w2.1")
+    assert sizes.count(LAYER_BYTES) == copies
+
+
 def test_a_joiner_exits_if_its_script_changes_a_frozen_weight_of_which_it_has_no_copy(door, monkeypatch):
     def happened(job, where, run):
-        if (where, run.step) == ("pass", 2):
-            job.follow("w2.1")
-        if (where, run.step) == ("pass", 4):
-            wait_until(lambda: job.workers["w2.1"].dead or any(map(is_asked, job.alive())))
+        joins_after_comparing(job, where, run)
         if (where, run.step) == ("outer", 6):
             wait_until(lambda: job.workers["w2.1"].dead)
 
-    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
+    monkeypatch.setattr(training_state, "DECISION_S", 0)
     job = Job(["w0.1", "w1.1"], happened=happened, script=partial(frozen_base, spoils="w2.1"), door=door)
     same(job.finish(), alone(script=frozen_base))
 
 
-def transfer(feeds, joiner, members, own, before_sending=lambda: None):
+def transfer(feeds, joiner, members, own, before_capture=lambda: None, after_capture=lambda: None):
     """Send the frozen tensors `members` to a joiner that has built `own`, and return what it has received."""
-    header, lender = {"requires_grad": [False] * len(members)}, OwnTensors()
+    state, lender = Blob({"requires_grad": [False] * len(members)}, members), OwnTensors()
     ends = socket.socketpair()
-    with ends[0], lender.lent(own):
+    ends[0].settimeout(HANG_S)
+    with ends[0], lender.lent(own), ThreadPoolExecutor(1) as pool:
+        received = pool.submit(lambda: read_state(ends[0], read_header(ends[0]), lender))
         feeds.accept(joiner, ends[1], None)
-        feeds.begin(5, lambda: replace(snapshot(5), state=Blob(header, members)), None)
-        before_sending()
-        return read_state(ends[0], read_header(ends[0]), lender)[0]
+        feeds.begin(4, lambda: replace(snapshot(4), state=state), None)
+        wait_until(lambda: feeds._feeds[joiner].waits)
+        before_capture()
+        feeds.begin(5, lambda: replace(snapshot(5), state=state), None)
+        after_capture()
+        return received.result()[0]
 
 
 def squares(*values):
     return [torch.arange(1024.0).view(32, 32).t() * value for value in values]
 
 
-@pytest.mark.parametrize("own", [(1, 2), (1, 3)], ids=["hashed", "sent"])
-def test_a_members_change_of_a_frozen_weight_ends_the_transfer_and_the_next_one_has_copies(monkeypatch, own):
-    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+@pytest.mark.parametrize("own", [(1, 2), (1, 3)], ids=["equal", "sent"])
+@pytest.mark.parametrize("when", ["before_capture", "after_capture"])
+def test_a_joiner_gets_the_captured_content_of_a_frozen_weight_that_the_member_changes(monkeypatch, own, when):
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
     members = squares(1, 2)
     with closing(state_sender.StateSender()) as feeds:
-        with pytest.raises(EOFError):
-            transfer(feeds, "w2.1", members, squares(*own), lambda: members[1].data[0, 0].add_(1))
-        members = squares(1, 2)
-        state = transfer(feeds, "w2.2", members, squares(*own), lambda: members[1].data[0, 0].add_(1))
-    assert not state.live.tensors
-    assert all(map(torch.equal, state.state.tensors, squares(1, 2)))
+        state = transfer(feeds, "w2.1", members, squares(*own), **{when: lambda: members[1].data[0, 0].add_(1)})
+    assert 0 in state.live.tensors
+    assert all(map(torch.equal, state.state.tensors, members if when == "before_capture" else squares(1, 2)))
+
+
+def test_later_attempts_copy_no_frozen_weights_either(monkeypatch, caplog):
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
+    caplog.set_level(logging.INFO)
+    with closing(state_sender.StateSender()) as feeds:
+        for joiner in ("w2.1", "w2.1", "w2.2"):
+            assert {*transfer(feeds, joiner, squares(1, 2), squares(1, 2)).live.tensors} == {0, 1}
+    assert re.findall(r"event=captured .*bytes=(\d+)", caplog.text) == ["0"] * 3
 
 
 def test_a_joiners_tensor_stays_in_place_only_for_the_same_position_in_the_state(monkeypatch):
-    monkeypatch.setattr(state_sender, "LIVE_FROM", 1)
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
     own = squares(1, 2, 3, 4)
     with closing(state_sender.StateSender()) as feeds:
         state = transfer(feeds, "w2.1", squares(1, 3, 2, 5), own)

@@ -23,11 +23,12 @@ def over_the_wire(value):
 
 def transfer(state, built, meanwhile=lambda: None):
     """Check that `state` arrives whole at a joiner that has `built`. Return what was sent, and what it has then."""
-    outgoing, own = OutgoingState(Blob({"step": 3}, state)), OwnTensors()
+    outgoing, own = OutgoingState({"step": 3}, dict(enumerate(state)), {}), OwnTensors()
+    copies = OwnCopies(own)
     with own.lent(built):
-        copies = own.copies_like(over_the_wire(outgoing.samples))
+        answer = copies.answer(over_the_wire(outgoing.question))
     meanwhile()
-    sent = outgoing.lacking(over_the_wire(copies.answer))
+    sent = outgoing.lacking(over_the_wire(answer))
     whole = copies.complete(Blob(over_the_wire(sent.header), sent.tensors))
     assert whole.header == {"step": 3}
     assert [*map(content, whole.tensors)] == [*map(content, state)]
@@ -101,9 +102,9 @@ def test_tensors_are_not_read_once_the_script_runs_again():
     own = OwnTensors()
     with own.lent([random(300)]):
         pass
-    assert own.copies_like(OutgoingState(Blob({}, [random(300)])).samples).answer == []
+    assert OwnCopies(own).answer(OutgoingState({}, {0: random(300)}, {}).question) == []
 
 
 def test_a_state_with_a_gap_that_the_joiner_cannot_fill_is_refused():
     with pytest.raises(MalformedMessage, match="lacks tensor 0"):
-        OwnCopies({}).complete(Blob({state_difference.OMITTED: [[0, "f" * 64]]}))
+        OwnCopies(OwnTensors()).complete(Blob({state_difference.OMITTED: [[0, "f" * 64]]}))

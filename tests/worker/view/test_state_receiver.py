@@ -141,6 +141,14 @@ def test_when_its_feeder_goes_before_the_state_is_whole_it_begins_anew_elsewhere
     assert members[0].asked() is None
 
 
+def test_a_joiner_that_is_dropped_within_the_state_returns_to_the_same_member(members, follow):
+    follow(members)
+    members[1].asked()
+    members[1].send(Header(Kind.FOLLOWED_STATE, 5, length=100).pack())
+    members[1].hang_up()
+    assert members[1].asked() is None
+
+
 def test_when_its_feeder_goes_later_it_asks_another_for_what_is_missing_and_takes_nothing_twice(members, follow):
     following = follow(members)
     members[1].asked()
@@ -218,8 +226,10 @@ def test_who_is_told_that_it_cannot_keep_up_joins_without_a_state(members, follo
     assert following._bridge.read().position.applied is None
 
 
-def test_a_script_that_takes_nothing_for_long_does_not_fill_the_memory(members, follow, monkeypatch):
-    monkeypatch.setattr(module, "ARRIVED_BYTES", 20)  # one step's results have 12
+@pytest.mark.parametrize(("least", "spare"), [(20, 0), (0, 20)])  # one step's results have 12
+def test_a_script_that_takes_nothing_for_long_does_not_fill_the_memory(members, follow, monkeypatch, least, spare):
+    monkeypatch.setattr(module, "ARRIVED_BYTES", least)
+    monkeypatch.setattr(module, "spare_bytes", lambda: spare)
     bridge = follow(members[:1])._bridge
     members[0].asked()
     members[0].send_state(5)

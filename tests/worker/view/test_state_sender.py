@@ -3,6 +3,7 @@
 import socket
 import threading
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -18,7 +19,9 @@ from orch_runtime.protocol.worker import catch_up
 from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.view import state_sender as module
+from orch_runtime.worker.view.greetings import framed
 from orch_runtime.worker.view.state_sender import StateSender
+from orch_testing.polling import wait_until
 
 HANG_S = 60.0
 FOLLOWER = WorkerId("w2.2")
@@ -140,13 +143,29 @@ def test_a_follower_that_dials_again_ends_its_earlier_connection(feeds, dial):
     assert hears(new).step == 5
 
 
+def test_a_joiner_is_dropped_for_a_stalled_link_but_not_for_a_long_comparison(feeds, dial, monkeypatch):
+    monkeypatch.setattr(catch_up, "KEPT_BYTES", 0)
+    sock = dial()
+    (feed,) = feeds._feeds.values()
+    feed._sender.sock.setblocking(False)
+    feeds.begin(Step(5), lambda: snapshot(5, size=1 << 20), None)
+    hears(sock)
+    for step in range(5, 25):
+        feeds.push(results(step))
+    sock.sendall(framed(b"[]"))
+    wait_until(lambda: feed._backlog._is_sending)
+    feeds.push(results(25))
+    assert feeds.has_joiners
+    feeds.push(results(26))
+    assert not feeds.has_joiners
+
+
 class TestWhoCannotKeepUp:
     """Tests in which any result that is queued behind the state exceeds the backlog limit."""
 
     @pytest.fixture(autouse=True)
     def kept(self, monkeypatch):
         monkeypatch.setattr(catch_up, "KEPT_RESULTS", 0)
-        monkeypatch.setattr(catch_up, "KEPT_LEAST", 0)
 
     def drop(self, feeds, dial, worker):
         """Let a joiner read nothing until it is dropped."""
@@ -162,6 +181,19 @@ class TestWhoCannotKeepUp:
         sock = dial(WorkerId("w2.4"))
         assert hears(sock).kind is Kind.OUTPACED
         feeds.begin(Step(7), lambda: pytest.fail("nobody copies a state for it"), None)
+        sock.close()
+        wait_until(lambda: not feeds.wants_results)
+
+    @pytest.mark.parametrize(("other", "kind"), [(0, Kind.FOLLOWED_STATE), (1, Kind.OUTPACED)])
+    def test_counts_each_attempt_once_whichever_local_ranks_have_dropped_it(self, feeds, dial, other, kind):
+        def combined(place, value, combine):
+            return combine([value, {(FOLLOWER, other)} if place == "counting drops" else value])
+
+        self.drop(feeds, dial, FOLLOWER)
+        feeds._ranks, feeds.in_use = SimpleNamespace(size=2, combined=combined), True
+        sock = dial()
+        begin(feeds, 7)
+        assert hears(sock).kind is kind
 
     def test_may_follow_again_when_its_place_has_been_a_member(self, feeds, dial):
         self.drop(feeds, dial, FOLLOWER)

@@ -69,7 +69,22 @@ def raise_file_limit() -> None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
+def spare_bytes() -> int:
+    """Return how much memory a queue may hold: a quarter of what is free on this host and in this container.
+
+    The result shrinks as queues grow, so any number of processes can follow this rule at once.
+    """
+    free = _meminfo_bytes("MemAvailable")
+    if (used := cgroups.memory_used()) is not None:
+        free = min(free, max(0, cgroups.memory_limit() - used))
+    return free // 4
+
+
 def _swap_bytes() -> int:
+    return _meminfo_bytes("SwapTotal")
+
+
+def _meminfo_bytes(name: str) -> int:
     with contextlib.suppress(OSError, IndexError, ValueError):
-        return 1024 * int(Path("/proc/meminfo").read_text().partition("SwapTotal:")[2].split()[0])
+        return 1024 * int(Path("/proc/meminfo").read_text().partition(f"{name}:")[2].split()[0])
     return 0

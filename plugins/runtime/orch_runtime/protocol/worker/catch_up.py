@@ -13,26 +13,28 @@ strategy keeps per-shard state, a joiner that loses its feeder always exits: the
 and the others would then get different results for a step that only the feeder and its joiner may have applied. A
 joiner's slot determines which member it asks, so that concurrent joiners ask different members.
 
-A member never waits for a joiner. Its unsent data is bounded, and a joiner that falls further behind is dropped. Some
-can never keep up, because a member that trains alone may produce results faster than the link carries them. So after
-:data:`TRIES` drops the slot's worker joins without catching up, and the members wait while one of them sends it the
-state.
+A member never waits for a joiner. It keeps the unsent results while its host has memory to spare, and while the link
+carries more bytes than training produces. Otherwise it drops the joiner. A link that is too slow shows while the state
+is still in transit, so that the joiner can try again without a restart. It returns to the same member, as does its
+successor, so one member counts all of its drops. After :data:`TRIES` drops the slot's worker joins without catching up,
+and the members wait while one of them sends it the state.
 """
 
-from collections import Counter, deque
-from collections.abc import Collection, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, TypeAlias
 
 from orch_core.contracts.cluster_state import View
-from orch_core.contracts.ids import SlotId, Step, ViewNumber, WorkerId, slot_and_incarnation, worker_order
+from orch_core.contracts.ids import Step, ViewNumber, WorkerId, slot_and_incarnation, worker_order
 
 KEPT_RESULTS = 1024  # steps
-KEPT_BYTES = 1 << 30  # of results that are not sent yet; always at least KEPT_LEAST steps
-KEPT_LEAST = 4  # steps, however large their results
+KEPT_BYTES = 1 << 30  # of unsent results, whatever the link and the free memory are
 TRIES = 2  # the first joiner may have been frozen, or slow because a process's first steps take longer
+RETURNS = 2 * TRIES  # to a member whose transfers fail, because not every failure is a drop
 
+Attempt: TypeAlias = tuple[WorkerId, int]  # a joiner, and the number of its connection
 Payload: TypeAlias = Any  # opaque here
 
 
@@ -77,10 +79,14 @@ class Item:
 class Backlog:
     """The bounded queue of state and step results that this member still has to send to one joiner."""
 
+    spare_bytes: Callable[[], int]  # returns how much memory the results may take at present
     had: Step | None = None
     waits: bool = True  # nothing is queued until this member's next batch begins
     _items: deque[Item] = field(default_factory=deque)
     _bytes: int = 0
+    _is_sending: bool = False  # the comparison of the state is over
+    _lead: int | None = None  # the bytes sent minus those produced, since the end of the step in which sending began
+    _has_drained: bool = False  # everything has been sent once, so a later delay is no fault of the link
 
     def __len__(self) -> int:
         return len(self._items)
@@ -95,9 +101,23 @@ class Backlog:
         """Queue the results of an applied step. Return False if the joiner is too far behind and must be dropped."""
         if self.waits:
             return True
+        # The new item does not count: no link could have carried it yet, and the member has it anyway.
+        earlier, is_slow = self._bytes, self.had is None and not self._has_drained and (self._lead or 0) < 0
         self._add(item)
-        many = len(self._items) > KEPT_RESULTS or self._bytes > KEPT_BYTES
-        return not many or len(self._items) <= KEPT_LEAST
+        if self._is_sending:
+            self._lead = (self._lead or 0) - item.size
+        fits = self._bytes <= KEPT_BYTES or (not is_slow and earlier <= self.spare_bytes())
+        return fits and len(self._items) <= KEPT_RESULTS
+
+    def sent(self, size: int) -> None:
+        """Record that the link has taken `size` more bytes of the item in transit."""
+        self._is_sending = True
+        if self._lead is not None:
+            self._lead += size
+
+    def delivered(self) -> None:
+        """Record that the link has taken all of the item in transit."""
+        self._has_drained = self._has_drained or not self._items
 
     def _add(self, item: Item) -> None:
         self._items.append(item)
@@ -114,21 +134,19 @@ class Backlog:
 
 @dataclass(slots=True)
 class Drops:
-    """A count, per slot, of the joiners dropped for being too slow since the slot was last in a view."""
+    """The attempts in which joiners were dropped for being too slow, since their slots were last in a view."""
 
-    _times: Counter[SlotId] = field(default_factory=Counter)
-
-    def add(self, joiner: WorkerId) -> None:
-        self._times[slot_and_incarnation(joiner)[0]] += 1
+    attempts: set[Attempt] = field(default_factory=set)  # a set, because several local ranks may drop the same one
 
     def forget(self, members: Collection[WorkerId]) -> None:
-        """Reset the drop counts for the slots of workers that have become members."""
-        for worker in members:
-            self._times.pop(slot_and_incarnation(worker)[0], None)
+        """Forget the drops in the slots of workers that have become members."""
+        slots = {slot_and_incarnation(worker)[0] for worker in members}
+        self.attempts = {one for one in self.attempts if slot_and_incarnation(one[0])[0] not in slots}
 
     def outpaced(self, joiner: WorkerId) -> bool:
         """Return whether joiners in this slot were dropped so often that this one should join without catching up."""
-        return self._times[slot_and_incarnation(joiner)[0]] >= TRIES
+        slots = [slot_and_incarnation(worker)[0] for worker, _ in self.attempts]
+        return slots.count(slot_and_incarnation(joiner)[0]) >= TRIES
 
 
 @dataclass(slots=True)
@@ -140,13 +158,21 @@ class Joiner:
     feeder: WorkerId | None = None  # the member that was asked last
     lost: bool = False  # it has a state, but no member can send the following results
     outpaced: bool = False  # it must join without catching up
+    was_served: bool = False  # `feeder` has sent something since it was asked
+    transfer_s: float = 0.0  # how long the newest results with gradients took to arrive
     _refused: set[WorkerId] = field(default_factory=set)
+    _returns: int = 0
 
     def ask(self, members: Sequence[WorkerId], *, stateful: bool) -> WorkerId | None:
         """Choose the next member to catch up from. Return None if none is left; then retry later unless `lost` is set.
 
         `stateful` is true if the strategy keeps per-shard state, or if that is not known yet.
         """
+        was_served, self.was_served = self.was_served, False
+        if was_served and self.had is None and self.feeder in members and self._returns < RETURNS:
+            self._returns += 1
+            return self.feeder
+        self._returns = 0
         stays = stateful and self.had is not None
         found = None if stays else feeder_for(self.me, members, self._refused)
         if found is not None:
@@ -158,7 +184,7 @@ class Joiner:
         return found
 
     def failed(self) -> None:
-        """Record that the link to the member serving this joiner has ended, so that another member is asked next."""
+        """Record that the link to the member serving this joiner has ended."""
         if self.feeder is not None:
             self._refused.add(self.feeder)
 

@@ -80,6 +80,7 @@ from orch_runtime.protocol.worker.member_events import (
 from orch_runtime.protocol.worker.view_plan import ViewTree, make_plan, stand
 
 CATCHING_DEADLINE_S = 0.5  # how long the members wait for an admitted joiner that receives no more results
+CATCHING_TRANSFERS = 3  # ... plus this many times what the results of one step take to arrive
 WITNESSES_AFTER_S = 0.25  # a view that has not opened by then is slow
 EVICTED = 75  # exit code: a restart that is not counted
 
@@ -130,6 +131,7 @@ class Member:
     _catching_until: float | None = None
     _witnesses_at: float | None = None
     _fed: Step | None = None  # for a joiner, until it sends its hello: the last step received
+    _transfer_s: float = 0.0  # see `Fed`
     _begins: Step | None = None  # the step with which the open group began
     _formed: ViewNumber = ViewNumber(0)
     _left_out: View | None = None
@@ -198,12 +200,12 @@ class Member:
                     self.opened, self.opened_step = number, self._begins
                     return [SendStatus()]
                 return []
-            case Fed(applied):
+            case Fed(applied, transfer_s):
                 if self.view is not None and self._fed is None:
                     return []  # its position is in a hello by now: it is a member like any other
                 if applied != self._fed:
                     self._catching_until = None
-                self._fed, self.has_caught_up = applied, True
+                self._fed, self._transfer_s, self.has_caught_up = applied, transfer_s, True
                 return self._freeze_if_level(now)
             case Leave():
                 self.leaving = True
@@ -290,7 +292,7 @@ class Member:
         if self.me not in stand({**positions, self.me: Position(self._fed)}).overtaken:
             return self._freeze()
         if self._catching_until is None:
-            self._catching_until = now + CATCHING_DEADLINE_S
+            self._catching_until = now + CATCHING_DEADLINE_S + CATCHING_TRANSFERS * self._transfer_s
         return []
 
     def _freeze(self) -> list[Effect]:

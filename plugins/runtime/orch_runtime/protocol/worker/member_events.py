@@ -123,6 +123,7 @@ class Fed:
     """The event that a joiner has received a state and the results of all steps up to `applied`."""
 
     applied: Step
+    transfer_s: float = 0.0  # how long the results of one step take to arrive
 
 
 @dataclass(frozen=True, slots=True)

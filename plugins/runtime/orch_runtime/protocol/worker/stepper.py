@@ -38,7 +38,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Any, TypeAlias
 
-from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
@@ -52,6 +52,7 @@ PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
 FORMING_US = 20_000  # forming a view takes about this long: a hello promises passes for as much time
 APPROACH_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
 REHEARSED = Shard(0)
+WRITES_FROZEN = "@writes frozen"  # names the decision that joiners copy their frozen weights; "@": for this run only
 
 Payload: TypeAlias = Any  # opaque here: the driver's links, states and results
 
@@ -272,6 +273,8 @@ class Instructions:
     hold: Hold | None = None  # see `update_holds`
     too_few: int = 0  # see `Recutting`
     failure: Failure | None = None
+    writes_frozen: bool = False  # see WRITES_FROZEN
+    has_leavers: bool = False  # a member exits as soon as others hold the state
 
     @classmethod
     def of(cls, cluster_state: ClusterState) -> "Instructions":
@@ -287,6 +290,8 @@ class Instructions:
             hold=cluster_state.hold,
             too_few=0 if recutting is None else recutting.too_few,
             failure=cluster_state.failure,
+            writes_frozen=any(name == WRITES_FROZEN for name, _ in cluster_state.decisions),
+            has_leavers=any(slot.state is IncarnationState.LEAVING for slot in cluster_state.places),
         )
 
 

@@ -32,10 +32,10 @@ from orch_runtime.protocol.worker.stepper import (
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.sharded.local_rank_messages import Closed, Heard, Opened, StatusFields
 from orch_runtime.worker.state.snapshot import Snapshot
-from orch_runtime.worker.view.control_bridge import ARRIVED_BYTES, ControlBridge, Ended, Lost
+from orch_runtime.worker.view.control_bridge import ControlBridge, Ended, Lost
 
 NEXT_TASK = "the next task"
-FORWARDED = ("unsaved", "unwritten", "warnings")  # the fields of `Told` that any rank's checkpoint writer may set
+FORWARDED = ("unsaved", "unwritten", "warnings", "writes_frozen")  # the fields of `Told` that any rank may set
 
 PlanKey: TypeAlias = tuple[ViewNumber, bool]  # a worker that finishes alone reuses its view's number
 
@@ -47,7 +47,6 @@ class FirstRankBridge(ControlBridge):
         super().__init__(spec.shards, costs_count=spec.deal != "equal", cuts=spec.cuts)
         self._ranks = ranks
         self._heard: Heard | None = None
-        self._arrived_limit = ARRIVED_BYTES // ranks.size
 
     def next_within(self, patience_s: float | None) -> Task | None:
         try:
@@ -91,7 +90,6 @@ class OtherRankBridge(ControlBridge):
         self._states: dict[Step, Snapshot] = {}  # received as a joiner
         self._results: dict[Step, Results] = {}
         self._is_member = False
-        self._arrived_limit = ARRIVED_BYTES // ranks.size
 
     # ---------------------------------------------------------------- the script's thread
 
@@ -178,7 +176,7 @@ class OtherRankBridge(ControlBridge):
     def await_room_unless(self, is_cancelled: Callable[[], bool]) -> None:
         """Wait until the results that the script has not consumed yet fit into their limit, or `is_cancelled()`."""
         with self._changed:
-            while sum(self._sizes.values()) > self._arrived_limit and not is_cancelled():
+            while self._is_full() and not is_cancelled():
                 self._wait()
 
 

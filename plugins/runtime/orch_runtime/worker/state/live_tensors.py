@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from torch import Tensor
 
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once
-from orch_runtime.dataplane.tensors.side_stream import SideStream
 from orch_runtime.worker.state import tensor_pieces
 from orch_runtime.worker.state.fingerprints import Fingerprints
 
@@ -22,13 +21,17 @@ class ContentChanged(OSError):
 
 
 class LiveTensors:
-    """Some tensors of a state, by index. Create it while the script cannot run; then any thread may read them."""
+    """Some tensors of a state, by index, which any thread may read. The first reading of each records its content."""
 
     def __init__(self, tensors: Mapping[int, Tensor]) -> None:
         self.tensors = tensors
         if tensors:
             self._fingerprints = Fingerprints()
-        self._recorded = {index: self._fingerprints.of(tensor) for index, tensor in tensors.items()}
+        self._recorded: dict[int, bytes] = {}
+
+    def matches(self, index: int, tensor: Tensor) -> bool:
+        """Return whether `tensor` has the content that was recorded for `index`. The script must not run meanwhile."""
+        return self._fingerprints.of(tensor) == self._recorded[index]
 
     def keep(self, indices: Collection[int]) -> None:
         """Forget all tensors except those at `indices`."""
@@ -40,16 +43,12 @@ class LiveTensors:
         Otherwise, as after a swap of two parameters' `.data`, installing one tensor could overwrite another.
         """
         for index, tensor in self.tensors.items():
-            if tensor.data_ptr() != owners[index].data_ptr() or self._fingerprints.of(tensor) != self._recorded[index]:
+            if tensor.data_ptr() != owners[index].data_ptr() or not self.matches(index, tensor):
                 raise ContentChanged
 
     def read(self, index: int, consume: Callable[[Tensor], object]) -> None:
-        """Pass a tensor to `consume` as flat host pieces. Afterwards, raise ContentChanged if they were not right.
-
-        The script's thread must not call this, because it changes the thread's device stream.
-        """
+        """Pass a tensor to `consume` as flat host pieces. Afterwards, raise ContentChanged if they were not right."""
         tensor = self.tensors[index]
-        SideStream(tensor.device)  # taking the fingerprint has waited for the script's earlier work
 
         def pieces() -> Iterator[Tensor]:
             for piece in tensor_pieces.split(tensor):
@@ -57,7 +56,8 @@ class LiveTensors:
                 consume(private)
                 yield private
 
-        if self._fingerprints.of_pieces(tensor, pieces()) != self._recorded[index]:
+        found = self._fingerprints.of_pieces(tensor, pieces())
+        if self._recorded.setdefault(index, found) != found:
             raise ContentChanged
 
     def copy(self, index: int) -> Tensor:

@@ -13,29 +13,34 @@ Invariant: a hash describes the very bytes that are sent or installed. The membe
 joiner hashes private copies in host memory, and those copies, not the script's tensors, become part of the state. So
 the script may change its tensors at any time, and the state can be installed repeatedly or passed on.
 
-The frozen parameters of a large model are the exception: both sides leave them in place (:mod:`.live_tensors`), and
-check their fingerprints whenever they use them. If one has changed, the transfer fails, and is repeated with copies.
+The frozen parameters of a large model are the exception. They have an exchange of samples and answer of their own,
+before the state is captured, for which both sides hash them in place and at the same time (:mod:`.live_tensors`).
+Fingerprints then show whether a hash still holds. The member checks them when it captures the state, and copies what
+has changed. The joiner checks them when it installs the state. If one has changed it exits, and the job's later joiners
+use copies.
 """
 
 import hashlib
 import os
 import threading
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import msgspec
 from torch import Tensor
 
 from orch_core.contracts.errors import MalformedMessage
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once
+from orch_runtime.dataplane.tensors.side_stream import SideStream
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.worker.state.digests import raw
 from orch_runtime.worker.state.live_tensors import NONE, LiveTensors
 
 COMPARED_FROM = 512  # bytes; a smaller tensor costs less to send than to compare
+LIVE_FROM = 64 << 20  # bytes of frozen parameters; fewer are copied like the rest
 SAMPLE_ELEMENTS = 256
 MOST_THREADS = 8  # for hashing; one thread hashes 1 to 2 GB/s
 THREADS_FROM = 64 << 20  # bytes
@@ -45,43 +50,93 @@ Answer: TypeAlias = list[tuple[int, str]]  # samples and hashes
 T = TypeVar("T")
 
 
-class OutgoingState:
-    """A packed state that a member sends to joiners. Only its `live` tensors may change while this object is in use."""
+class Question(NamedTuple):
+    """A member's request for the hashes of the joiner's tensors that have one of `samples`."""
 
-    def __init__(self, packed: Blob, live: LiveTensors = NONE) -> None:
-        self._header, self.live = packed.header, live
+    samples: list[int]
+    frozen: list[int]  # the indices of those that the joiner need not copy
+
+
+class FrozenWeights:
+    """A member's comparison of the frozen parameters in a packed state, during which its script may continue."""
+
+    def __init__(self, packed: Blob) -> None:
+        requires_grad = packed.header["state"].get("requires_grad", ())  # parameters are a state's first tensors
+        frozen = {at: packed.tensors[at].detach() for at, requires in enumerate(requires_grad) if not requires}
+        large = {index: tensor for index, tensor in frozen.items() if tensor.nbytes >= COMPARED_FROM}
+        self._live = LiveTensors(large if sum(tensor.nbytes for tensor in large.values()) >= LIVE_FROM else {})
+        self.question = Question([*map(_sample, self._live.tensors.values())], [*self._live.tensors])
+        self.equal: dict[int, str] = {}  # the hashes of those that need not be sent, by index
+
+    def hash(self) -> None:
+        """Read and hash the parameters, while the joiners answer `question`."""
+        self.equal = _hashes(self._live.tensors, self._live)
+        self._live.keep(())
+
+    def compare(self, answer: Any) -> None:
+        """Remove from `equal` what is not in a joiner's `answer`. Raises MalformedMessage."""
+        theirs = {sha256 for _, sha256 in _read(answer, Answer)}
+        self.equal = {index: sha256 for index, sha256 in self.equal.items() if sha256 in theirs}
+
+    def confirm(self, packed: Blob) -> None:
+        """Remove from `equal` what has another content in `packed`, the state that is about to be sent."""
+        self.equal = {at: sha256 for at, sha256 in self.equal.items() if self._live.matches(at, packed.tensors[at])}
+
+    def others(self, packed: Blob) -> dict[int, Tensor]:
+        """Return the tensors of a packed state that are not in `equal`, by index."""
+        return {index: tensor.detach() for index, tensor in enumerate(packed.tensors) if index not in self.equal}
+
+
+class OutgoingState:
+    """A packed state that a member sends to joiners: `tensors`, which must not change, and the hashes of the rest."""
+
+    def __init__(self, header: Mapping[str, Any], tensors: Mapping[int, Tensor], omitted: Mapping[int, str]) -> None:
+        self._header, self._omitted = header, omitted
         self._tensors = {
-            index: one if index in live.tensors or (one.is_cpu and one.is_contiguous()) else _host_copy(one)
-            for index, one in enumerate(packed.tensors)
+            at: one if one.is_cpu and one.is_contiguous() else _host_copy(one) for at, one in tensors.items()
         }
         self._samples = {index: _sample(one) for index, one in self._tensors.items() if one.nbytes >= COMPARED_FROM}
         self._hashes: dict[int, str] = {}
-
-    @property
-    def samples(self) -> list[int]:
-        """The first message to a joiner."""
-        return sorted({*self._samples.values()})
+        self.question = Question(sorted({*self._samples.values()}), [])
 
     def lacking(self, answer: Any) -> Blob:
-        """Return the state without the tensors in a joiner's `answer`. Raises MalformedMessage and ContentChanged."""
-        pairs, live = _read(answer, Answer), self.live
+        """Return the state without the tensors in a joiner's `answer`. Raises MalformedMessage."""
+        pairs = _read(answer, Answer)
         samples, hashes = {sample for sample, _ in pairs}, {sha256 for _, sha256 in pairs}
         similar = [index for index, sample in self._samples.items() if sample in samples]
-        self._hashes |= _hashes({index: self._tensors[index] for index in similar if index not in self._hashes}, live)
+        self._hashes |= _hashes({index: self._tensors[index] for index in similar if index not in self._hashes}, NONE)
         omitted = {index: self._hashes[index] for index in similar if self._hashes[index] in hashes}
-        sent = [live.copy(at) if at in live.tensors else one for at, one in self._tensors.items() if at not in omitted]
-        return Blob({**self._header, OMITTED: [*omitted.items()]}, sent)
+        sent = [one for index, one in self._tensors.items() if index not in omitted]
+        return Blob({**self._header, OMITTED: sorted({**self._omitted, **omitted}.items())}, sent)
 
 
 class OwnCopies:
     """Those of a joiner's tensors that may be part of the state that it is about to receive.
 
-    Each of `tensors` is either one of the `live` ones, or a copy that nothing else refers to.
+    Each is either one of the `live` ones, or a copy that nothing else refers to. Without `in_place` all are copies.
     """
 
-    def __init__(self, tensors: Mapping[int, Tensor], live: LiveTensors = NONE) -> None:
-        self._tensors, self._hashes, self.live = tensors, _hashes(tensors, live), live
-        self.answer: Answer = [(_sample(tensors[index]), sha256) for index, sha256 in self._hashes.items()]
+    def __init__(self, own: "OwnTensors", *, in_place: bool = True) -> None:
+        self._own, self._in_place, self.live = own, in_place, NONE
+        self._tensors: dict[int, Tensor] = {}
+        self._hashes: dict[int, str] = {}
+        self._answer: Answer = []
+
+    def answer(self, question: Any) -> Answer:
+        """Add the tensors that have one of a member's samples, and describe all so far. Raises MalformedMessage."""
+        asked = _read(question, Question)
+        stays = self._in_place and not self._tensors and not self._own.must_copy.is_set()
+        wanted, frozen = {*asked.samples}, {*asked.frozen} if stays else set()
+        with self._own.borrowed() as own:
+            new = (at for at, one in enumerate(own) if one.nbytes >= COMPARED_FROM and at not in self._tensors)
+            samples = {index: sample for index in new if (sample := _sample(own[index])) in wanted}
+            similar = {index: own[index] if index in frozen else _host_copy(own[index]) for index in samples}
+        if frozen:
+            self.live = LiveTensors({index: one for index, one in similar.items() if index in frozen})
+        self._tensors |= similar
+        self._hashes |= _hashes(similar, self.live)
+        self._answer += [(sample, self._hashes[index]) for index, sample in samples.items()]
+        return self._answer
 
     def complete(self, received: Blob) -> Blob:
         """Return the whole state for a result of :meth:`OutgoingState.lacking`, and free the other copies.
@@ -112,13 +167,14 @@ class OwnTensors:
     """The tensors that a joiner's script has built, which other threads may read while the script waits for a state."""
 
     def __init__(self) -> None:
+        self.must_copy = threading.Event()  # the job's script changes frozen weights before it installs a state
         self._lock = threading.Lock()
         self._was_lent = threading.Event()
         self._tensors: Sequence[Tensor] = ()
 
     @contextmanager
     def lent(self, tensors: Sequence[Tensor]) -> Iterator[None]:
-        """Let :meth:`copies_like` read `tensors` within this context, in which the script's code must not run."""
+        """Let :meth:`borrowed` yield `tensors` within this context, in which the script's code must not run."""
         self._tensors = tensors
         self._was_lent.set()
         try:
@@ -127,20 +183,12 @@ class OwnTensors:
             with self._lock:
                 self._tensors = ()
 
-    def copies_like(self, samples: Any, live: Collection[int] = ()) -> OwnCopies:
-        """Copy and hash the tensors that have one of a member's `samples`. Those at the indices `live` stay in place.
-
-        Raises MalformedMessage and ContentChanged.
-        """
-        wanted = _read(samples, set[int])
+    @contextmanager
+    def borrowed(self) -> Iterator[Sequence[Tensor]]:
+        """Yield the tensors and keep the script waiting, or yield none if it runs again."""
         self._was_lent.wait()  # a worker announces itself a moment before its script begins to wait
         with self._lock:
-            large = ((index, one) for index, one in enumerate(self._tensors) if one.nbytes >= COMPARED_FROM)
-            similar = {
-                index: one if index in live else _host_copy(one) for index, one in large if _sample(one) in wanted
-            }
-            in_place = LiveTensors({index: one for index, one in similar.items() if index in live})
-        return OwnCopies(similar, in_place)
+            yield self._tensors
 
 
 def _host_copy(tensor: Tensor) -> Tensor:
@@ -156,18 +204,20 @@ def _sample(tensor: Tensor) -> int:
 
 
 def _hashes(tensors: Mapping[int, Tensor], live: LiveTensors) -> dict[int, str]:
-    """Return the SHA-256 of each tensor, using up to half of the cores. Raises ContentChanged."""
+    """Return the SHA-256 of each tensor, using up to half of the cores."""
 
     def sha256(index: int) -> str:
         digest = hashlib.sha256(_description(tensors[index]))
         if index in live.tensors:
+            SideStream(tensors[index].device)  # taking the sample has waited for the script's earlier work
             live.read(index, lambda piece: digest.update(raw(piece)))
         else:
             digest.update(raw(tensors[index]))
         return digest.hexdigest()
 
-    threads = min(MOST_THREADS, len(os.sched_getaffinity(0)) // 2)
-    if threads < 2 or sum(tensor.nbytes for tensor in tensors.values()) < THREADS_FROM:
+    threads = max(1, min(MOST_THREADS, len(os.sched_getaffinity(0)) // 2))
+    is_small = sum(tensor.nbytes for tensor in tensors.values()) < THREADS_FROM
+    if (threads == 1 or is_small) and not live.tensors:  # the calling thread must keep its device stream
         return {index: sha256(index) for index in tensors}
     with ThreadPoolExecutor(threads, "orch-hashes") as pool:
         return dict(zip(tensors, pool.map(sha256, tensors), strict=True))

@@ -5,6 +5,7 @@ Every function that uses the connections raises ViewBroken if the view ends.
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from orch_core import failpoints
 from orch_core.contracts.ids import Step, WorkerId
@@ -15,7 +16,7 @@ from orch_runtime.dataplane.wire.tcp_framing import Kind
 from orch_runtime.protocol.sharding.shard_assignment import Move
 from orch_runtime.protocol.worker.stepper import Fetch, Give, MoveState
 from orch_runtime.worker.state.snapshot import Snapshot
-from orch_runtime.worker.state.state_difference import OutgoingState, OwnTensors
+from orch_runtime.worker.state.state_difference import FrozenWeights, OutgoingState, OwnCopies
 
 logger = logging.getLogger(__name__)
 
@@ -33,12 +34,18 @@ def give(links: PeerGroup, task: Give, reducer: GradientReducer, snapshot: Calla
     if blobs:
         links.exchange_blobs(Kind.RESULTS, task.step - 1, blobs, ())
     if task.without:
-        _give_state(links, task.step, OutgoingState(snapshot().pack()), task.without)
+        _give_state(links, task.step, snapshot().pack(), task.without)
 
 
-def _give_state(links: PeerGroup, step: Step, state: OutgoingState, to: Sequence[int]) -> None:
-    """Send each of the members `to` the tensors of `state` that it does not have."""
-    answers = links.exchange_blobs(Kind.STATE, step, dict.fromkeys(to, Blob(state.samples)), to)
+def _give_state(links: PeerGroup, step: Step, packed: Blob, to: Sequence[int]) -> None:
+    """Send each of the members `to` the tensors of a packed state that it does not have."""
+    frozen = FrozenWeights(packed)
+    links.exchange_blobs(Kind.STATE, step, dict.fromkeys(to, Blob(frozen.question)), ())
+    frozen.hash()  # needs no confirmation, because this is the script's thread
+    for answer in links.exchange_blobs(Kind.STATE, step, {}, to).values():
+        frozen.compare(answer.header)
+    state = OutgoingState(packed.header, frozen.others(packed), frozen.equal)
+    answers = links.exchange_blobs(Kind.STATE, step, dict.fromkeys(to, Blob(state.question)), to)
     first, second = {}, {}
     for member, answer in answers.items():
         blob = state.lacking(answer.header)
@@ -49,15 +56,20 @@ def _give_state(links: PeerGroup, step: Step, state: OutgoingState, to: Sequence
     links.exchange_blobs(Kind.STATE, step, second, ())
 
 
-def take(links: PeerGroup, step: Step, donor: int, own: OwnTensors) -> Snapshot:
-    """Receive the state that member `donor` sends with :func:`give`, except for what is among `own` tensors."""
-    copies = own.copies_like(links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor].header)
-    first = links.exchange_blobs(Kind.STATE, step, {donor: Blob(copies.answer)}, [donor])[donor]
+def take(links: PeerGroup, step: Step, donor: int, copies: OwnCopies) -> Snapshot:
+    """Receive the state that member `donor` sends with :func:`give`, except for what `copies` finds in this worker."""
+
+    def answer(question: Blob) -> Blob:
+        return links.exchange_blobs(Kind.STATE, step, {donor: Blob(copies.answer(question.header))}, [donor])[donor]
+
+    about_frozen = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
+    about_others = answer(about_frozen)
+    first = answer(about_others)
     failpoints.reach("state-half-received", step)
     second = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
     received = Blob(first.header, [*first.tensors, *second.tensors])
     logger.info("event=state-received step=%d bytes=%d", step, sum(tensor.nbytes for tensor in received.tensors))
-    return Snapshot.unpack(copies.complete(received), step)
+    return replace(Snapshot.unpack(copies.complete(received), step), live=copies.live)
 
 
 def fetch(links: PeerGroup, task: Fetch) -> Blob:

@@ -47,6 +47,7 @@ from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.live_tensors import ContentChanged, LiveTensors
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Sink, Snapshot
+from orch_runtime.worker.state.state_difference import OwnCopies
 from orch_runtime.worker.step import state_transfers
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.logged_means import EpochLog
@@ -58,6 +59,9 @@ EVALUATED_BEFORE = "a step ran out of memory after an evaluation, whose last bit
 UNKNOWN_HARDWARE = (
     "this checkpoint is from a release that did not record the hardware: bit_exact in the summary holds only if the "
     "kind of CPU and accelerator is still the same"
+)
+DECISION_S = (
+    3.0  # the wait for the leader to record that joiners need copies; otherwise the next one finds that out again
 )
 MOST_REMARKS = 8
 SAVED_KEPT = 3  # a difference puts at most the newest two checkpoints in doubt
@@ -447,7 +451,12 @@ class TrainingState:
 
         Return False if the view has ended meanwhile. Raises ViewBroken.
         """
-        receive = partial(state_transfers.take, links.to_others, task.step, task.donor, self._bridge.own_tensors)
+        plan = self._stepper.plan
+        assert plan is not None
+        # Without copies this worker may have to exit (`_check_live`), so it must not be handed what nobody else keeps.
+        inherits = self._bridge.has_leavers or plan.falls_back or self.owners.names or not self.reducer.strategy.is_mean
+        copies = OwnCopies(self._bridge.own_tensors, in_place=not inherits)
+        receive = partial(state_transfers.take, links.to_others, task.step, task.donor, copies)
         new = links.agreement.together("receiving a state", receive)
         taken = self._bridge.adopt(
             "adopting a state",
@@ -567,10 +576,12 @@ class TrainingState:
         self._set_newcomer(newcomer=not history.cursor.is_epoch_start)
 
     def _check_live(self, live: LiveTensors) -> None:
-        """Exit if the script has changed a tensor to which the received state refers. The next incarnation copies."""
+        """Exit if the script has changed a tensor to which the received state refers. Later joiners make copies."""
         try:
             live.check([*self._prepared.model.values()] if live.tensors else ())
         except ContentChanged as error:
+            self._bridge.tell_now(writes_frozen=True)
+            self._bridge.own_tensors.must_copy.wait(DECISION_S)
             self._bridge.give_way(str(error))
 
     def _set_newcomer(self, *, newcomer: bool) -> None:

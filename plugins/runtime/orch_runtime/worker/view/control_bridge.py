@@ -21,7 +21,6 @@ import torch
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from orch_core import cgroups
 from orch_core.contracts.cluster_state import Failure, Finished, MainDuties, Training
 from orch_core.contracts.code_update import Hold
 from orch_core.contracts.cursor import Cursor, ExchangeKind, Reshardings, planned_resharding
@@ -31,6 +30,7 @@ from orch_core.contracts.job import JobSpec
 from orch_core.contracts.rollback import Comparisons
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
+from orch_runtime.local.resource_limits import spare_bytes
 from orch_runtime.protocol.checkpoint.part_writers import News
 from orch_runtime.protocol.sharding.shard_assignment import Position
 from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
@@ -42,8 +42,9 @@ from orch_runtime.worker.state.state_difference import OwnTensors
 from orch_runtime.worker.view.state_sender import StateSender
 
 APPLIED_KEPT = 32
-#: The bytes of received results that may wait for a joiner's script.
-ARRIVED_BYTES = min(8 << 30, cgroups.memory_limit() // 4)
+ARRIVED_BYTES = (
+    256 << 20
+)  # of received results may wait for a joiner's script, and more if the host has memory to spare
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +110,7 @@ class Told(Struct, frozen=True):
     slow_exchange: str = ""
     main_duties: MainDuties = MainDuties.NONE
     decisions: Mapping[str, str] = field(default_factory=dict)  # those that it knows or proposes
+    writes_frozen: bool = False  # as a joiner, its script has changed a frozen weight of which it had no copy
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,7 @@ class ControlBridge:
         self.own_tensors = OwnTensors()  # what this worker need not receive when it joins
         self.stands_at = GlobalStep(0)  # the job's global step, as the leader last reported it
         self.main_prepares = False  # the main worker's script has yet to reach its training loop
+        self.has_leavers = False  # see `Instructions`
         self.decided: Mapping[str, str] = {}  # the decisions in the newest cluster state
         self._stepper = Stepper(shards, costs_count=costs_count)
         self._cuts = cuts  # as `--shards` plans them
@@ -169,7 +172,6 @@ class ControlBridge:
         self._is_failing = False
         self.on_failure: Callable[[Failure], None] = lambda failure: None  # gets the failure in each cluster state
         self._sizes: dict[Step, int] = {}  # of results that wait for the script, in bytes
-        self._arrived_limit = ARRIVED_BYTES
         self._news: tuple[ViewNumber | None, bool, bool] = (None, False, True)
 
     @classmethod
@@ -350,13 +352,17 @@ class ControlBridge:
     # ---------------------------------------------------------------- a joiner's link
 
     def await_room(self) -> None:
-        """Wait until the results that the script has not yet consumed fit into `ARRIVED_BYTES`.
+        """Wait until the results that the script has not yet consumed leave room for more.
 
         The script's first pass may take a minute if it compiles the model.
         """
         with self._changed:
-            while sum(self._sizes.values()) > self._arrived_limit and self._stepper.takes_more:
+            while self._is_full() and self._stepper.takes_more:
                 self._wait()
+
+    def _is_full(self) -> bool:
+        waiting = sum(self._sizes.values())
+        return waiting > ARRIVED_BYTES and waiting > spare_bytes()
 
     def arrive_state(self, state: Snapshot) -> bool:
         """Hand a completely received state to the stepper. Return False if it came too late to be used."""
@@ -424,6 +430,9 @@ class ControlBridge:
         """
         is_on_trial = orders.hold is not None and orders.hold.is_trial
         self.news = News(orders.save, living, awaits, orders.rollbacks, is_on_trial, orders.stop, orders.too_few)
+        self.has_leavers = orders.has_leavers
+        if orders.writes_frozen:
+            self.own_tensors.must_copy.set()
         if orders.failure is not None:
             self.on_failure(orders.failure)
         with self as stepper:

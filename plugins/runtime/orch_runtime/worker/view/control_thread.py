@@ -66,7 +66,7 @@ from orch_runtime.protocol.worker.probe_targets import ProbeTargets
 from orch_runtime.protocol.worker.save_before_exit import ExitTimers, has_successor
 from orch_runtime.protocol.worker.stall_clock import Stall, StallClock, WorkerStall
 from orch_runtime.protocol.worker.status_report import phase_of, status_of
-from orch_runtime.protocol.worker.stepper import Instructions
+from orch_runtime.protocol.worker.stepper import WRITES_FROZEN, Instructions
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.worker import close_on_fork, journal
@@ -276,6 +276,8 @@ class ControlThread:
         if told.device is not None and self._device_watch is None:
             self._device_watch = DeviceWatch(told.device)
             self._device_watch.start()
+        if told.writes_frozen:
+            self._bridge.add_decisions({WRITES_FROZEN: "true"}, are_final=False)
         self._poll_catch_up(reading)
         if (lost := self._bridge.take_lost()) is not None:
             self._lost(lost)
@@ -388,7 +390,7 @@ class ControlThread:
             self._level = self._status_due = True
             logger.info("event=ready-to-join worker=%s applied=%s", self._setting.worker, applied)
         if reading.follows and applied is not None:
-            self._handle(Fed(applied))
+            self._handle(Fed(applied, joiner.transfer_s))
         waits = member.view is None and reading.told.done is None  # after training it needs no more results
         if not joiner.lost or not waits:
             self._lost_at = None

@@ -15,11 +15,10 @@ import json
 import logging
 import socket
 import threading
+import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-
-import msgspec
 
 from orch_core import failpoints
 from orch_core.contracts import codec
@@ -180,6 +179,7 @@ class StateReceiver:
     def _take(self, sock: socket.socket) -> bool:
         """Receive and handle one message. Return False if no more messages are needed."""
         header = read_header(sock)
+        self.follower.was_served = True
         match header.kind:
             case Kind.OUTPACED:
                 self._give_up()
@@ -202,7 +202,9 @@ class StateReceiver:
         with self._bridge as stepper:
             stepper.expect(Step(header.step + header.behind))
         self._bridge.await_room()
-        blob = read_blob(sock, header, seldom=False)
+        began, blob = time.monotonic(), read_blob(sock, header, seldom=False)
+        if blob.tensors:
+            self.follower.transfer_s = time.monotonic() - began
         if self.follower.had is not None and header.step <= self.follower.had:
             return True  # already received from the previous member
         self._await_other_ranks(Step(header.step))
@@ -223,14 +225,10 @@ def read_header(sock: socket.socket) -> Header:
 
 def read_state(sock: socket.socket, header: Header, own: OwnTensors) -> tuple[Snapshot, int]:
     """Read the state whose first message `header` announces. Return the whole state, and the tensor bytes received."""
-    copies = OwnCopies({})
-    if header.kind is SAMPLES:
-        try:
-            samples, live = msgspec.convert(read_blob(sock, header, seldom=False).header, tuple[list[int], set[int]])
-        except msgspec.ValidationError as error:
-            raise MalformedMessage(f"a member's samples cannot be read: {error}") from error
-        copies = own.copies_like(samples, live)
-        sock.sendall(framed(json.dumps(copies.answer).encode()))
+    copies = OwnCopies(own)
+    while header.kind is SAMPLES:
+        answer = copies.answer(read_blob(sock, header, seldom=False).header)
+        sock.sendall(framed(json.dumps(answer).encode()))
         header = read_header(sock)
     step, blob = Step(header.step), read_blob(sock, header, seldom=True)
     failpoints.reach("followed", step)

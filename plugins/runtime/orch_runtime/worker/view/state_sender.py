@@ -6,11 +6,11 @@ sending member one copy of the state, plus memory for the results that are not s
 members do nothing. The sending thread leaves out what the joiner has
 (:mod:`orch_runtime.worker.state.state_difference`), so the script never waits for SHA-256.
 
-The frozen parameters of a large model are not copied, but only for a slot's first attempt to join. If the member's or
-the joiner's script changes one of them too early, that attempt fails, and the next one has copies.
+The frozen parameters of a large model take many steps to hash. So the sending thread compares them first, while nothing
+is queued, and the script's thread then copies only what the joiner lacks.
 
 If workers have several processes, each local rank serves the same rank of the joiner. All must send parts of one state,
-so they begin in the same step: the first in which every rank has its connection and the memory for its copy.
+so they begin in the same step: the first in which every rank has compared, and has the memory for its copy.
 """
 
 import json
@@ -20,30 +20,30 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection
-from typing import TYPE_CHECKING
+from functools import cache, partial
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
 from orch_core import failpoints
 from orch_core.contracts.errors import MalformedMessage
-from orch_core.contracts.ids import Step, WorkerId, worker_order
+from orch_core.contracts.ids import Step, WorkerId
 from orch_runtime.dataplane.step.step_results import Results
 from orch_runtime.dataplane.tensors.buffer_pool import empty_once, laid_out, room_for
 from orch_runtime.dataplane.wire.peer_group import JSON_LIMIT, LOOK_AFTER_MS, Blob, pack_blob
 from orch_runtime.dataplane.wire.tcp_framing import Header, Kind, Sender, unreachable
 from orch_runtime.local import local_ranks
 from orch_runtime.local.priority import carry_data
-from orch_runtime.protocol.worker.catch_up import Backlog, Drops, Item, Need, need
-from orch_runtime.worker.state.live_tensors import NONE, LiveTensors
-from orch_runtime.worker.state.state_difference import COMPARED_FROM, OutgoingState
+from orch_runtime.local.resource_limits import spare_bytes
+from orch_runtime.protocol.worker.catch_up import Attempt, Backlog, Drops, Item, Need, need
+from orch_runtime.worker.state.state_difference import FrozenWeights, OutgoingState, Question
 from orch_runtime.worker.view.greetings import LENGTH, SAMPLES
 
 if TYPE_CHECKING:
     from orch_runtime.worker.state.snapshot import Snapshot
 
 AT_ONCE = 4 << 20  # up to this state size the script's thread allocates the buffer itself, in under 1 ms
-LIVE_FROM = 64 << 20  # bytes of frozen parameters; fewer are copied like the rest
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +55,6 @@ class StateSender:
         self._lock = threading.Lock()
         self._feeds: dict[WorkerId, _Feed] = {}
         self._drops = Drops()
-        self._served: set[int] = set()  # the slots that have connected since they were last in a view
         self._ranks = local_ranks.current()
         self.in_use = False  # with several processes: whether rank 0 had a joiner when it gave out the newest task
 
@@ -65,10 +64,8 @@ class StateSender:
         """Start serving a joiner that has received everything up to step `had`. Takes ownership of the socket."""
         with self._lock:
             before = self._feeds.get(joiner)
-            slot, outpaced = worker_order(joiner)[0], self._drops.outpaced(joiner)
-            is_first = attempt <= 1 and slot not in self._served
-            self._feeds[joiner] = _Feed(joiner, sock, had, attempt, outpaced=outpaced, is_first=is_first)
-            self._served.add(slot)
+            feed = self._feeds[joiner] = _Feed(joiner, sock, had, attempt)
+            self._dismiss_if_outpaced(feed)
         if before is not None:
             before.close()
 
@@ -94,17 +91,32 @@ class StateSender:
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
         """Give each waiting joiner the snapshot or the results that it needs to catch up from `step`."""
         waiting = [feed for feed in self._living() if feed.waits]
-        for feed in waiting if self._ranks.size == 1 else self._ready_on_all_ranks(waiting, snapshot):
-            feed.begin(step, snapshot, results)
-
-    def _ready_on_all_ranks(self, waiting: "list[_Feed]", snapshot: "Callable[[], Snapshot] | None") -> "list[_Feed]":
         for feed in waiting:
             feed.close_if_abandoned()  # it may never begin, so no failed send would show that
-        if not self.in_use:
-            return []
-        ready = {(feed.joiner_id, feed.attempt): feed for feed in waiting if feed.prepare(snapshot)}
-        common = self._ranks.combined("serving joiners", {*ready}, lambda sets: set.intersection(*sets))
-        return [ready[key] for key in common]
+        if not (self.in_use if self._ranks.size > 1 else waiting):
+            return
+        self._share_drops(waiting)
+        snapshot = cache(snapshot) if snapshot else None  # what is confirmed must be what is copied
+        ready = self._on_all_ranks([feed for feed in waiting if feed.prepare(snapshot)])
+        if ready:  # confirming reads all frozen weights, so it is not repeated while another rank prepares
+            for feed in self._on_all_ranks([feed for feed in ready if feed.prepare(snapshot, confirms=True)]):
+                feed.begin(step, snapshot, results)
+
+    def _share_drops(self, waiting: "list[_Feed]") -> None:
+        attempts = self._ranks.combined("counting drops", self._drops.attempts, lambda sets: set.union(*sets))
+        with self._lock:
+            self._drops.attempts = attempts
+            for feed in waiting:
+                self._dismiss_if_outpaced(feed)
+
+    def _dismiss_if_outpaced(self, feed: "_Feed") -> None:
+        if self._drops.outpaced(feed.joiner_id):
+            feed.dismiss()
+
+    def _on_all_ranks(self, feeds: "list[_Feed]") -> "list[_Feed]":
+        attempts = {feed.attempt for feed in feeds}
+        common = self._ranks.combined("serving joiners", attempts, lambda sets: set.intersection(*sets))
+        return [feed for feed in feeds if feed.attempt in common]
 
     def push(self, results: Results) -> None:
         """Queue an applied step's results for every joiner, and drop joiners that are too far behind.
@@ -116,13 +128,13 @@ class StateSender:
         for feed in feeds:
             if item is not None and not feed.push(item):
                 with self._lock:
-                    self._drops.add(feed.joiner_id)
+                    self._drops.attempts.add(feed.attempt)
+                feed.close()  # only now, because the joiner returns at once
 
     def joined(self, members: Collection[WorkerId]) -> None:
         """Reset the count of dropped connections for the workers that have become `members`."""
         with self._lock:
             self._drops.forget(members)
-            self._served -= {worker_order(member)[0] for member in members}
 
     def _living(self) -> "list[_Feed]":
         if not self._feeds:
@@ -134,30 +146,24 @@ class StateSender:
 
 
 class _Feed:
-    """The connection and the sending thread for one joiner.
+    """The connection and the sending thread for one joiner."""
 
-    If `outpaced` is set, the joiner only gets the message that it cannot keep up. `is_first` means that no earlier
-    attempt of its slot is known to have failed.
-    """
-
-    def __init__(
-        self, joiner: WorkerId, sock: socket.socket, had: Step | None, attempt: int, *, outpaced: bool, is_first: bool
-    ) -> None:
-        self.joiner_id, self.attempt = joiner, attempt
-        self.closed = False
-        self._outpaced, self._is_first = outpaced, is_first
-        self._live = NONE  # of the queued state
+    def __init__(self, joiner: WorkerId, sock: socket.socket, had: Step | None, attempt: int) -> None:
+        self.joiner_id = joiner
+        self.attempt: Attempt = joiner, attempt
+        self.closed = self._is_dismissed = False
         self._sender = Sender(0, sock)
         self._changed = threading.Condition()
-        self._backlog = Backlog(had)
+        self._backlog = Backlog(spare_bytes, had)
+        self._frozen: FrozenWeights | None = None
         self._room: Tensor | None = None  # for a copy of the state
-        self._wanted = 0  # the buffer size that the sending thread is asked to prepare
+        self._task: Callable[[], None] | None = None  # what the sending thread has to do before anything is queued
         threading.Thread(target=self._run, name=f"orch-feeds-{joiner}", daemon=True).start()
 
     @property
     def waits(self) -> bool:
         """Whether the joiner needs its first item when the next batch begins."""
-        return self._backlog.waits and not self._outpaced and not self._wanted
+        return self._backlog.waits and not self._is_dismissed and self._task is None
 
     @property
     def has_begun(self) -> bool:
@@ -172,25 +178,44 @@ class _Feed:
             if poll.poll(0):
                 self.close()
 
-    def prepare(self, snapshot: "Callable[[], Snapshot] | None") -> bool:
-        """Return whether :meth:`begin` would not have to wait for a later step. If it lacks memory, request that."""
-        if self.closed or self._backlog.had is not None:
-            return not self.closed
-        return snapshot is not None and self._has_room(room_for([*self._to_copy(snapshot().pack()).values()]))
+    def dismiss(self) -> None:
+        """Send the joiner nothing but the message that it cannot keep up."""
+        if self.waits and self._frozen is None:  # the joiner expects that message only as the first one
+            self._is_dismissed = True
+            self._request(self._send_outpaced)
+
+    def prepare(self, snapshot: "Callable[[], Snapshot] | None", *, confirms: bool = False) -> bool:
+        """Return whether the feed can begin in this step. Otherwise have the sending thread do what is missing.
+
+        `confirms` adds the check of the frozen weights, which must precede :meth:`begin` in the same step.
+        """
+        if self.closed or not self.waits:
+            return False
+        if self._backlog.had is not None:
+            return True
+        if snapshot is None:
+            return False
+        packed = snapshot().pack()
+        if self._frozen is None:
+            self._frozen = FrozenWeights(packed)
+            if self._frozen.question.samples:
+                sizes = [room_for([tensor]) for tensor in packed.tensors]
+                self._request(partial(self._compare, self._frozen, sizes))
+                return False
+        if confirms:
+            self._frozen.confirm(packed)
+        return self._has_room(room_for([*self._frozen.others(packed).values()]))
 
     def begin(self, step: Step, snapshot: "Callable[[], Snapshot] | None", results: Results | None) -> None:
-        """Queue the state or results that the joiner needs to catch up from `step`, or keep waiting for a later step.
+        """Queue the state or results that the joiner needs to catch up from `step`.
 
         The connection is closed if this member cannot supply what the joiner lacks.
         """
         first: Item | None = None
         match need(self._backlog.had, step, kept=results is not None):
             case Need.STATE:
-                if snapshot is None:
-                    return
+                assert snapshot is not None
                 first = self._copy(snapshot().pack(), step)
-                if first is None:
-                    return
             case Need.RESULTS:
                 assert results is not None
                 first = _item(results)
@@ -204,31 +229,22 @@ class _Feed:
             self._backlog.begin(first)
             self._changed.notify()
 
-    def _copy(self, packed: Blob, step: Step) -> Item | None:
-        """Copy a packed state for sending, or return None if the buffer for it is not ready yet."""
-        began, copied = time.perf_counter(), self._to_copy(packed)
-        if not self._has_room(size := room_for([*copied.values()])):
-            return None
+    def _copy(self, packed: Blob, step: Step) -> Item:
+        """Copy a packed state for sending, except for the frozen weights that the joiner has."""
         room, self._room = self._room, None
         assert room is not None
-        tensors = {index: tensor.detach() for index, tensor in enumerate(packed.tensors)}
-        self._live = LiveTensors({index: tensor for index, tensor in tensors.items() if index not in copied})
-        for index, copy in zip(copied, laid_out([*copied.values()], room), strict=True):
-            tensors[index] = copy.copy_(tensors[index])
-        blob = Blob(packed.header, [*tensors.values()])
+        assert self._frozen is not None
+        began, tensors = time.perf_counter(), self._frozen.others(packed)
+        places, size = laid_out([*tensors.values()], room), room_for([*tensors.values()])
+        copies = {index: place.copy_(tensors[index]) for index, place in zip(tensors, places, strict=True)}
         took = 1000 * (time.perf_counter() - began)
         logger.info("event=captured follower=%s step=%d bytes=%d ms=%.1f", self.joiner_id, step, size, took)
-        return Item(step, blob, size, is_state=True)
+        return Item(step, (packed.header, copies, self._frozen.equal), size, is_state=True)
 
-    def _to_copy(self, packed: Blob) -> dict[int, Tensor]:
-        """Return the tensors of a packed state that are copied, by index. Parameters are a state's first tensors."""
-        tensors, requires_grad = dict(enumerate(packed.tensors)), packed.header["state"].get("requires_grad", ())
-        frozen = {
-            at for at, requires in enumerate(requires_grad) if not requires and tensors[at].nbytes >= COMPARED_FROM
-        }
-        if not self._is_first or sum(tensors[index].nbytes for index in frozen) < LIVE_FROM:
-            return tensors
-        return {index: tensor for index, tensor in tensors.items() if index not in frozen}
+    def _request(self, task: Callable[[], None]) -> None:
+        with self._changed:
+            self._task = task
+            self._changed.notify()
 
     def _has_room(self, size: int) -> bool:
         """Return whether there is a buffer of `size` bytes, and otherwise have the sending thread prepare one.
@@ -238,21 +254,18 @@ class _Feed:
         """
         if self._room is None or len(self._room) < size:
             if size > AT_ONCE:
-                with self._changed:
-                    self._wanted = size
-                    self._changed.notify()
+                self._request(partial(self._make_room, size))
                 return False
             self._room = empty_once(size, torch.uint8)
         return True
 
     def push(self, item: Item) -> bool:
-        """Queue `item` for sending. Return False if the joiner is too slow and was dropped."""
+        """Queue `item` for sending. Return False if the joiner is too slow and must be dropped."""
         with self._changed:
             keeps_up = self.closed or self._backlog.add(item)
             self._changed.notify()
         if not keeps_up:
             logger.warning("event=follower-too-slow follower=%s behind=%d", self.joiner_id, len(self._backlog))
-            self.close()
         return keeps_up
 
     def close(self) -> None:
@@ -273,9 +286,6 @@ class _Feed:
     def _run(self) -> None:
         carry_data()
         try:
-            if self._outpaced:
-                self._sender.put(Header(Kind.OUTPACED, 0), [])
-                self._pump()
             while (item := self._next()) is not None:
                 self._send(item)
                 del item  # a copy of the state must not stay until the next step ends
@@ -286,49 +296,72 @@ class _Feed:
             self._sender.sock.close()
 
     def _next(self) -> Item | None:
-        """Wait for the next item to send, preparing the state buffer on request.
+        """Wait for the next item to send, and do the requested tasks meanwhile.
 
         Return None once the feed is closed.
         """
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self.closed or self._wanted or len(self._backlog))
+                self._changed.wait_for(lambda: self.closed or self._task or len(self._backlog))
                 if self.closed:
                     return None
                 if (item := self._backlog.take()) is not None:
                     return item
-                wanted = self._wanted
-            self._room = empty_once(wanted, torch.uint8).zero_()  # slow, so without the lock
-            self._wanted = 0
+            assert self._task is not None
+            self._task()  # slow, so without the lock
+            self._task = None
+
+    def _send_outpaced(self) -> None:
+        self._sender.put(Header(Kind.OUTPACED, 0), [])
+        self._pump()
+        self._receive(1)  # ends the feed when the joiner hangs up
+
+    def _compare(self, frozen: FrozenWeights, sizes: list[int]) -> None:
+        """Find the frozen weights that the joiner has, and make room for the other tensors, which have `sizes`."""
+        self._ask(frozen.question)
+        frozen.hash()
+        frozen.compare(self._answer())
+        self._make_room(sum(size for index, size in enumerate(sizes) if index not in frozen.equal))
+
+    def _make_room(self, size: int) -> None:
+        self._room = None
+        self._room = empty_once(size, torch.uint8).zero_()
 
     def _send(self, item: Item) -> None:
         kind = Kind.FOLLOWED_STATE if item.is_state else Kind.FOLLOWED_RESULTS
-        text, views = pack_blob(self._lacking(item.payload, item.step) if item.is_state else item.payload)
+        text, views = pack_blob(self._lacking(OutgoingState(*item.payload)) if item.is_state else item.payload)
         half = len(views) // 2
         self._sender.put(
             Header(kind, item.step, length=len(text), behind=len(self._backlog)), [memoryview(text), *views[:half]]
         )
         if item.is_state:
-            self._pump()
+            self._pump(is_item=True)
             failpoints.reach("state-half-sent", item.step)
         self._sender.add(views[half:])
-        self._pump()
+        self._pump(is_item=True)
+        with self._changed:
+            self._backlog.delivered()
         if item.is_state:
             logger.info("event=state-sent follower=%s step=%d bytes=%d", self.joiner_id, item.step, self._sender.sent)
 
-    def _lacking(self, packed: Blob, step: Step) -> Blob:
+    def _lacking(self, state: OutgoingState) -> Blob:
         """Ask the joiner which tensors of a state it has, and return the state without those."""
-        state, self._live = OutgoingState(packed, self._live), NONE
-        if not state.samples:
-            return packed
-        text, _ = pack_blob(Blob([state.samples, [*state.live.tensors]]))
-        self._sender.put(Header(SAMPLES, step, length=len(text)), [memoryview(text)])
+        if not state.question.samples:
+            return state.lacking([])
+        self._ask(state.question)
+        return state.lacking(self._answer())
+
+    def _ask(self, question: Question) -> None:
+        text, _ = pack_blob(Blob(question))
+        self._sender.put(Header(SAMPLES, 0, length=len(text)), [memoryview(text)])
         self._pump()
+
+    def _answer(self) -> Any:
         (length,) = LENGTH.unpack(self._receive(LENGTH.size))
         if length > JSON_LIMIT:
             raise MalformedMessage(f"a joiner's answer of {length} bytes is larger than {JSON_LIMIT}")
         try:
-            return state.lacking(json.loads(self._receive(length)))
+            return json.loads(self._receive(length))
         except ValueError as error:
             raise MalformedMessage(f"a joiner's answer cannot be read: {error}") from error
 
@@ -346,9 +379,13 @@ class _Feed:
             rest = rest[count:]
         return data
 
-    def _pump(self) -> None:
+    def _pump(self, *, is_item: bool = False) -> None:
         while self._sender.pending:
+            before = self._sender.sent
             self._sender.pump()
+            if is_item:
+                with self._changed:
+                    self._backlog.sent(self._sender.sent - before)
             if self._sender.blocked:
                 self._wait_for(select.POLLOUT)
 
