@@ -35,10 +35,15 @@ def memory_used(root: Path = ROOT) -> int | None:
     """Return the bytes that this container uses, excluding inactive file cache, or None if it has no limit."""
     for group in _groups("memory", root):
         if any((_number(group / name) or _UNLIMITED) < _UNLIMITED for name in _MEMORY_LIMITS):
-            used = _number(group / "memory.current") or _number(group / "memory.usage_in_bytes") or 0.0
-            stat = _table(group / "memory.stat")
-            return int(max(0.0, used - stat.get("total_inactive_file", stat.get("inactive_file", 0.0))))
+            return int(_used_without(group, "inactive_file"))
     return None
+
+
+def memory_available(root: Path = ROOT) -> Iterator[int]:
+    """Yield the bytes left under each limit that applies to this process. File cache counts as available."""
+    for group in _groups("memory", root):
+        if (limit := min(_number(group / name) or _UNLIMITED for name in _MEMORY_LIMITS)) < _UNLIMITED:
+            yield int(max(0.0, limit - _used_without(group, "inactive_file", "active_file")))
 
 
 def cpu_time_s(root: Path = ROOT) -> float | None:
@@ -63,6 +68,12 @@ def is_frozen(pid: int, root: Path = ROOT) -> bool:
 
 _MEMORY_LIMITS = ("memory.max", "memory.limit_in_bytes")
 _UNLIMITED = float(1 << 62)  # v1 reports nearly 2**63, v2 "max"
+
+
+def _used_without(group: Path, *caches: str) -> float:
+    used = _number(group / "memory.current") or _number(group / "memory.usage_in_bytes") or 0.0
+    stat = _table(group / "memory.stat")
+    return max(0.0, used - sum(stat.get(f"total_{name}", stat.get(name, 0.0)) for name in caches))
 
 
 def _quota(group: Path) -> float | None:

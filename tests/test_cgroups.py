@@ -57,6 +57,15 @@ def test_v2_has_quota_and_period_in_one_file_and_max_is_none(v2):
     assert cgroups.cpu_time_s(v2.root) == 2.5
 
 
+def test_available_memory_includes_file_cache_and_excludes_what_neighbours_use_of_a_parents_limit(v2):
+    assert [*cgroups.memory_available(v2.root)] == []
+    for group, cache in [("pod/box", 700), ("pod", 100)]:
+        v2.write(f"sys/fs/cgroup/{group}/memory.max", "1000\n")
+        v2.write(f"sys/fs/cgroup/{group}/memory.current", "990\n")
+        v2.write(f"sys/fs/cgroup/{group}/memory.stat", f"active_file {cache}\ninactive_file 5\n")
+    assert [*cgroups.memory_available(v2.root)] == [715, 115]
+
+
 def test_v1_has_two_files_and_minus_one_is_none(v1):
     """CFS Bandwidth Control: "A value of -1 for cpu.cfs_quota_us indicates" no restriction."""
     v1.write("sys/fs/cgroup/cpu,cpuacct/cpu.cfs_period_us", "50000\n")

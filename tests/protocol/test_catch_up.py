@@ -99,12 +99,17 @@ class TestABacklog:
     def test_drops_a_joiner_on_a_slower_link_before_it_would_have_to_restart(self, per_step):
         assert follow(12 * GB, 4 * GB, lambda step: per_step) == "dropped without a state"
 
+    @pytest.mark.parametrize("size", [0, 1000])
+    @pytest.mark.parametrize(("per_step", "outcome"), [(6 * GB, "caught up"), (3 * GB, "dropped without a state")])
+    def test_does_not_judge_the_link_by_an_exchange_right_after_a_step(self, size, per_step, outcome):
+        assert follow(12 * GB, 4 * GB, lambda step: per_step, gathered=[size]) == outcome
+
     @pytest.mark.parametrize(("spare", "outcome"), [(20 * GB, "caught up"), (18 * GB, "dropped")])
     def test_outlasts_a_minute_of_compiling_if_there_is_the_memory(self, spare, outcome):
         assert follow(0.48 * GB, 0.16 * GB, lambda step: 0 if 2 <= step < 122 else GB, spare) == outcome
 
 
-def follow(state, results, carried_in, spare=100 * GB):
+def follow(state, results, carried_in, spare=100 * GB, gathered=()):
     """Return the outcome of 1,000 steps with a state and results of these sizes, and these bytes sent in each step."""
     backlog, item, left = Backlog(lambda: spare), None, 0
     backlog.begin(Item(Step(0), "", state, is_state=True))
@@ -117,9 +122,9 @@ def follow(state, results, carried_in, spare=100 * GB):
             if not left:
                 backlog.delivered()
                 item = None
-        if not backlog.add(Item(Step(step), "", results)):
+        if not all(backlog.add(Item(Step(step), "", size)) for size in (results, *gathered)):
             return "dropped without a state" if item and item.is_state else "dropped"
-    return "caught up" if len(backlog) == 1 else "behind"
+    return "caught up" if len(backlog) == 1 + len(gathered) else "behind"
 
 
 def test_a_place_that_was_dropped_twice_is_told_to_join_until_it_has():

@@ -163,6 +163,14 @@ def the_member_to_which_a_dropped_joiner_returns_dies(play: Play) -> None:
     play.expect("it joins without a restart", lambda: "w3.1" in play.view())
 
 
+@_follows(workers=1, max_workers=3, steps=200, start_up_s=0.05, feed_s=0.3, results_bytes=1 << 29)
+def two_slow_joiners_return_to_the_same_member(play: Play) -> None:
+    """The view that admits one does not reset the other's count."""
+    play.when(play.applies("w0.1", 2), play.scale(3))
+    play.when(lambda: {"w1.1", "w2.1"} <= {*play.view()}, play.reached)
+    play.expect("two drops each", lambda: sum(one.feeds.dropped for one in play.simulation.workers.values()) == 4)
+
+
 @scenario(workers=1, max_workers=2, steps=40, follow=True)
 def a_followers_state_is_the_last_one(play: Play) -> None:
     """The only member dies: training goes on from what the follower has, and not from State(0)."""

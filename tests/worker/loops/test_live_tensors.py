@@ -17,8 +17,8 @@ from torch import nn
 from orch_core.network import tls
 from orch_runtime.dataplane.wire.peer_group import Blob
 from orch_runtime.worker.state import state_difference
-from orch_runtime.worker.state.live_tensors import ContentChanged
-from orch_runtime.worker.state.state_difference import OwnTensors
+from orch_runtime.worker.state.live_tensors import ContentChanged, LiveTensors
+from orch_runtime.worker.state.state_difference import FrozenWeights, OwnTensors
 from orch_runtime.worker.step import training_state
 from orch_runtime.worker.view import state_sender
 from orch_runtime.worker.view.state_receiver import read_header, read_state
@@ -174,16 +174,26 @@ def test_the_frozen_weights_of_a_large_model_are_neither_copied_nor_sent(door, c
 
 
 @pytest.mark.parametrize(("has_leavers", "copies"), [(False, 0), (True, 3)])
-def test_a_joiner_within_a_view_copies_frozen_weights_only_if_a_member_leaves(monkeypatch, has_leavers, copies):
+def test_a_joiner_within_a_view_copies_frozen_weights_only_if_a_member_leaves_meanwhile(
+    monkeypatch, has_leavers, copies
+):
     def happened(job, where, run):
         if (where, run.step) == ("outer", 5):
             job.add_and_wait("w2.1", late=True)
 
     def script(run, happened):
-        run._session.steps._bridge.has_leavers = has_leavers
         frozen_base(run, happened, spoils="w2.1" if has_leavers else "")
 
-    sizes, copy = [], state_difference._host_copy
+    def compare_and_leave(frozen, answer):
+        job.workers["w2.1"].bridge.has_leavers = has_leavers
+        compare(frozen, answer)
+
+    sizes, copy, compare = [], state_difference._host_copy, FrozenWeights.compare
+    copy_live = LiveTensors.copy
+    monkeypatch.setattr(FrozenWeights, "compare", compare_and_leave)
+    monkeypatch.setattr(
+        LiveTensors, "copy", lambda live, at: sizes.append(live.tensors[at].nbytes) or copy_live(live, at)
+    )
     monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
     monkeypatch.setattr(state_difference, "_host_copy", lambda tensor: sizes.append(tensor.nbytes) or copy(tensor))
     job = Job(["w0.1"], happened=happened, script=script)
@@ -233,6 +243,23 @@ def test_a_joiner_gets_the_captured_content_of_a_frozen_weight_that_the_member_c
         state = transfer(feeds, "w2.1", members, squares(*own), **{when: lambda: members[1].data[0, 0].add_(1)})
     assert 0 in state.live.tensors
     assert all(map(torch.equal, state.state.tensors, members if when == "before_capture" else squares(1, 2)))
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_a_joiner_gets_the_right_content_of_a_weight_that_the_member_changes_while_it_hashes(monkeypatch, is_undone):
+    def change_and_hash(frozen):
+        members[1][0, 0] = 7
+        hash_all(frozen)
+        members[1][0, 0] = 0 if is_undone else 7
+
+    members, own, hash_all = squares(1, 2), squares(1, 2), FrozenWeights.hash
+    own[1][0, 0] = 7
+    monkeypatch.setattr(state_difference, "LIVE_FROM", 1)
+    monkeypatch.setattr(FrozenWeights, "hash", change_and_hash)
+    with closing(state_sender.StateSender()) as feeds:
+        state = transfer(feeds, "w2.1", members, own)
+    assert all(map(torch.equal, state.state.tensors, members))
+    assert (1 in state.live.tensors) != is_undone
 
 
 def test_later_attempts_copy_no_frozen_weights_either(monkeypatch, caplog):

@@ -74,10 +74,7 @@ def spare_bytes() -> int:
 
     The result shrinks as queues grow, so any number of processes can follow this rule at once.
     """
-    free = _meminfo_bytes("MemAvailable")
-    if (used := cgroups.memory_used()) is not None:
-        free = min(free, max(0, cgroups.memory_limit() - used))
-    return free // 4
+    return min([_meminfo_bytes("MemAvailable"), *cgroups.memory_available()]) // 4
 
 
 def _swap_bytes() -> int:

@@ -84,6 +84,7 @@ class Backlog:
     waits: bool = True  # nothing is queued until this member's next batch begins
     _items: deque[Item] = field(default_factory=deque)
     _bytes: int = 0
+    _largest: int = 0  # the bytes of one step's results
     _is_sending: bool = False  # the comparison of the state is over
     _lead: int | None = None  # the bytes sent minus those produced, since the end of the step in which sending began
     _has_drained: bool = False  # everything has been sent once, so a later delay is no fault of the link
@@ -103,10 +104,12 @@ class Backlog:
             return True
         # The new item does not count: no link could have carried it yet, and the member has it anyway.
         earlier, is_slow = self._bytes, self.had is None and not self._has_drained and (self._lead or 0) < 0
+        self._largest = max(self._largest, item.size)
+        is_brief = 2 * item.size < self._largest  # such as a gathering, which leaves the link no time for the gradients
         self._add(item)
         if self._is_sending:
             self._lead = (self._lead or 0) - item.size
-        fits = self._bytes <= KEPT_BYTES or (not is_slow and earlier <= self.spare_bytes())
+        fits = self._bytes <= KEPT_BYTES or ((is_brief or not is_slow) and earlier <= self.spare_bytes())
         return fits and len(self._items) <= KEPT_RESULTS
 
     def sent(self, size: int) -> None:

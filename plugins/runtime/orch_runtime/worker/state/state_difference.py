@@ -113,11 +113,11 @@ class OutgoingState:
 class OwnCopies:
     """Those of a joiner's tensors that may be part of the state that it is about to receive.
 
-    Each is either one of the `live` ones, or a copy that nothing else refers to. Without `in_place` all are copies.
+    Each is either one of the `live` ones, or a copy that nothing else refers to.
     """
 
-    def __init__(self, own: "OwnTensors", *, in_place: bool = True) -> None:
-        self._own, self._in_place, self.live = own, in_place, NONE
+    def __init__(self, own: "OwnTensors") -> None:
+        self._own, self.live = own, NONE
         self._tensors: dict[int, Tensor] = {}
         self._hashes: dict[int, str] = {}
         self._answer: Answer = []
@@ -125,7 +125,7 @@ class OwnCopies:
     def answer(self, question: Any) -> Answer:
         """Add the tensors that have one of a member's samples, and describe all so far. Raises MalformedMessage."""
         asked = _read(question, Question)
-        stays = self._in_place and not self._tensors and not self._own.must_copy.is_set()
+        stays = not self._tensors and not self._own.must_copy.is_set()
         wanted, frozen = {*asked.samples}, {*asked.frozen} if stays else set()
         with self._own.borrowed() as own:
             new = (at for at, one in enumerate(own) if one.nbytes >= COMPARED_FROM and at not in self._tensors)
@@ -138,10 +138,10 @@ class OwnCopies:
         self._answer += [(sample, self._hashes[index]) for index, sample in samples.items()]
         return self._answer
 
-    def complete(self, received: Blob) -> Blob:
+    def complete(self, received: Blob, *, copies_all: bool = False) -> Blob:
         """Return the whole state for a result of :meth:`OutgoingState.lacking`, and free the other copies.
 
-        Raises MalformedMessage and ContentChanged.
+        With `copies_all` no tensor stays live. Raises MalformedMessage and ContentChanged.
         """
         header, tensors = _read(received.header, dict[str, Any]), list(received.tensors)
         own, live, self._tensors = self._tensors, self.live, {}
@@ -151,7 +151,7 @@ class OwnCopies:
         for index, sha256 in _read(header.pop(OMITTED, []), list[tuple[int, str]]):
             if (holder := holders.get(sha256)) is None:
                 raise MalformedMessage(f"a state lacks tensor {index}, which this worker does not have either")
-            if index in live.tensors and self._hashes[index] == sha256:
+            if index in live.tensors and self._hashes[index] == sha256 and not copies_all:
                 tensors.insert(index, own[index])
                 in_place.add(index)
             elif holder in live.tensors:  # installing the state may overwrite it

@@ -16,7 +16,7 @@ from orch_runtime.dataplane.wire.tcp_framing import Kind
 from orch_runtime.protocol.sharding.shard_assignment import Move
 from orch_runtime.protocol.worker.stepper import Fetch, Give, MoveState
 from orch_runtime.worker.state.snapshot import Snapshot
-from orch_runtime.worker.state.state_difference import FrozenWeights, OutgoingState, OwnCopies
+from orch_runtime.worker.state.state_difference import FrozenWeights, OutgoingState, OwnCopies, OwnTensors
 
 logger = logging.getLogger(__name__)
 
@@ -56,8 +56,12 @@ def _give_state(links: PeerGroup, step: Step, packed: Blob, to: Sequence[int]) -
     links.exchange_blobs(Kind.STATE, step, second, ())
 
 
-def take(links: PeerGroup, step: Step, donor: int, copies: OwnCopies) -> Snapshot:
-    """Receive the state that member `donor` sends with :func:`give`, except for what `copies` finds in this worker."""
+def take(links: PeerGroup, step: Step, donor: int, own: OwnTensors, needs_copies: Callable[[], bool]) -> Snapshot:
+    """Receive the state that member `donor` sends with :func:`give`, except for what is among `own` tensors.
+
+    `needs_copies` says whether frozen weights must be copied too. It is called last, because a transfer takes long.
+    """
+    copies = OwnCopies(own)
 
     def answer(question: Blob) -> Blob:
         return links.exchange_blobs(Kind.STATE, step, {donor: Blob(copies.answer(question.header))}, [donor])[donor]
@@ -69,7 +73,7 @@ def take(links: PeerGroup, step: Step, donor: int, copies: OwnCopies) -> Snapsho
     second = links.exchange_blobs(Kind.STATE, step, {}, [donor])[donor]
     received = Blob(first.header, [*first.tensors, *second.tensors])
     logger.info("event=state-received step=%d bytes=%d", step, sum(tensor.nbytes for tensor in received.tensors))
-    return replace(Snapshot.unpack(copies.complete(received), step), live=copies.live)
+    return replace(Snapshot.unpack(copies.complete(received, copies_all=needs_copies()), step), live=copies.live)
 
 
 def fetch(links: PeerGroup, task: Fetch) -> Blob:

@@ -47,7 +47,6 @@ from orch_runtime.worker.state.leftover_gradients import MISSED
 from orch_runtime.worker.state.live_tensors import ContentChanged, LiveTensors
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.state.snapshot import Sink, Snapshot
-from orch_runtime.worker.state.state_difference import OwnCopies
 from orch_runtime.worker.step import state_transfers
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_runtime.worker.step.logged_means import EpochLog
@@ -60,9 +59,7 @@ UNKNOWN_HARDWARE = (
     "this checkpoint is from a release that did not record the hardware: bit_exact in the summary holds only if the "
     "kind of CPU and accelerator is still the same"
 )
-DECISION_S = (
-    3.0  # the wait for the leader to record that joiners need copies; otherwise the next one finds that out again
-)
+DECISION_S = 3.0  # the longest wait for the leader to record that joiners need copies
 MOST_REMARKS = 8
 SAVED_KEPT = 3  # a difference puts at most the newest two checkpoints in doubt
 
@@ -454,9 +451,15 @@ class TrainingState:
         plan = self._stepper.plan
         assert plan is not None
         # Without copies this worker may have to exit (`_check_live`), so it must not be handed what nobody else keeps.
-        inherits = self._bridge.has_leavers or plan.falls_back or self.owners.names or not self.reducer.strategy.is_mean
-        copies = OwnCopies(self._bridge.own_tensors, in_place=not inherits)
-        receive = partial(state_transfers.take, links.to_others, task.step, task.donor, copies)
+        inherits = plan.falls_back or bool(self.owners.names) or not self.reducer.strategy.is_mean
+        receive = partial(
+            state_transfers.take,
+            links.to_others,
+            task.step,
+            task.donor,
+            self._bridge.own_tensors,
+            lambda: inherits or self._bridge.has_leavers,
+        )
         new = links.agreement.together("receiving a state", receive)
         taken = self._bridge.adopt(
             "adopting a state",

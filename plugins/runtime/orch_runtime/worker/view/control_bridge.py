@@ -42,9 +42,7 @@ from orch_runtime.worker.state.state_difference import OwnTensors
 from orch_runtime.worker.view.state_sender import StateSender
 
 APPLIED_KEPT = 32
-ARRIVED_BYTES = (
-    256 << 20
-)  # of received results may wait for a joiner's script, and more if the host has memory to spare
+ARRIVED_BYTES = 256 << 20  # of received results may wait for a joiner's script, or more if memory is free
 
 
 @dataclass(frozen=True, slots=True)
