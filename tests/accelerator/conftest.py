@@ -18,3 +18,12 @@ def device():
     fake_device.install()
     yield torch.device(fake_device.DEVICE)
     fake_device.remove()
+
+
+@pytest.fixture
+def noisy_device(device):
+    if device.type != fake_device.NAME:
+        pytest.skip("a real device's noise cannot be chosen")
+    fake_device.install(noisy=True)
+    yield device
+    fake_device.install()

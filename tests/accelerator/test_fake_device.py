@@ -29,3 +29,19 @@ def test_a_write_through_a_view_must_be_awaited_by_readers_of_the_same_memory(de
         whole.sum()
     torch.fake.current_stream().wait_stream(side)
     assert whole.tolist() == [1, 1, 0, 0]
+
+
+def test_noisy_sums_depend_on_the_shape_and_vary_unless_algorithms_are_deterministic(noisy_device):
+    left, right = torch.randn(2, 64, 64, generator=torch.Generator().manual_seed(0))
+
+    def first_row(rows):
+        return tuple((left[:rows].to(noisy_device) @ right.to(noisy_device))[0].tolist())
+
+    assert len({first_row(8) for _ in range(30)}) > 1
+    assert first_row(8) == pytest.approx((left @ right)[0].tolist(), abs=1e-4)
+    torch.use_deterministic_algorithms(True)
+    try:
+        assert len({first_row(8) for _ in range(30)}) == 1
+        assert first_row(8) != first_row(16)
+    finally:
+        torch.use_deterministic_algorithms(False)

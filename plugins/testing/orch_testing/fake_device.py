@@ -12,6 +12,7 @@
 * Work is queued in streams. Reading a tensor that another stream may still be writing raises an error, where a GPU
   would occasionally return wrong numbers.
 * Under autocast, matrix products use the autocast dtype.
+* With ``install(noisy=True)`` their sums depend on the batch's shape, and vary in their last bits from run to run.
 * FSDP needs :mod:`orch_testing.fake_sharding` in addition.
 * With a :class:`~orch_testing.fake_host.FakeHost` there are several devices, which can fail, hang and disappear.
   As with GPUs, each worker sees one of them, as ``fake:0``.
@@ -35,7 +36,7 @@ from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
 from orch_runtime.api.dataplane import gloo, local_ranks
-from orch_testing import fake_host
+from orch_testing import fake_host, fake_products
 
 NAME = "fake"
 DEVICE = "fake:0"
@@ -115,7 +116,7 @@ class Module:
     VISIBLE_DEVICES = "FAKE_VISIBLE_DEVICES"  # the counterpart of CUDA_VISIBLE_DEVICES
 
     def __init__(self) -> None:
-        self.available = False
+        self.available = self.is_noisy = False
         self.counts: Counter[str] = Counter()
         self.seed = self.offset = 0  # the random generator's state, as in CUDA's Philox
         self.lock = threading.RLock()  # autograd has a thread for each device
@@ -318,11 +319,12 @@ class Backend:
         self._gloo.abort()
 
 
-def install() -> None:
-    """Register the fake device and make it this process's accelerator."""
+def install(*, noisy: bool = False) -> None:
+    """Register the fake device and make it this process's accelerator. See :mod:`.fake_products` for `noisy`."""
     if not hasattr(torch, NAME):
         _setup_privateuseone_for_python_backend(NAME, backend_module=_module)
         torch.distributed.Backend.register_backend("orch_fake", Backend, devices=[NAME])
+        torch.accelerator.empty_cache = lambda: None  # a backend in Python has no caching allocator
         for name, kernel in _KERNELS.items():
             torch.library.impl(f"aten::{name}", "PrivateUse1")(kernel)
         _libraries.append(every := torch.library.Library("_", "IMPL", "AutocastPrivateUse1"))
@@ -330,7 +332,7 @@ def install() -> None:
         for name in _MATRIX_PRODUCTS:
             product = _under_autocast(getattr(torch.ops.aten, name))
             torch.library.impl(f"aten::{name}", "AutocastPrivateUse1")(product)
-    _module.available = True
+    _module.available, _module.is_noisy = True, noisy
 
 
 def remove() -> None:
@@ -423,6 +425,8 @@ def _compute(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
     if "device" in inner:
         inner["device"] = torch.device("cpu")
     args, inner = _each(lambda tensor: tensor.memory if isinstance(tensor, FakeTensor) else tensor, (args, inner))
+    if _module.is_noisy and func in fake_products.KERNELS:
+        return fake_products.KERNELS[func](*args, **inner)
     if torch.Tag.nondeterministic_seeded not in func.tags:
         return func(*args, **inner)
     own = torch.default_generator.get_state()
