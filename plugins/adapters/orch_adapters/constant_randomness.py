@@ -8,13 +8,14 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from orch_runtime.api.training import PRODUCTS
+
 _NORMAL = {"normal", "normal_", "randn", "randn_like"}
 _UNIFORM = {"rand", "rand_like"}
 _INTEGERS = {"randint", "randint_like"}
-_PRODUCTS = {"mm", "addmm", "bmm", "baddbmm", "convolution", "linear", "matmul"}
 _DROPOUT_ARGUMENTS = {"dropout_p", "dropout"}  # of fused attention and RNN kernels
 
-EXACT, TF32, HALF = 1e-4, 3e-3, 3e-2  # relative errors that rounding can explain
+EXACT, TF32, HALF = 1e-4, 3e-3, 3e-2  # relative errors that count as rounding without a measurement of the noise
 
 
 class ConstantRandomness(TorchDispatchMode):
@@ -35,7 +36,7 @@ class ConstantRandomness(TorchDispatchMode):
         given, (name, is_seeded) = kwargs or {}, _classify(func)
         if not is_seeded:
             result = func(*args, **given)
-            if name in _PRODUCTS:
+            if name in PRODUCTS:
                 self.tolerance = max(self.tolerance, HALF if result.itemsize < 4 else EXACT if result.is_cpu else TF32)
             return result
         names = [argument.name for argument in func._schema.arguments]
@@ -55,8 +56,14 @@ class ConstantRandomness(TorchDispatchMode):
 
 @functools.cache
 def _classify(operation: Any) -> tuple[str, bool]:
-    """Return the name of an operation, and whether it may draw random numbers."""
-    return getattr(operation, "_opname", ""), torch.Tag.nondeterministic_seeded in getattr(operation, "tags", ())
+    """Return the name of an operation, and whether it may draw random numbers.
+
+    The backward kernels of flash attention and of cuDNN's RNNs apply dropout, but lack PyTorch's tag for that.
+    """
+    arguments = getattr(getattr(operation, "_schema", None), "arguments", ())
+    has_dropout = any(one.name in _DROPOUT_ARGUMENTS and str(one.type) == "float" for one in arguments)
+    is_tagged = torch.Tag.nondeterministic_seeded in getattr(operation, "tags", ())
+    return getattr(operation, "_opname", ""), has_dropout or is_tagged
 
 
 def _constant(name: str, arguments: Mapping[str, Any]) -> Any:

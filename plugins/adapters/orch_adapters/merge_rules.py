@@ -54,21 +54,47 @@ class Parts:
         return Parts(f"{self.name}[{key!r}]", [value[key] for value in self.values], before, self.counts)
 
 
-def matching(parts: Parts, whole: Any, rules: Sequence[str], tolerance: float) -> Iterator[tuple[str, list[str]]]:
-    """Yield the name of each value nested in `whole`, with those of `rules` that reproduce it from `parts`."""
+def matching(
+    parts: Parts, whole: Any, rules: Sequence[str], tolerance: float, noise: Mapping[str, float]
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the name of each value nested in `whole`, with those of `rules` that reproduce it from `parts`.
+
+    `tolerance` is relative, and applies to floats. `noise` has absolute differences by name, and also applies to
+    integers: rounding can change a prediction, and with it a count of correct ones.
+    """
     if (keys := parts.keys()) is not None and keys == _keys(whole):
         for key in keys or ():
-            yield from matching(parts.item(key), whole[key], rules, tolerance)
+            yield from matching(parts.item(key), whole[key], rules, tolerance, noise)
         return
-    scale = max(_distance(value, parts.before) for value in (whole, *parts.values))
-    yield parts.name, [rule for rule in rules if _gives(rule, parts, whole, tolerance * scale)]
+    allowed = tolerance * max(_distance(value, parts.before) for value in (whole, *parts.values))
+    yield parts.name, [rule for rule in rules if _gives(rule, parts, whole, allowed, noise.get(parts.name, 0.0))]
 
 
-def _gives(rule: str, parts: Parts, whole: Any, allowed: float) -> bool:
+def _gives(rule: str, parts: Parts, whole: Any, allowed: float, noise: float) -> bool:
     try:
-        return is_close(_combine(rule, parts), whole, allowed)
+        merged = _combine(rule, parts)
+        return is_close(merged, whole, allowed) or (noise > 0 and _gap(merged, whole) <= noise)
     except _MISMATCH:
         return False
+
+
+def gaps(name: str, one: Any, other: Any) -> Iterator[tuple[str, float]]:
+    """Yield the largest absolute difference between two values, and between those nested in them, with their names."""
+    yield name, _gap(one, other)
+    if (keys := _keys(one)) and keys == _keys(other):
+        for key in keys:
+            yield from gaps(f"{name}[{key!r}]", one[key], other[key])
+
+
+def _gap(one: Any, other: Any) -> float:
+    if (keys := _keys(one)) is not None and keys == _keys(other):
+        return max((_gap(one[key], other[key]) for key in keys), default=0.0)
+    with suppress(*_MISMATCH):
+        if is_equal(one, other):
+            return 0.0
+        if isinstance(one, _NUMBERS) and isinstance(other, _NUMBERS) and np.shape(one) == np.shape(other):
+            return float((_as_tensor(one) - _as_tensor(other)).abs().max().nan_to_num(math.inf, math.inf))
+    return math.inf
 
 
 def merge(

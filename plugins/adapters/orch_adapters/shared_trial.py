@@ -2,9 +2,9 @@
 
 Unless the script draws random numbers, the step's own passes serve as those runs that have the same samples.
 The workers compute the other runs side by side, and one worker then compares the results. Only a trial that finds no
-obstacle is accepted that way, because a difference between two runs could also come from their workers: one of them may
-be the main process, or may never have run the script's pass. Any other trial is repeated on a single worker, and so are
-all later ones.
+difference is accepted that way, because a difference between two runs could also come from their workers: one of them
+may be the main process, or may never have run the script's pass. Any other trial is repeated on a single worker, and so
+are all later ones.
 """
 
 import dataclasses
@@ -119,8 +119,8 @@ class SharedTrial:
     def _judge(self, evidence: Evidence, runs: Mapping[Selection, TrialRun]) -> Evidence:
         unused = dict(runs)
 
-        def look_up(selection: Selection) -> TrialRun:
-            if selection not in unused:
+        def look_up(selection: Selection, rounding: int | None) -> TrialRun:
+            if rounding is not None or selection not in unused:
                 raise _NotComputedError
             return unused.pop(selection)
 
@@ -139,11 +139,11 @@ class SharedTrial:
             )
             return dataclasses.replace(evidence, attempts=evidence.attempts + 1, is_due=False)
 
-    def _compute(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
+    def _compute(self, selection: Selection, rounding: int | None = None, *, intercepts: bool = True) -> TrialRun:
         self._begun += 1
         samples = sum(len(positions) for _, positions in selection)
         self._session.tell_doing(f"trial: pass {self._begun}, over {samples} of the step's samples", in_trial=True)
-        return self._passes.run(selection, intercepts=intercepts)
+        return self._passes.run(selection, intercepts=intercepts, rounding=rounding)
 
 
 def _differ(measured: Sequence[tuple[float, float]]) -> bool:

@@ -3,6 +3,10 @@
 A trial runs after the passes of a step and before its optimizer. It compares gradients and not only losses, because at
 the start of training all samples have nearly the same loss, so that any weighting of them looks right.
 :mod:`.trial_passes` computes what is compared here, and :mod:`.shared_trial` divides that work among the workers.
+
+Rounding alone can move a deep model's 16-bit gradient by a tenth. So before a difference rules anything out, the trial
+repeats its runs with other rounding (:mod:`.trial_noise`), until their noise explains the difference or has failed to.
+It does not wait for another step to confirm a difference, because that step may lack the rare class that has caused it.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -19,13 +23,18 @@ from orch_adapters.merge_rules import LAST, PART_RULES, SAMPLES, SEQUENCE_RULES,
 from orch_adapters.object_changes import BIND, OVERWRITE, SENT_BYTES, UNSENDABLE, Snapshot, can_send
 from orch_adapters.outcomes import Outcome
 from orch_adapters.script_variables import shown
+from orch_adapters.trial_noise import TrialNoise
 from orch_adapters.trial_passes import Selection, TrialRun
 
 LOSS_OBSTACLE = (
     "the loss of a batch is not the mean of the losses of its parts (in-batch negatives, class weights, a sum, or a "
     "mean over tokens)"
 )
+NOISE_OBSTACLE = "rounding or random numbers change the gradient so much that a wrong division could go unnoticed"
+NOISE_ROUNDS = 4  # repetitions of each run. A round shows a prediction that rounding decides in 3 of 4 cases
+WIDEST = 10  # noise widens the tolerance of gradients and losses by at most this factor
 
+Compute = Callable[[Selection, int | None], TrialRun]  # also takes a seed for other rounding, or None
 Comparison = tuple[Parts, Any, Sequence[str]]  # the parts' values, the value of the whole, and the rules to try
 Compare = Callable[[Sequence[Outcome]], Iterator[Comparison]]
 
@@ -61,7 +70,10 @@ class Trial:
         self._parts: list[Selection] = [((0, range(edge)),), ((0, range(edge, size)),)] if edge else []
         self._shares = [edge / size, (size - edge) / size]
         self._tolerance = EXACT
-        self._compute: Callable[[Selection], TrialRun]
+        self._compute: Compute
+        self._runs: dict[tuple[Selection, bool], TrialRun] = {}  # True: the second, equal run
+        self._noise = TrialNoise()
+        self._is_in_doubt = False  # the last comparison has found a difference that may be noise
 
     @property
     def selections(self) -> list[Selection]:
@@ -70,9 +82,23 @@ class Trial:
             return [self._singles[0], self.whole, self._singles[1], *self._parts]
         return [*self._parts[:1], self.whole, *self._parts[1:]]
 
-    def run(self, evidence: Evidence, compute: Callable[[Selection], TrialRun]) -> Evidence:
+    def run(self, evidence: Evidence, compute: Compute) -> Evidence:
         """Compare the runs that `compute` returns, and return an updated copy of `evidence`."""
-        self._compute, self._tolerance = compute, EXACT
+        self._compute, self._tolerance, self._runs, self._noise = compute, EXACT, {}, TrialNoise()
+        found = self._compare(evidence)
+        computed = [selection for selection, is_second in self._runs if not is_second]
+        for seed, selection in enumerate(computed * NOISE_ROUNDS):
+            if not self._is_in_doubt:
+                break
+            try:
+                self._noise.add(self._run(selection), compute(selection, seed))
+            except RuntimeError:  # such as a lack of memory: the difference stands
+                break
+            found = self._compare(evidence)
+        return found
+
+    def _compare(self, evidence: Evidence) -> Evidence:
+        self._is_in_doubt = False
         found = replace(evidence, attempts=evidence.attempts + 1, is_due=False)
         reference = self._run(self.whole)
         if not (reference.gradient.isfinite().all() and reference.gradient.any()):
@@ -106,8 +132,9 @@ class Trial:
         found.part_rules, fits = self._rules(found, found.part_rules, compare, singles[0], self.whole[:1])
         found.split = found.split if fits else []
 
-    def _run(self, selection: Selection) -> TrialRun:
-        run = self._compute(selection)
+    def _run(self, selection: Selection, *, is_second: bool = False) -> TrialRun:
+        if (run := self._runs.get((selection, is_second))) is None:
+            run = self._runs[selection, is_second] = self._compute(selection, None)
         self._tolerance = max(self._tolerance, run.tolerance)
         return run
 
@@ -129,19 +156,20 @@ class Trial:
             if not all(_is_near(part.buffers[number], whole.buffers[number], tolerance) for part in parts):
                 found.obstacle = found.obstacle or f"buffer {name} depends on the whole batch, as in BatchNorm"
                 return []
-        errors = {}
+        errors, fits, obstacle = {}, False, LOSS_OBSTACLE
         for count in candidates:
             if (weights := shares if count == SAMPLES else _weights(count, parts)) is not None:
                 weighted = [(weight, part) for weight, part in zip(weights, parts, strict=True) if weight]
-                gradient = sum(weight * part.gradient for weight, part in weighted)
-                length = sum(weight * float(part.gradient.norm()) for weight, part in weighted)
-                loss = sum(weight * part.loss for weight, part in weighted)
-                size = sum(weight * abs(part.loss) for weight, part in weighted)
-                if length and abs(loss - whole.loss) <= tolerance * size + 1e-7:
-                    errors[count] = float((gradient - whole.gradient).norm()) / length
-        allowed = min(tolerance, 3 * min(errors.values(), default=0.0) + 1e-6)
-        if not (fitting := [count for count, error in errors.items() if error <= allowed]):
-            found.obstacle = found.obstacle or LOSS_OBSTACLE
+                measured, noise = self._noise.errors(whole, weighted)
+                gradient_fits, weighting_fits, loss_fits = measured <= noise.clamp(tolerance, WIDEST * tolerance)
+                if weighting_fits and loss_fits:  # the rest of the gradient's error is the same for all candidates
+                    errors[count], fits = float(measured[0]), fits or bool(gradient_fits)
+                if (measured <= noise.clamp(min=tolerance)).all():
+                    obstacle = NOISE_OBSTACLE
+        fitting = [count for count, error in errors.items() if fits and error <= 3 * min(errors.values()) + 1e-6]
+        self._is_in_doubt |= not fitting or (found.trials > 1 and candidates[0] not in errors)
+        if not fitting:
+            found.obstacle = found.obstacle or obstacle
         return fitting
 
     def _rules(
@@ -161,15 +189,19 @@ class Trial:
         """
         rules, tolerance = dict(known), self._tolerance
         for parts, value, candidates in compare(whole.outcomes):
-            for name, fitting in merge_rules.matching(parts, value, candidates, tolerance):
+            for name, fitting in merge_rules.matching(parts, value, candidates, tolerance, self._noise.values):
                 if len(parts.values) > 1 or not fitting:
                     rules[name] = [rule for rule in rules.get(name, fitting) if rule in fitting]
         if not all(rules.values()):  # a value that differs between equal runs, such as a time, may come from any part
-            again = _in_sequence(self._start, [self._run(selection)])
-            for parts, value, _ in again(whole.outcomes):
-                rules |= {
-                    name: [LAST] for name, same in merge_rules.matching(parts, value, [LAST], tolerance) if not same
-                }
+            second = self._run(selection, is_second=True)
+            for parts, value, _ in _in_sequence(self._start, [second])(whole.outcomes):
+                for name, same in merge_rules.matching(parts, value, [LAST], tolerance, {}):
+                    if not same and second.loss == whole.loss:
+                        rules[name] = [LAST]
+                    elif not same and not rules.get(name):  # the kernels vary, and may be the cause
+                        self._is_in_doubt |= known.get(name) != [LAST]
+                        rules[name] = [LAST]
+        self._is_in_doubt |= any(_has_lost(known.get(name), own) for name, own in rules.items())
         obstacles = [f"{name} cannot be made out of parts of a batch" for name, own in rules.items() if not own]
         if self._needs_all_values:
             last = whole.outcomes[-1]
@@ -221,6 +253,11 @@ def _missing(whole: Outcome, parts: Sequence[Outcome]) -> Iterator[Comparison]:
     names = [name for name in whole.results if not any(name in part.results for part in parts)]
     names += [shown(path) for path in whole.changes if not any(path in part.changes for part in parts)]
     return ((Parts(name, [None], None, ()), None, ()) for name in names)
+
+
+def _has_lost(known: Sequence[str] | None, remaining: Sequence[str]) -> bool:
+    """Return whether a value has lost the merge rule that was in use, or is new and has none."""
+    return not remaining if known is None else bool(known) and known[0] not in remaining
 
 
 def _weights(count: str, parts: Sequence[TrialRun]) -> list[float] | None:

@@ -18,7 +18,15 @@ from orch_adapters.constant_randomness import EXACT, ConstantRandomness
 from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, can_send, is_equal, set_aside
 from orch_adapters.outcomes import Outcome, Piece
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.training import Generators, Prepared, Session, accelerator, has_used_compile, seed_all
+from orch_runtime.api.training import (
+    Generators,
+    OtherRounding,
+    Prepared,
+    Session,
+    accelerator,
+    has_used_compile,
+    seed_all,
+)
 
 SKETCHED = 256  # roughly how many elements of each tensor are compared
 
@@ -110,8 +118,10 @@ class TrialPasses:
     def _pieces(self, selection: Selection) -> list[Piece]:
         return [self._make_piece([self._batches[number][at] for at in own], number) for number, own in selection]
 
-    def run(self, selection: Selection, *, intercepts: bool = True) -> TrialRun:
+    def run(self, selection: Selection, *, intercepts: bool = True, rounding: int | None = None) -> TrialRun:
         """Run forward and backward over `selection`. See :func:`sandbox` for `intercepts`.
+
+        `rounding` is a seed with which the products round differently.
 
         Raises:
             ConfigurationError: A pass changes parameters, which cannot be undone.
@@ -119,14 +129,17 @@ class TrialPasses:
         """
         self._session.steps.gradients.stop_watching()
         with contextlib.suppress(torch.OutOfMemoryError):  # leaving this block frees the failed pass's tensors
-            return self._run(selection, intercepts=intercepts, offloads=False)
-        return self._run(selection, intercepts=intercepts, offloads=True)
+            return self._run(selection, rounding, intercepts=intercepts, offloads=False)
+        return self._run(selection, rounding, intercepts=intercepts, offloads=True)
 
-    def _run(self, selection: Selection, *, intercepts: bool, offloads: bool) -> TrialRun:
+    def _run(self, selection: Selection, rounding: int | None, *, intercepts: bool, offloads: bool) -> TrialRun:
         parameters = self._prepared.parameters
         weights = _sketch(parameters)
+        rounded = contextlib.nullcontext() if rounding is None else OtherRounding(rounding)
         with sandbox(self._session, intercepts=intercepts, offloads=offloads) as mode:
-            outcomes = self._run_pieces(self._pieces(selection))
+            pieces = self._pieces(selection)
+            with rounded:
+                outcomes = self._run_pieces(pieces)
             gradient, buffers = _results(self._prepared)
         if not torch.equal(weights.nan_to_num(), _sketch(parameters).nan_to_num()):
             raise ConfigurationError(

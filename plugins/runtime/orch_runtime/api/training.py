@@ -11,6 +11,7 @@ from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader, data_checksum, moved
 from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder, checksum
+from orch_runtime.worker.diagnostics.other_rounding import PRODUCTS, OtherRounding
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.internals import frame_variables, loop_body, split_by_rank
 from orch_runtime.worker.internals.frame_variables import readers

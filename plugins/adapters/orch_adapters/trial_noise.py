@@ -1,0 +1,69 @@
+"""The noise of a trial's runs: how far other rounding moves their gradients, losses and values.
+
+Noise compares a run only with repetitions over the same samples. So a loss that depends on the whole batch cannot pass
+for noise, as it could if batches of different sizes were compared.
+"""
+
+import math
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_adapters import merge_rules
+from orch_adapters.outcomes import Outcome
+from orch_adapters.script_variables import shown
+from orch_adapters.trial_passes import TrialRun
+
+FACTOR = 2.0  # noise explains a difference of up to this many times the largest one that it has caused
+
+
+class TrialNoise:
+    """The repetitions of a trial's runs with other rounding.
+
+    Attributes:
+        values: The absolute difference that noise explains in each of the script's values, by name.
+    """
+
+    def __init__(self) -> None:
+        self.values: dict[str, float] = {}
+        self._repeated: dict[int, list[TrialRun]] = defaultdict(list)  # by the id of the original run
+
+    def add(self, run: TrialRun, repeated: TrialRun) -> None:
+        if not (math.isfinite(repeated.loss) and repeated.gradient.isfinite().all()):
+            return
+        self._repeated[id(run)].append(repeated)
+        for ours, theirs in zip(map(_values, run.outcomes), map(_values, repeated.outcomes), strict=False):
+            for outer in ours.keys() & theirs.keys():
+                for name, gap in merge_rules.gaps(outer, ours[outer], theirs[outer]):
+                    if math.isfinite(gap):
+                        self.values[name] = max(self.values.get(name, 0.0), FACTOR * gap)
+
+    def errors(self, whole: TrialRun, weighted: Sequence[tuple[float, TrialRun]]) -> tuple[Tensor, Tensor]:
+        """Return how far the weighted sum of some parts misses the whole, and how much of that noise explains.
+
+        Each result has three relative errors: of the gradient, of its projection on the parts' gradients, and of the
+        loss. A wrong weighting, as with class weights, lies entirely in that projection, and little of the noise does.
+        """
+        gradients = torch.stack([weight * part.gradient for weight, part in weighted])
+        losses = [weight * part.loss for weight, part in weighted]
+        directions = torch.linalg.qr(gradients.T).Q
+        length, size = float(gradients.norm(dim=1).sum()), sum(map(abs, losses))
+
+        def relative(gradient: Tensor, loss: float) -> Tensor:
+            of_loss = gradient.new_tensor(0.0) if abs(loss) <= 1e-7 else gradient.new_tensor(abs(loss)) / size
+            return torch.stack([gradient.norm() / length, (gradient @ directions).norm() / length, of_loss])
+
+        def noise(run: TrialRun) -> Tensor:
+            found = [relative(one.gradient - run.gradient, one.loss - run.loss) for one in self._repeated[id(run)]]
+            return torch.stack([gradients.new_zeros(3), *found]).amax(0)
+
+        of_parts = torch.stack([weight * noise(part) for weight, part in weighted]).sum(0)
+        errors = relative(gradients.sum(0) - whole.gradient, sum(losses) - whole.loss)
+        return errors, FACTOR * torch.maximum(noise(whole), of_parts)
+
+
+def _values(outcome: Outcome) -> dict[str, Any]:
+    return {**outcome.results, **{shown(path): value for path, (_, value) in outcome.changes.items()}}

@@ -1,0 +1,65 @@
+"""A mode in which matrix products round differently, to measure how far rounding moves a model's results.
+
+Repeating a pass does not measure that: a GPU chooses its order of summation by the operands' shapes, so equal passes
+often have equal bits, while a batch and its parts do not.
+"""
+
+import random
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._python_dispatch import TorchDispatchMode
+
+PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "convolution", "linear", "matmul"})
+CHUNK = 1 << 19  # elements that are changed at a time, which bounds the memory
+TF32_EPSILON = 2.0**-10
+SUM_ROUNDINGS = 8  # the error of a long sum, in units of its last place. 16-bit products add in float32, and round once
+
+
+class OtherRounding(TorchDispatchMode):
+    """A mode that changes each product by a random error of the size of its rounding. It uses no global generator."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, seed: int) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._offsets = random.Random(seed)
+        generator = torch.Generator().manual_seed(seed)
+        self._errors = torch.rand(2 * CHUNK, generator=generator, dtype=torch.float32, device="cpu") - 0.5
+        self._factors: dict[tuple[torch.device, float], Tensor] = {}
+
+    def __torch_dispatch__(
+        self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        result, name = func(*args, **(kwargs or {})), getattr(func, "_opname", "")
+        if name in PRODUCTS and not func._schema.is_mutable and _is_dense_float(result):
+            is_outer = name in ("mm", "bmm") and args[0].shape[-1] == 1  # no sum, as for rotary embeddings' angles
+            if not is_outer:
+                self._perturb(result, _epsilon(name, result))
+        return result
+
+    def _perturb(self, result: Tensor, epsilon: float) -> None:
+        if (key := (result.device, epsilon)) not in self._factors:
+            self._factors[key] = (1 + epsilon * self._errors).to(result.device)
+        for chunk in result.as_strided((result.numel(),), (1,)).split(CHUNK):
+            chunk.mul_(self._factors[key].narrow(0, self._offsets.randrange(CHUNK), len(chunk)))
+
+
+def _is_dense_float(tensor: Tensor) -> bool:
+    return tensor.is_floating_point() and tensor.layout is torch.strided and not tensor.is_nested
+
+
+def _epsilon(name: str, result: Tensor) -> float:
+    """Return the width of the range of relative errors that the product `name` has."""
+    if result.is_cuda and result.dtype is torch.float32 and _allows_tf32(name):
+        return TF32_EPSILON
+    return torch.finfo(result.dtype).eps * (1 if result.itemsize < 4 else SUM_ROUNDINGS)
+
+
+def _allows_tf32(name: str) -> bool:
+    try:
+        return bool(torch.backends.cudnn.allow_tf32 if name == "convolution" else torch.backends.cuda.matmul.allow_tf32)
+    except RuntimeError:  # the script has used PyTorch's newer settings
+        return True

@@ -1,0 +1,107 @@
+"""Trials of a bfloat16 model whose gradient rounding moves by more than the least tolerance."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from orch_adapters import trial
+from orch_adapters.evidence import FIRST_TRIALS, Evidence
+from orch_adapters.object_changes import Snapshot
+from orch_adapters.outcomes import Outcome, Piece
+from orch_adapters.script_variables import ScriptObjects
+from orch_adapters.trial_passes import TrialPasses
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.gradient_collection import GradientCollection
+
+pytestmark = pytest.mark.slow
+
+BATCH, WIDTH = 12, 64
+
+
+@pytest.fixture
+def tried(noisy_device):
+    """Return a function that returns the evidence of some trials. Sums depend only on shapes, so it is repeatable."""
+
+    def tried(loss_of=F.cross_entropy, *, trials=FIRST_TRIALS, gain=3.0, values=lambda logits: {}):
+        torch.manual_seed(0)
+        layers = [nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(8)]
+        for layer in layers:
+            nn.init.orthogonal_(layer.weight, gain)
+        model = nn.Sequential(*(one for layer in layers for one in (layer, nn.Tanh())), nn.Linear(WIDTH, 3))
+        prepared = Prepared()
+        prepared.add(model.bfloat16().to(noisy_device))
+        prepared.add(torch.optim.SGD(model.parameters()))
+        prepared.close()
+        steps = SimpleNamespace(gradients=GradientCollection(prepared, lambda error: error))
+        session = SimpleNamespace(prepared=prepared, steps=steps, generator=torch.Generator())
+
+        def make_piece(samples, number):
+            inputs = [torch.stack(column).to(noisy_device) for column in zip(*samples, strict=True)]
+            return Piece(inputs, number, {"samples": len(samples)})
+
+        def run_pieces(pieces):
+            x, labels = pieces[0].inputs
+            logits = model(x).float()
+            (loss := loss_of(logits, labels)).backward()
+            return [Outcome(loss.item(), values(logits.detach()), counts=pieces[0].counts)]
+
+        def run_trial(evidence, *columns):
+            passes = TrialPasses(session, [[*zip(*columns, strict=True)]], make_piece, run_pieces)
+            one = trial.Trial(Snapshot(ScriptObjects({})), [], [BATCH], smallest_part=4, needs_all_values=False)
+            return one.run(evidence, lambda selection, seed: passes.run(selection, rounding=seed))
+
+        evidence, inputs = Evidence(), torch.randn(trials, BATCH, WIDTH).bfloat16()
+        for batch in zip(inputs, torch.randint(3, (trials, BATCH)), strict=True):
+            evidence = run_trial(evidence, *batch)
+        return evidence
+
+    torch.use_deterministic_algorithms(True)
+    yield tried
+    torch.use_deterministic_algorithms(False)
+
+
+def test_a_mean_stays_divided_because_its_noise_is_measured(tried, monkeypatch):
+    found = tried(trials=20)
+    assert (found.trials, found.split, found.obstacle) == (20, ["samples"], "")
+    monkeypatch.setattr(trial, "NOISE_ROUNDS", 0)
+    assert not tried().split
+
+
+def class_weights(logits, labels):
+    return F.cross_entropy(logits, labels, torch.tensor([1.0, 2.0, 5.0]).to(logits.device))
+
+
+def mild_class_weights(logits, labels):
+    return F.cross_entropy(logits, labels, torch.tensor([1.0, 1.0, 2.0]).to(logits.device))
+
+
+def in_batch_negatives(logits, labels):
+    return F.cross_entropy(logits @ logits.T, torch.arange(len(logits)).to(logits.device))
+
+
+def some_in_batch_negatives(logits, labels):
+    return F.cross_entropy(logits, labels) + 0.1 * in_batch_negatives(logits, labels)
+
+
+@pytest.mark.parametrize("loss", [class_weights, mild_class_weights, in_batch_negatives, some_in_batch_negatives])
+def test_noise_does_not_hide_a_loss_that_needs_the_whole_batch(tried, loss):
+    found = tried(loss)
+    assert (found.split, found.obstacle) == ([], trial.LOSS_OBSTACLE)
+
+
+def test_noise_that_could_hide_anything_keeps_batches_whole_and_is_named(tried):
+    found = tried(gain=8.0)
+    assert (found.split, found.obstacle) == ([], trial.NOISE_OBSTACLE)
+
+
+def test_a_count_that_rounding_changes_is_still_a_sum(tried):
+    found = tried(trials=20, values=lambda logits: {"positive": int((logits > 0).sum())})
+    assert (found.split, found.part_rules) == (["samples"], {"positive": ["add changes", "sum"]})
+
+
+def test_noise_does_not_hide_a_value_that_cannot_be_merged(tried):
+    found = tried(values=lambda logits: {"norm": logits.norm().item()})
+    assert (found.split, found.obstacle) == ([], "norm cannot be made out of parts of a batch")
