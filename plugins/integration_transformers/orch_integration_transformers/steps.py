@@ -194,8 +194,9 @@ class Steps:
         if items is None or not self._trainer.args.average_tokens_across_devices:
             return 1.0
         if self._uses_items is None and items:
-            one, other = (self._probe(pieces[0], factor * items) for factor in (1, 2))
-            self._uses_items = abs(one - other) > 1e-3 * abs(one) if one else None
+            # The counts are far apart, so that their effect is far above the noise of 16-bit kernels.
+            one, other = (self._probe(pieces[0], count) for count in (torch.ones_like(items), 2 * items))
+            self._uses_items = abs(one - other) > 0.1 * abs(one) if one else None
         return float(items) if self._uses_items in (True, None) else 1.0
 
     def _probe(self, piece: Piece, items: torch.Tensor) -> float:
