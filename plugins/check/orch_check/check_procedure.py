@@ -1,5 +1,6 @@
 """The procedure of a check: which runs it makes, and what it concludes from them."""
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,7 +10,7 @@ from orch_check import compare, report, sandbox, sandboxed_run
 from orch_check.compare_files import compare_files
 from orch_check.report import NOT_CHECKED, SCRIPT_FAILS, Error, Report
 from orch_check.sandboxed_run import Outcome, Setup
-from orch_check.trace_files import MAIN, PLAIN, REPLACEMENT, SAVED, Trace
+from orch_check.trace_files import ACCELERATED, MAIN, PLAIN, REPLACEMENT, SAVED, Trace
 
 KILL_AFTER = 4  # the framework adapters split batches only after the first three steps
 STEPS_AFTER_KILL = 3  # a shorter script is killed earlier, to leave these
@@ -19,6 +20,7 @@ HINTS = {
 }
 
 Progress = Callable[[str, int], None]  # the name of a run, and the number of steps that it has made
+Rounding = Callable[[], compare.Series]  # measures the effect of rounding when it is first called
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,13 +54,30 @@ class Check:
             result.not_compared.append(
                 "losses and metrics, because the script logs none in these steps: log more often"
             )
-        self._check_kill(result, calm, tolerance)
-        self._check_shards(result, reference, main, tolerance)
+        rounding = functools.cache(lambda: self._measure_rounding(result, reference))
+        self._check_kill(result, calm, tolerance, rounding)
+        self._check_shards(result, reference, main, tolerance, rounding)
         if tolerance >= compare.USELESS:
             result.not_compared.append("plain Python with two workers, because --tolerance accepts almost any result")
         return result
 
-    def _check_kill(self, result: Report, calm: Outcome, tolerance: float) -> None:
+    def _measure_rounding(self, result: Report, reference: Trace) -> compare.Series:
+        """Return the effect of other rounding on a script with a low precision, unless the user has set a tolerance."""
+        if self.tolerance or result.tolerance == compare.TOLERANCE:
+            return {}
+        rounded = self._run("plain Python with other rounding", workers=False, other_rounding=True)
+        if rounded.failure:
+            result.advice.append(f"Rounding could not be measured, because {rounded.failure}: try --tolerance.")
+            return {}
+        found = compare.measure_rounding(reference, rounded.traces.get(PLAIN, Trace()))
+        limits = {name: compare.rounding_limit(found, name, result.steps) for name in found}
+        if wider := [f"{limit:.0%} in {name}" for name, limit in limits.items() if limit > (result.tolerance or 0.0)]:
+            result.not_compared.append(
+                f"differences of up to {', '.join(wider)}, which this model's rounding can cause: check it in float32"
+            )
+        return found
+
+    def _check_kill(self, result: Report, calm: Outcome, tolerance: float, rounding: Rounding) -> None:
         main = calm.traces[MAIN]
         saves = [trace.facts[SAVED] for trace in calm.traces.values() if SAVED in trace.facts]
         result.saved_after = min(saves, default=None)
@@ -76,6 +95,8 @@ class Check:
         comparison = compare.Comparison()
         if killed.traces.get(MAIN, Trace()).steps:
             comparison = compare.compare_kill(calm.traces, killed.traces, tolerance, ended=not killed.failure)
+        if comparison.differences and not killed.failure and ACCELERATED in main.facts:
+            comparison = compare.compare_kill(calm.traces, killed.traces, tolerance, rounding())
         result.not_compared += comparison.not_compared
         if comparison.differences or killed.failure:
             result.findings.append(report.kill_finding(comparison, killed.failure, killed.output, lossy=self.lossy))
@@ -103,14 +124,18 @@ class Check:
         if comparison.differences:
             result.findings.append(report.file_finding(comparison))
 
-    def _check_shards(self, result: Report, reference: Trace, main: Trace, tolerance: float) -> None:
+    def _check_shards(
+        self, result: Report, reference: Trace, main: Trace, tolerance: float, rounding: Rounding
+    ) -> None:
         comparison = compare.compare_shards(reference, main, tolerance)
+        if comparison.differences:
+            comparison = compare.compare_shards(reference, main, tolerance, rounding=rounding())
         if comparison.differences:
             varied = self._run("plain Python with other random numbers", workers=False, other_random_numbers=True)
             if error := self._plain_error(varied):
                 result.error = error
                 return
-            comparison = compare.compare_shards(reference, main, tolerance, varied.traces[PLAIN])
+            comparison = compare.compare_shards(reference, main, tolerance, varied.traces[PLAIN], rounding())
         result.not_compared += comparison.not_compared
         result.ignored += comparison.ignored
         if comparison.differences:

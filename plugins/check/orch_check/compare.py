@@ -3,13 +3,13 @@
 Two jobs with the same shards should have the same bits. If they do before a kill, any difference after it counts;
 otherwise only one above the tolerance does. Plain Python and two workers add in another order, so a difference counts
 only if rounding does not explain it, and if it is much larger than the difference between two runs of plain Python
-with other random numbers.
+with other random numbers. At a low precision, a run with other rounding measures how much rounding explains.
 """
 
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from orch_check.trace_files import MAIN, REPLACEMENT, Sketch, Step, Trace, slot_of
 
@@ -22,6 +22,8 @@ ZERO = 1e-4  # a logged value counts as at least this large
 JUMP = 10.0  # rounding errors grow by less than this factor in one step
 NOISE_FACTOR = 4.0  # a difference must be this many times the one that other random numbers make
 NOISE_STEPS = 4  # ... over at least this many steps
+ROUNDING_FACTOR = 3.0  # a difference must be this many times the one that other rounding makes
+WIDEST = 0.5  # a larger difference of gradients never counts as rounding
 SAME_START = 1e-6
 USELESS = 1.0  # a comparison with this tolerance would accept gradients of zero
 MEASUREMENT = re.compile(  # names of logged values that describe the machine, not the training
@@ -64,7 +66,25 @@ def start_alike(one: Trace, other: Trace) -> bool:
     return _distance(first, second) <= SAME_START * _norm(first)
 
 
-def compare_shards(plain: Trace, job: Trace, tolerance: float, varied: Trace | None = None) -> Comparison:
+def measure_rounding(plain: Trace, rounded: Trace) -> Series:
+    """Return the differences between plain Python and the same with other rounding."""
+    return _measure(_in_order(plain, rounded)) if rounded.steps and start_alike(plain, rounded) else {}
+
+
+def rounding_limit(rounding: Series, quantity: str, step: int) -> float:
+    """Return the difference that the measured `rounding` explains in a step.
+
+    Runs drift apart, so later steps do not count, except for a logged value: one number may agree by chance.
+    """
+    until = step if quantity in (GRADIENTS, WEIGHTS) else step + NOISE_STEPS
+    seen = [found.relative for found in rounding.get(quantity, ()) if found.step <= until]
+    limit = ROUNDING_FACTOR * max(filter(math.isfinite, seen), default=0.0)
+    return min(limit, WIDEST) if quantity == GRADIENTS else limit
+
+
+def compare_shards(
+    plain: Trace, job: Trace, tolerance: float, varied: Trace | None = None, rounding: Series | None = None
+) -> Comparison:
     """Compare plain Python with a job's main worker. `varied` is plain Python with other random numbers."""
     result = Comparison()
     if not start_alike(plain, job):
@@ -75,8 +95,8 @@ def compare_shards(plain: Trace, job: Trace, tolerance: float, varied: Trace | N
         return result
     if len(plain.steps) != len(job.steps):
         result.differences.append(_count_difference(len(plain.steps), len(job.steps)))
-    series = _measure(_in_order(plain, job))
-    noise = _measure(_in_order(plain, varied)) if varied else {}
+    series = _beyond(rounding, _measure(_in_order(plain, job)))
+    noise = _beyond(rounding, _measure(_in_order(plain, varied))) if varied else {}
     drift = next((found.step for found in series.get(GRADIENTS, ()) if found.relative > tolerance), math.inf)
     hidden: dict[str, list[str]] = {}  # reason -> quantities
     for quantity, measured in series.items():
@@ -109,7 +129,12 @@ def compare_shards(plain: Trace, job: Trace, tolerance: float, varied: Trace | N
 
 
 def compare_kill(
-    calm: Mapping[str, Trace], killed: Mapping[str, Trace], tolerance: float, *, ended: bool = True
+    calm: Mapping[str, Trace],
+    killed: Mapping[str, Trace],
+    tolerance: float,
+    rounding: Series | None = None,
+    *,
+    ended: bool = True,
 ) -> Comparison:
     """Compare each worker of the job with a kill against the worker in the same slot of the undisturbed job, `calm`.
 
@@ -117,13 +142,12 @@ def compare_kill(
     """
     references = {slot_of(worker): trace for worker, trace in calm.items()}
     pairs = [pair for worker, trace in killed.items() for pair in _by_position(references[slot_of(worker)], trace)]
-    series = _measure(sorted(pairs, key=lambda pair: pair[0]))
-    before = {  # the killed worker has recorded nothing that the kill could affect
-        quantity: max(found.relative for found in measured)
-        for quantity, measured in _measure(_by_position(calm[MAIN], killed[MAIN])).items()
-    }
+    early = _measure(_by_position(calm[MAIN], killed[MAIN]))  # the kill cannot have affected the killed worker
+    inexact = any(found.relative > 0 for found in early.get(GRADIENTS, ()))
+    rounding = rounding if inexact else None
+    series = _beyond(rounding, _measure(sorted(pairs, key=lambda pair: pair[0])))
+    before = {quantity: max(found.relative for found in own) for quantity, own in _beyond(rounding, early).items()}
     result = Comparison(before_kill=before.get(GRADIENTS, 0.0) > tolerance or not start_alike(calm[MAIN], killed[MAIN]))
-    inexact = before.get(GRADIENTS, 0.0) > 0
     if inexact and not result.before_kill:
         result.not_compared.append(
             f"differences below {tolerance:.1%} after the kill, because two equal jobs differ in their last bits: "
@@ -143,6 +167,16 @@ def compare_kill(
     if ended and last != (expected := max(step.position for step in calm[MAIN].steps)):
         result.differences.append(_count_difference(expected[0], last[0]))
     return result
+
+
+def _beyond(rounding: Series | None, series: Series) -> Series:
+    """Return `series` with zero in place of each difference that the measured `rounding` explains."""
+
+    def remaining(found: Difference) -> Difference:
+        is_explained = rounding and found.relative <= rounding_limit(rounding, found.quantity, found.step)
+        return replace(found, relative=0.0) if is_explained else found
+
+    return {quantity: [*map(remaining, measured)] for quantity, measured in series.items()}
 
 
 def _count_difference(one: int, other: int) -> Difference:

@@ -14,6 +14,7 @@ PLAIN = "plain"  # the name of the process under plain Python
 MAIN = "w0.1"  # the main worker, which is killed
 REPLACEMENT = "w0.2"
 SAVED = "saved"  # the fact that the script has saved tensors, after its first step
+ACCELERATED = "accelerated"  # the fact that parameters are on an accelerator, whose kernels may vary
 
 #: Identifies an optimizer step on every worker, also on one that has missed earlier steps: the number of steps that
 #: the job has made (-1 outside of training), and the number of earlier optimizer steps at that number.
@@ -32,6 +33,7 @@ class Instructions:
     stop_at: Position | None = None  # stop here instead
     kill_after: int | None = None  # the main worker kills itself after this many steps
     other_random_numbers: bool = False  # keep the initial weights and the data order, and change what passes draw
+    other_rounding: bool = False  # of matrix products, once the script has an optimizer
 
 
 @dataclass(slots=True)

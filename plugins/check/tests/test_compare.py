@@ -10,7 +10,7 @@ import torch
 
 from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
-from orch_check.compare import TOLERANCE, Comparison, compare_kill, compare_shards, default_tolerance
+from orch_check.compare import TOLERANCE, Comparison, compare_kill, compare_shards, default_tolerance, measure_rounding
 from orch_check.probe.tensor_sketch import sketch
 from orch_check.sandboxed_run import Outcome
 from orch_check.trace_files import Step, Trace, TraceReader
@@ -267,3 +267,23 @@ def test_a_line_that_is_half_written_is_read_later(tmp_path):
     path.write_text('{"fact": "a"}\n{"fact": "b"}\n')
     assert reader.read()
     assert reader.traces["w0.1"].facts == {"a": 0, "b": 0}
+
+
+@pytest.mark.parametrize(
+    ("rounded", "off", "expected"),
+    [
+        (lambda step: 0.08, 0.1, {}),
+        (lambda step: 0.01, 0.1, {"gradients": 1}),
+        (lambda step: 0.01 * step, 0.1, {"gradients": 1}),  # later drift does not excuse the first step
+        (lambda step: 0.4, 0.6, {"gradients": 1}),
+    ],
+)
+def test_measured_rounding_explains_only_differences_of_its_own_size(rounded, off, expected):
+    rounding = measure_rounding(trace(), trace(rounded))
+    assert found(compare_shards(trace(), trace(lambda step: off), 0.05, rounding=rounding)) == expected
+
+
+def test_rounding_excuses_nothing_after_a_kill_if_the_jobs_had_equal_bits_before():
+    killed = {"w0.1": trace(steps=range(1, 5)), "w0.2": trace(lambda step: 0.01, steps=range(5, 11))}
+    rounding = measure_rounding(trace(), trace(lambda step: 0.1))
+    assert found(compare_kill({"w0.1": trace()}, killed, 0.05, rounding)) == {"gradients": 5}

@@ -31,6 +31,8 @@ def install() -> None:
         control_randomness.seed_like_a_worker(instructions.seed)
     if instructions.other_random_numbers:
         control_randomness.vary(recorder)
+    if instructions.other_rounding:
+        after_import("torch", control_randomness.vary_rounding)
 
 
 def disable_trackers() -> None:

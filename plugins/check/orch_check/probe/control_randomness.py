@@ -54,6 +54,16 @@ def vary(recorder: Recorder) -> None:
     after_import("torch", _Reseeder(recorder).attach)
 
 
+def vary_rounding(torch: Any) -> None:
+    """Make products round differently once the script has an optimizer, so that the initial weights stay the same."""
+
+    def make_optimizer(original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        runtime.vary_rounding()
+
+    wrap(torch.optim.Optimizer, "__init__", make_optimizer)
+
+
 class _Reseeder:
     """Reseeds the global generators of a framework script once, after the first training batch has been chosen.
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from orch_check.probe.patching import wrap
-from orch_check.trace_files import FIRST_PID, MAIN, PLAIN, SAVED, Instructions, Position, Sketch
+from orch_check.trace_files import ACCELERATED, FIRST_PID, MAIN, PLAIN, SAVED, Instructions, Position, Sketch
 from orch_runtime.api import probe as runtime
 
 
@@ -78,7 +78,7 @@ class Recorder:
         if not process_name() or runtime.in_pass():
             return
         parameters, position, names = _parameters(optimizer), self._position(), runtime.parameter_names()
-        self._note_precision(parameters)
+        self._note_precision([*parameters, *runtime.parameters()])
         if any(name.endswith("running_mean") for name in runtime.buffer_names()):
             self.note("batch norm")
         self._write(
@@ -98,7 +98,9 @@ class Recorder:
     def _note_precision(self, parameters: list[Any]) -> None:
         import torch
 
-        if any(parameter.element_size() < 4 for parameter in parameters):
+        if not all(parameter.is_cpu for parameter in parameters):
+            self.note(ACCELERATED)
+        if any(parameter.is_floating_point() and parameter.element_size() < 4 for parameter in parameters):
             self.note("16 bits")
         if any(parameter.is_cuda for parameter in parameters) and torch.cuda.get_device_capability() >= (8, 0):
             self.note("tf32")  # cuDNN uses it by default

@@ -3,9 +3,11 @@
 A framework script under plain Python has no run of orch, and the queries then describe a script that does not train.
 """
 
+import atexit
 import functools
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 from orch_runtime.worker.internals.import_hooks import ImportHooks
@@ -53,6 +55,16 @@ def vary_seeds(imports: ImportHooks) -> None:
     imports.after("orch_runtime.worker.seeds", patch)
 
 
+@functools.cache
+def vary_rounding() -> None:
+    """Make this thread's matrix products round differently from now on. Further calls do nothing."""
+    from orch_runtime.worker.diagnostics.other_rounding import OtherRounding
+
+    stack = ExitStack()
+    stack.enter_context(OtherRounding(0))
+    atexit.register(stack.close)
+
+
 def has_run() -> bool:
     """Return whether this process is a worker, or has called ``orch.init()``."""
     return _session() is not None
@@ -75,6 +87,11 @@ def steps_made() -> int:
 def step_means() -> Mapping[str, float]:
     """Return the means over the whole batch of what the passes of the last step have logged."""
     return dict(session.steps.history.means) if (session := _session()) and steps_made() > 0 else {}
+
+
+def parameters() -> list[Any]:
+    """Return the prepared parameters, including frozen ones."""
+    return [*session.prepared.parameters] if (session := _session()) else []
 
 
 def parameter_names() -> dict[int, str]:
