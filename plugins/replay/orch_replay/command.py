@@ -27,6 +27,12 @@ from orch_core.contracts.errors import ConfigurationError
     metavar="X",
     help="Relative difference that counts as rounding.  [0 with deterministic kernels]",
 )
+@click.option(
+    "--device",
+    type=click.IntRange(0),
+    metavar="N",
+    help="Index of the GPU to use, even if it is busy. Needed beside a running job.  [the first idle one]",
+)
 @isolation_options
 @click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
 def command(
@@ -37,6 +43,7 @@ def command(
     verify: bool,
     samples: str | None,
     tolerance: float | None,
+    device: int | None,
     allow_network: bool,
     isolation: str,
     as_json: bool,
@@ -69,7 +76,7 @@ def command(
         sandbox_in_scratch("replay", isolation, network=allow_network or is_remote) as (sandbox, scratch),
         closing(ProgressLine()) as progress,
     ):
-        process = LegProcess(sandbox, record.path, (2 if as_json else 1) if debugs else None)
+        process = LegProcess(sandbox, record.path, (2 if as_json else 1) if debugs else None, device)
         replay = Replay(record, process, scratch, progress.show, tolerance)
         if task == "inspect":
             result = replay.inspect(steps.start)

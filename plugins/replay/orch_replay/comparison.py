@@ -1,6 +1,7 @@
 """The comparison of a replay with the values and checkpoints that the job has recorded. It does no I/O."""
 
-import math
+import statistics
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -9,9 +10,11 @@ import numpy as np
 from orch_check.api import LOW_PRECISION, MEASUREMENT, TOLERANCE, WEIGHT_TOLERANCE
 from orch_core.curves.file_format import GRADIENT_NORM
 from orch_core.curves.reader import Curves
-from orch_replay.messages import Began, StateCompared, StepValues
+from orch_replay.messages import Began, Message, StateCompared, StepValues
+from orch_replay.replay_noise import ReplayNoise, relative_difference
 
 LOSS = "loss"
+DRIFTED = 0.5  # if noise moves the typical tensor by this share of its norm, agreement within the noise proves nothing
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,8 @@ class Comparison:
     tolerance: float | None = None  # None: chosen when the replay begins
     job_torch: str | None = None  # the version that the job has used
     why_tolerant: str = ""
+    is_noisy: bool = False  # kernels vary, so a second replay has to confirm a difference
+    noise: ReplayNoise = field(default_factory=ReplayNoise)
     difference: Difference | None = None
     is_rounded: bool = False  # something has differed within the tolerance
     steps: set[int] = field(default_factory=set)  # in which a value was compared
@@ -47,12 +52,30 @@ class Comparison:
     not_compared: list[str] = field(default_factory=list)
     _repeatable: dict[str, bool] = field(default_factory=dict)  # by name: whether its first value has agreed
 
+    def add(self, message: Message) -> None:
+        match message:
+            case Began():
+                self.begin(message)
+            case StepValues():
+                self.add_step(message)
+            case StateCompared():
+                self.add_state(message)
+
+    def confirmed(self, first: Sequence[Message], second: Sequence[Message]) -> "Comparison":
+        """Return the comparison of the replay `first` without the differences that a `second` one shows to be noise."""
+        found = Comparison(self.curves, self.first, noise=ReplayNoise(first, second))
+        for message in first:
+            if found.difference is None:
+                found.add(message)
+        found.why_tolerant += "; more where two replays differ from each other"
+        return found
+
     def begin(self, began: Began) -> None:
         """Choose the tolerance, unless the user has: none, if the replay should have the job's bits."""
         if self.tolerance is not None:
             return
         if not began.is_exact:
-            self.tolerance = max(LOW_PRECISION.values())
+            self.tolerance, self.is_noisy = max(LOW_PRECISION.values()), True
             self.why_tolerant = "the kernels or the sync strategy are not deterministic"
         elif self.job_torch not in (None, began.torch):
             self.tolerance = TOLERANCE
@@ -67,7 +90,7 @@ class Comparison:
         for name, value in sorted(replayed.values.items(), key=lambda item: item[0] != LOSS):
             if (recorded := self.recorded(name, step)) is None or MEASUREMENT.search(f"{name} ("):
                 continue
-            relative = _relative(recorded, value)
+            relative = relative_difference(recorded, value)
             if name not in self._repeatable:
                 self._repeatable[name] = name in (LOSS, GRADIENT_NORM) or relative <= tolerance
                 if not self._repeatable[name]:
@@ -76,7 +99,7 @@ class Comparison:
                 continue
             self.steps.add(step)
             self.is_rounded |= relative > 0 and not replayed.is_traced
-            if relative > tolerance and self.difference is None:
+            if relative > tolerance and self.difference is None and relative > self.noise.of_value(name, step):
                 has_equal_loss = name != LOSS and self.recorded(LOSS, step) is not None
                 since = step if has_equal_loss else self._agrees_until(step)
                 shown = "gradient norm" if name == GRADIENT_NORM else name
@@ -86,14 +109,22 @@ class Comparison:
         state = compared.state
         if compared.error:
             self.not_compared.append(f"checkpoint {state.name}, because {compared.error}")
-        elif not compared.tensor or (self.tolerance and compared.relative <= max(self.tolerance, WEIGHT_TOLERANCE)):
-            self.checkpoints.append(state.step)
-            self.is_rounded |= bool(compared.tensor)
-        elif self.difference is None:
-            since = max([self.first, *self.checkpoints])
-            self.difference = Difference(
-                "checkpoint", state.step - 1, since, compared.tensor, compared.relative, checkpoint=state.name
+            return
+        limit, noise = max(self.tolerance, WEIGHT_TOLERANCE) if self.tolerance else 0.0, self.noise.of_tensors(compared)
+        found = {name: one.relative for name, one in compared.deviations.items()}
+        found |= {compared.tensor: compared.relative} if compared.tensor else {}
+        if beyond := [name for name in found if not limit or found[name] > max(limit, noise.get(name, 0.0))]:
+            since, name = max([self.first, *self.checkpoints]), max(beyond, key=found.__getitem__)
+            self.difference = self.difference or Difference(
+                "checkpoint", state.step - 1, since, name, found[name], checkpoint=state.name
             )
+        elif noise and statistics.median_low(found.values()) > DRIFTED:
+            self.not_compared.append(
+                f"checkpoint {state.name}, because two replays drift too far apart: verify fewer steps at a time"
+            )
+        else:
+            self.checkpoints.append(state.step)
+            self.is_rounded |= bool(found)
 
     def recorded(self, name: str, step: int) -> float | None:
         """Return the value that the job has logged under `name` in `step`, if any."""
@@ -105,10 +136,3 @@ class Comparison:
     def _agrees_until(self, step: int) -> int:
         """Return the last step before `step` that is known to have begun with the job's state."""
         return max([self.first, *self.checkpoints, *(one for one in self.steps if one < step)])
-
-
-def _relative(recorded: float, replayed: float) -> float:
-    if recorded == replayed or (math.isnan(recorded) and math.isnan(replayed)):
-        return 0.0
-    is_finite = math.isfinite(recorded) and math.isfinite(replayed)
-    return abs(recorded - replayed) / max(abs(recorded), abs(replayed)) if is_finite else math.inf

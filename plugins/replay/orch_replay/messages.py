@@ -3,7 +3,7 @@
 Messages are pickled, because JSON has no NaN. They travel through a pipe between two processes of the same user.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
@@ -38,6 +38,8 @@ class Orders:
     compared: Mapping[int, StoredState] = field(default_factory=dict)  # by step
     lists_from: int | None = None  # the first step whose samples are wanted
     witness: tuple[int, ...] = ()  # the cursor of the checkpoint at `stop`, if the samples may be predicted
+    device: int | None = None  # the index of the accelerator that the user has chosen
+    job_is_running: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +60,14 @@ class StepValues:
 
 
 @dataclass(frozen=True, slots=True)
+class Deviation:
+    """The difference between a replayed tensor and the stored one."""
+
+    relative: float
+    sketch: Sequence[float]  # of the difference, by which two replays can be compared
+
+
+@dataclass(frozen=True, slots=True)
 class StateCompared:
     """The result of comparing the replayed state with a checkpoint."""
 
@@ -65,6 +75,7 @@ class StateCompared:
     tensor: str = ""  # the one that differs most; "" if all have the same bits
     relative: float = 0.0
     error: str = ""  # why nothing was compared
+    deviations: Mapping[str, Deviation] = field(default_factory=dict)  # of all tensors that differ, if kernels vary
 
 
 @dataclass(frozen=True, slots=True)

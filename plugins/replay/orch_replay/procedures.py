@@ -15,12 +15,10 @@ from orch_replay.job_record import JobRecord
 from orch_replay.legs import Leg
 from orch_replay.messages import (
     BadUpdate,
-    Began,
     Ended,
     Inspection,
     Message,
     Orders,
-    StateCompared,
     StepSamples,
     StepValues,
     StoredState,
@@ -124,20 +122,18 @@ class Replay:
         return result
 
     def _follow(self, result: Result, planned: Sequence[Leg], *, verifies: bool = False, **orders: Any) -> None:
-        """Run the legs, and collect their messages in `result`."""
+        """Run the legs, and collect their messages in `result`. Where kernels vary, confirm a difference."""
+        first: list[Message] = []
         comparison, steps = result.comparison, range(planned[0].first, planned[-1].stop)
         self._progress(steps.start, steps)
         with closing(self._messages(planned, verifies=verifies, **orders)) as messages:
             for message in messages:
+                comparison.add(message)
+                if comparison.is_noisy:
+                    first.append(message)
                 match message:
-                    case Began():
-                        comparison.begin(message)
-                    case StepValues():
-                        comparison.add_step(message)
-                        if result.inspection is None:
-                            self._progress(message.step + 1, steps)
-                    case StateCompared():
-                        comparison.add_state(message)
+                    case StepValues() if result.inspection is None:
+                        self._progress(message.step + 1, steps)
                     case Inspection():
                         result.inspection = message
                     case BadUpdate():
@@ -146,8 +142,20 @@ class Replay:
                         result.samples.append(message)
                     case Ended():
                         result.failure = message if message.error else None
-                if verifies and comparison.difference is not None:
+                if verifies and comparison.difference is not None and not comparison.is_noisy:
                     return
+        if first and comparison.difference is not None and self._process.debugs_on is None:
+            result.comparison = comparison.confirmed(first, self._repeat(planned, steps, verifies=verifies))
+
+    def _repeat(self, planned: Sequence[Leg], steps: range, *, verifies: bool) -> list[Message]:
+        """Run the legs again, and return their messages."""
+        found = []
+        with closing(self._messages(planned, verifies=verifies)) as messages:
+            for message in messages:
+                found.append(message)
+                if isinstance(message, StepValues):
+                    self._progress(message.step + 1, steps)
+        return found
 
     def _messages(
         self, planned: Sequence[Leg], *, verifies: bool = False, inspects: bool = False, **more: Any
@@ -158,7 +166,7 @@ class Replay:
             folder = next(self._folders)
             start = handed_over if leg.needs_hand_over else leg.start
             orders = Orders(leg.spec, leg.started_at, leg.first, leg.stop, start, **more)
-            orders = replace(orders, inspects=inspects and following is None)
+            orders = replace(orders, inspects=inspects and following is None, job_is_running=self._record.is_running)
             if following is not None and following.needs_hand_over:
                 orders = replace(orders, hand_over=str(folder / SHARED / "state"))
             if verifies:

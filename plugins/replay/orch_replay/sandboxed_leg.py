@@ -27,6 +27,7 @@ class LegProcess:
     sandbox: Sandbox
     job_folder: Path
     debugs_on: int | None = None  # the file descriptor for the debugger's output
+    device: int | None = None  # the index of the accelerator that the user has chosen
 
     def run(self, orders: Orders, directory: str, folder: Path) -> Generator[Message]:
         """Run a leg in the working directory `directory`, and yield its messages, of which the last is `Ended`.
@@ -36,6 +37,7 @@ class LegProcess:
         if not os.path.isdir(directory or "."):
             raise ConfigurationError(f"the job has worked in {directory}, which is missing here: replay it on its host")
         (folder / SHARED).mkdir(parents=True)
+        orders = replace(orders, device=self.device)
         with ExitStack() as stack:
             ours, theirs = os.pipe()
             messages, passed = stack.enter_context(Connection(ours, writable=False)), [theirs]

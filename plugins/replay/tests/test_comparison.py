@@ -10,7 +10,7 @@ from orch_core.curves.reader import Curve, Curves
 from orch_replay import report
 from orch_replay.comparison import Comparison
 from orch_replay.messages import Began, Ended, StateCompared, StepValues, StoredState
-from orch_replay.probe.state_comparison import largest_difference
+from orch_replay.probe.state_comparison import compare
 from orch_replay.procedures import Result
 
 END = StoredState("url", "name", 4)
@@ -74,6 +74,11 @@ def test_another_value_counts_only_if_it_has_agreed_at_first():
     assert (difference.name, difference.since, difference.step) == ("other", 1, 1)
 
 
+def largest_difference(ours, theirs):
+    found = compare(END, ours, theirs, sketches=False)
+    return found.tensor, found.relative
+
+
 def test_tensors_are_compared_by_their_bits():
     state = {"a": torch.tensor([1.0, torch.nan, torch.inf]), "b": torch.ones(3).bfloat16(), "step": torch.tensor(3)}
     assert largest_difference(state, {name: one.clone() for name, one in state.items()}) == ("", 0.0)
@@ -81,3 +86,38 @@ def test_tensors_are_compared_by_their_bits():
     assert (name, relative) == ("a", pytest.approx(2**-23))
     assert largest_difference(state, state | {"a": torch.ones(3)}) == ("a", math.inf)
     assert largest_difference(state, {"a": state["a"], "b": state["b"]}) == ("step", math.inf)
+
+
+def confirmed(stored, states, losses=(LOSSES, LOSSES)):
+    """Return the result of two replays with varying kernels, which have these states and losses."""
+    first, second = (
+        [
+            Began("2", is_exact=False),
+            *(StepValues(step, {"loss": loss}) for step, loss in enumerate(own)),
+            compare(END, state, stored, sketches=True),
+        ]
+        for state, own in zip(states, losses, strict=True)
+    )
+    return Result(range(4), replayed([], is_exact=False).comparison.confirmed(first, second))
+
+
+def noisy_state(seed, noise=1e-3):
+    errors = torch.randn(3, 200, generator=torch.Generator().manual_seed(seed))
+    return {"large": 100 * (1 + noise * errors[0]), "small": 1e-6 * (1 + noise * errors[1]), "only noise": errors[2]}
+
+
+def test_a_tensor_may_differ_as_much_as_two_replays_do_and_hides_no_other():
+    stored, *states = map(noisy_state, range(3))
+    assert outcome(confirmed(stored, states)) == ("close", 0)
+    for name, factor in [("small", 1.1), ("only noise", 1000), ("only noise", math.nan)]:
+        assert confirmed(stored | {name: factor * stored[name]}, states).comparison.difference.name == name
+
+
+def test_replays_that_drift_far_apart_verify_nothing():
+    stored, *states = (noisy_state(seed, 1.0) for seed in range(3))
+    assert outcome(confirmed(stored, states)) == ("incomplete", 2)
+
+
+@pytest.mark.parametrize(("second", "verdict"), [(0.9, "close"), (1.21, "different"), (math.inf, "different")])
+def test_a_loss_differs_only_if_a_second_replay_confirms_it(second, verdict):
+    assert confirmed({}, [{}, {}], [[*LOSSES[:3], last] for last in (1.2, second)]).verdict == verdict

@@ -9,12 +9,13 @@ import torch
 
 from orch_core import plugins
 from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.errors import ConfigurationError
 from orch_replay.messages import Began, Ended, Message, Orders, StepSamples, StepValues, StoredState
-from orch_replay.probe import sample_order
+from orch_replay.probe import device_choice, sample_order
 from orch_replay.probe.debugger import Debugger
 from orch_replay.probe.inspector import Inspector
 from orch_replay.probe.state_comparison import StateComparison
-from orch_runtime.api.replay import OpenBatch, ReplaySession, Save
+from orch_runtime.api.replay import OpenBatch, ReplaySession, Save, accelerator
 
 
 class Follower:
@@ -22,6 +23,8 @@ class Follower:
 
     def __init__(self, orders: Orders, send: Callable[[Message], None]) -> None:
         self._orders, self._send = orders, send
+        self._kind: str | None = None  # of the selected device
+        self.select_device(forks=True)
         start = None if orders.start is None else (orders.start.url, orders.start.name)
         self.session = ReplaySession(orders.spec, orders.started_at, start, self)
         self._debugger = None if orders.debugger is None else Debugger(*orders.debugger, lambda: self.end(Ended()))
@@ -31,6 +34,15 @@ class Follower:
         self._handed_over: StoredState | None = None
         self._has_begun = False
         self._is_last_step_over = False  # an exchange in its post-backward code offers the state too early
+
+    def select_device(self, *, forks: bool = False) -> None:
+        if (kind := accelerator.kind()) is None or kind == self._kind:
+            return
+        orders, self._kind = self._orders, kind
+        try:
+            device_choice.show_one(kind, orders.device, job_is_running=orders.job_is_running, forks=forks)
+        except ConfigurationError as error:
+            self.end(Ended(str(error)))
 
     def step_begins(self, batch: OpenBatch) -> Inspector | None:
         orders = self._orders

@@ -1,12 +1,14 @@
 """The comparison of the script's weights, buffers and optimizer state with those in a checkpoint."""
 
 import math
+import operator
 from collections.abc import Mapping
 
 import torch
 from torch import Tensor
 
-from orch_replay.messages import StateCompared, StoredState
+from orch_check.api import sketch
+from orch_replay.messages import Deviation, StateCompared, StoredState
 from orch_runtime.api.replay import ReplaySession, stored_tensors
 
 PIECE = 1 << 22  # elements that are compared at a time
@@ -28,19 +30,27 @@ class StateComparison:
             except Exception as error:  # noqa: BLE001 - a store plugin may raise anything
                 self.closest = StateCompared(self._state, error=f"it cannot be read ({error!r})")
                 return True
-        found = StateCompared(self._state, *largest_difference(self._session.state_tensors(), self._stored))
+        found = compare(self._state, self._session.state_tensors(), self._stored, sketches=not self._session.is_exact)
         if self.closest.error or not found.tensor or found.relative < self.closest.relative:
             self.closest = found
         return not found.tensor
 
 
-def largest_difference(ours: Mapping[str, Tensor], theirs: Mapping[str, Tensor]) -> tuple[str, float]:
-    """Return the name and the relative difference of the tensor that differs most, or ("", 0) if all bits are equal."""
+def compare(
+    state: StoredState, ours: Mapping[str, Tensor], theirs: Mapping[str, Tensor], *, sketches: bool
+) -> StateCompared:
+    """Compare tensors with `theirs`, those of the checkpoint `state`. With `sketches`, describe each difference."""
     if lacking := ours.keys() ^ theirs.keys():
-        return min(lacking), math.inf
+        return StateCompared(state, min(lacking), math.inf)
     found = {name: _difference(ours[name], theirs[name]) for name in ours}
     differing = {name: relative for name, relative in found.items() if relative is not None}
-    return max(differing.items(), key=lambda item: item[1], default=("", 0.0))
+    deviations = {
+        name: Deviation(relative, [*map(operator.sub, sketch(ours[name].cpu()), sketch(theirs[name]))])
+        for name, relative in differing.items()
+        if sketches
+    }
+    tensor, largest = max(differing.items(), key=lambda item: item[1], default=("", 0.0))
+    return StateCompared(state, tensor, largest, deviations=deviations)
 
 
 def _difference(ours: Tensor, theirs: Tensor) -> float | None:

@@ -37,6 +37,9 @@ Save = Callable[[CheckpointStore], str]  # writes the present state as a checkpo
 class ReplayObserver(Protocol):
     """The object that follows a replay. It ends the replay by ending the process."""
 
+    def select_device(self) -> None:
+        """Hide all devices but one. The script has imported its backend by now."""
+
     def step_begins(self, batch: OpenBatch) -> PassObserver | None:
         """Return the observer for the step's rehearsals, or None if the step needs none."""
 
@@ -67,6 +70,10 @@ class ReplaySession(Session):
         curves.step = lambda step, values, **_: observer.step_ended(step, values)
         loops.batch_loop.passes_of = self._passes_of
         loops._is_alone = False  # a rehearsal repeats the loop's body even if there is one shard
+
+    def begin(self, *, seeds: bool = True) -> None:
+        self._observer.select_device()
+        super().begin(seeds=seeds)
 
     def run_script(self) -> None:
         """Run the job's script with this session, until it ends or raises."""
