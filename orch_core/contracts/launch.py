@@ -160,6 +160,13 @@ class Launcher(ABC):
         """
         return ()
 
+    def restart_submitter(self, name: str, address: str, argv: Sequence[str]) -> bool:
+        """Run `argv` on the submitting host, which has this host name and address, and return whether it has printed.
+
+        The command needs an agent's directory and variables, but no token. The callers are those of :meth:`restart`.
+        """
+        return False
+
     def follow(self, name: str) -> None:
         """Resume collecting the output of the agent `name`, which is running although :meth:`agents` omits it."""
 

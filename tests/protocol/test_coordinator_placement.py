@@ -276,6 +276,35 @@ def two_hosts_reboot():
 
 
 @scenario
+def the_submitting_host_reboots_with_the_only_voter():
+    for is_shared, off_s in product((False, True), (0.5, 5.0, 300.0)):
+        world = over_ssh(is_shared=is_shared, hosts=1)
+        assert world.voting == [world.submitter]
+        reboot(world, [world.submitter], off_s)
+        require(len(world.settle().groups) == 1, "the same coordinator has not continued")
+
+
+@scenario
+def the_submitting_host_reboots_before_a_lost_voter_is_replaced():
+    world = over_ssh()
+    world.power_off(world.voting[-1])
+    assert world.run(HEAL_S, lambda: len(world.voting) == 2)
+    reboot(world, [world.submitter], 5.0)
+    require(world.settle(2 * HEAL_S).submitter.starts == 2, "its agent was not restarted exactly once")
+
+
+@scenario
+def the_submitting_host_refuses_logins():
+    world = over_ssh(hosts=1)
+    world.admits_logins = False
+    reboot(world, [world.submitter], 5.0)
+    world.run(10 * LONGEST_PAUSE_S)
+    require(world.logins <= 15, "a refused login is tried again and again")
+    world.start(world.submitter)
+    world.settle()
+
+
+@scenario
 def the_fleet_manager_reboots_with_all_coordinators():
     world = over_ssh(without_submitter=True)
     assert world.group.state.manager in [host.name for host in world.voting]
@@ -465,6 +494,20 @@ FAULTS = [  # the function, a piece of its source, the replacement, the scenario
     (f"{RECOVERY}.is_confirmed", "name in leaderless", "True", "a_cut_off_submitting", "was stopped"),
     (f"{RECOVERY}.RestartSchedule.is_due", "leaderless_s < due_s", "not is_first", "the_fleet_manager", "not settled"),
     (f"{RECOVERY}.RestartSchedule.started", "pause_s(self._starts[name])", "0", "a_host_returns", "again and again"),
+    (
+        f"{RECOVERY}.RestartSchedule.submitter",
+        "one.agent == SUBMITTER",
+        "False",
+        "the_submitting_host_reboots_before",
+        "not settled",
+    ),
+    (
+        f"{RECOVERY}.RestartSchedule.submitter",
+        "self._rests_until.get(SUBMITTER, 0.0)",
+        "0",
+        "the_submitting_host_refuses",
+        "again and again",
+    ),
 ]
 
 

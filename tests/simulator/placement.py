@@ -170,6 +170,7 @@ class World:
         self.random, self.now, self.wanted = random.Random(seed), 0.0, wanted
         self.keeps_hosts, self.is_shared = keeps_hosts, is_shared
         self._stranded = None, 0.0  # the revision that the submitting host has found stranded, and since when
+        self.admits_logins, self.logins = True, 0  # of the other hosts to the submitting one
         self.has_output = True  # whether the backend can fetch the agents' output
         self.hosts, self.replicas, self.claims, self.groups = {}, {}, {}, []
         self.writes = 0  # counts the points before and after the leaders' writes
@@ -341,10 +342,20 @@ class World:
     def _restart_agents(self, host, state):
         host.schedule = host.schedule or quorum_recovery.RestartSchedule(host.name, self.random.random())
         leaderless_s = self.now - host.led_at
-        for name in host.schedule.names(state, leaderless_s) if host.schedule.is_due(state, leaderless_s) else ():
-            other = self.hosts[name]
-            if other.has_power and other.is_cut_off == host.is_cut_off and not other.alive and not host.cannot_launch:
-                self.start(other)
+        if not host.schedule.is_due(state, leaderless_s):
+            return
+
+        def lacks_agent(other):
+            return other.has_power and other.is_cut_off == host.is_cut_off and not other.alive
+
+        if host.schedule.submitter(state, leaderless_s) and lacks_agent(self.submitter):
+            host.schedule.started([SUBMITTER], leaderless_s)
+            self.logins += 1
+            if self.admits_logins and not host.cannot_launch:
+                self.start(self.submitter)
+        for name in host.schedule.names(state, leaderless_s):
+            if lacks_agent(self.hosts[name]) and not host.cannot_launch:
+                self.start(self.hosts[name])
                 host.schedule.started([name], leaderless_s)
 
     def _end_if_stranded(self, state):
@@ -514,8 +525,8 @@ def reboots(seed):
     for host in hosts:
         host.has_power, host.is_frozen, host.is_cut_off, host.disk_is_full = True, False, False, False
     world.run(GRACE_S)
-    if not world.submitter.alive:
-        world.start(world.submitter)
+    if not world.living:
+        world.start(world.submitter)  # `orch attach`
     world.run(TICK_S)
     world.settle(SETTLE_S)
     listed = {one.id for one in world.group.state.coordinators}

@@ -27,15 +27,24 @@ ANSWER_S = 4.0  # how long a silent host is waited for otherwise
 END_S = 2.0  # how long `close` waits for agents to exit
 RESTART_S = 15.0  # for the login and the script of a restart
 CHECK_S = 0.05
+NO_LOGIN = "none"
 
 logger = logging.getLogger(__name__)
 
 
 class Ssh(Launcher):
-    """A launcher that starts at most one agent on each of the given hosts over ssh."""
+    """A launcher that starts at most one agent on each of the given hosts over ssh.
+
+    `submitter` is the submitting host's name for ssh, or NO_LOGIN. By default its address is used.
+    """
 
     def __init__(
-        self, hosts: Sequence[str], options: Mapping[str, str], agent: AgentCommand, variables: Variables
+        self,
+        hosts: Sequence[str],
+        options: Mapping[str, str],
+        agent: AgentCommand,
+        variables: Variables,
+        submitter: str = "",
     ) -> None:
         if not hosts or len({*hosts}) < len(hosts):
             raise ConfigurationError("--on ssh needs hosts, each of them once: --on ssh:h1,h2,h3")
@@ -46,7 +55,7 @@ class Ssh(Launcher):
             )
         if shutil.which("ssh") is None:
             raise ConfigurationError("--on ssh needs the program ssh, which is not installed here")
-        self._hosts, self._agent, self._variables = hosts, agent, variables
+        self._hosts, self._agent, self._variables, self._submitter = hosts, agent, variables, submitter
         self._ssh = ["ssh", "-T", *(f"-o{name}={value}" for name, value in {**OPTIONS, **options}.items())]
         self._changed = threading.Condition()
         self._watchers: dict[str, Watcher] = {}
@@ -123,6 +132,16 @@ class Ssh(Launcher):
             started = list(pool.map(lambda host: self._restart(host, workers), hosts))
         return [host for host, is_started in zip(hosts, started, strict=True) if is_started]
 
+    def restart_submitter(self, name: str, address: str, argv: Sequence[str]) -> bool:
+        """Log in to the submitting host. Its `name` may resolve to another machine, so it only selects a known key."""
+        if self._submitter == NO_LOGIN:
+            return False
+        script = Scripts(self._agent, name).execute(argv, self._variables.for_agent(name))
+        for login in [[self._submitter]] if self._submitter else [[address], [f"-oHostKeyAlias={name}", address]]:
+            if (output := self._run_once(login, script)) is not None:
+                return bool(output)
+        return False
+
     def follow(self, name: str) -> None:
         if watcher := self._watch().get(name):
             watcher.hurry()
@@ -162,19 +181,23 @@ class Ssh(Launcher):
 
     def _restart(self, host: str, workers: int) -> bool:
         script = Scripts(self._agent, host).start(workers, self._variables.for_agent(host), again=True)
+        return bool(self._run_once([host], script))
+
+    def _run_once(self, login: Sequence[str], script: str) -> bytes | None:
+        """Run a script over a new connection, and return its output, or None if it fails. `login` names the host."""
         try:
-            with contextlib.closing(Shell([*self._ssh, host], lambda: None)) as shell:
+            with contextlib.closing(Shell([*self._ssh, *login], lambda: None)) as shell:
                 timer = threading.Timer(RESTART_S, shell.interrupt)
                 timer.start()
                 try:
                     shell.run("")  # discards whatever the login scripts print
-                    return bool(shell.run(script))
+                    return shell.run(script)
                 finally:
                     timer.cancel()
                     timer.join()
         except OSError as error:
-            logger.info("event=ssh-failed host=%s why=%r", host, str(error))
-            return False
+            logger.info("event=ssh-failed host=%s why=%r", login[-1], str(error))
+            return None
 
     def _watch(self) -> Mapping[str, Watcher]:
         """Return the watchers by host, and start them on first use."""

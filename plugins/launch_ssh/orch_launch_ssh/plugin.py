@@ -8,18 +8,19 @@ from orch_core.hookspecs import hookimpl
 from orch_launch_ssh.launcher import Ssh
 from orch_launch_ssh.variables import Variables
 
-ENV = "env"  # the only option that is not passed to ssh
+ENV, SUBMITTER = "env", "submitter"  # the only options that are not passed to ssh
 
 
 @hookimpl
 def orch_make_launcher(target: str, options: Mapping[str, str], agent: AgentCommand) -> Ssh:
     """Return an ssh launcher for `target`, a comma-separated list of ssh destinations.
 
-    `options` are those of ssh_config(5), plus `env`, which names more variables to forward; see `variables`.
+    `options` are those of ssh_config(5), plus `env`, which names more variables to forward (see `variables`), and
+    `submitter`, the destination at which the hosts log in to the submitting host.
     """
     variables = Variables(options.get(ENV, ""), dict(os.environ))
     if not any(agent.outputs.glob("*.out")):  # a new run; `orch logs` must work in a shell that lacks the variables
         variables.check()
-    own = {name: value for name, value in options.items() if name != ENV}
+    own = {name: value for name, value in options.items() if name not in (ENV, SUBMITTER)}
     hosts = [host.strip() for host in target.split(",") if host.strip()]
-    return Ssh(hosts, own, agent, variables)
+    return Ssh(hosts, own, agent, variables, options.get(SUBMITTER, ""))

@@ -13,7 +13,7 @@ the connection. Its files are on its host, in ``JOB@HOST.agent`` under ``$ORCH_H
 import hashlib
 import shlex
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 
 from orch_core.contracts.launch import AgentCommand
@@ -97,12 +97,15 @@ class Scripts:
         It prints a line if it has started one. With `again`, the host's latest agent must have belonged to this run,
         and the run must not have ended.
         """
-        exported = {**variables, **self._agent.environment, "ORCH_TOKEN": self._token}
-        exports = "\n".join(f"export {name}={shlex.quote(value)}" for name, value in exported.items())
+        exports = _exports({**variables, **self._agent.environment, "ORCH_TOKEN": self._token})
         command = shlex.join(self._agent.argv(self._host, workers))
         condition = IS_UNFINISHED if again else "true"
         start = START.format(condition=condition, exports=exports, command=command, name=time.time_ns())
         return self._prelude + PROBE + start
+
+    def execute(self, argv: Sequence[str], variables: Mapping[str, str]) -> str:
+        """Return a script that runs a command in an agent's directory and with its `variables`, but not the token."""
+        return f"{self._prelude}{_exports({**variables, **self._agent.environment})}\n{shlex.join(argv)} || exit\n"
 
     def stop(self) -> str:
         """Return a script that sends the agent SIGTERM, unless it has exited or has been sent one before."""
@@ -130,3 +133,7 @@ def parse_report(report: bytes) -> tuple[HostState, Mapping[str, int]]:
     state, *lines = report.decode().splitlines()
     rows = (line.split(maxsplit=1) for line in lines if line.endswith(".out"))
     return HostState(state), {name: int(size) for size, name in rows}
+
+
+def _exports(variables: Mapping[str, str]) -> str:
+    return "\n".join(f"export {name}={shlex.quote(value)}" for name, value in variables.items())

@@ -87,6 +87,32 @@ def test_a_job_continues_by_itself_after_two_hosts_with_coordinators_have_reboot
         job.until(lambda: not agents_on(hosts, "bcd"))
 
 
+def test_an_agent_restarts_the_only_coordinator_after_the_submitting_host_has_rebooted(tmp_path: Path) -> None:
+    with Hosts("abc") as hosts, Launched(hosts["a"], tmp_path, {**os.environ, "HF_HOME": "/models"}) as job:
+        lost_hosts.submit(job, *on(hosts, "bc", tmp_path), "--shards", "2", workers=1)
+        job.move_to(hosts["c"])
+        before = job.wait_for(lambda status: status["step"])
+        lost_hosts.power_off(hosts, set(), hosts["a"])
+        hosts.heal()
+        job.until(lambda: not hosts["a"].pids())
+        restart = "attach", f"--restart-run={before['started_at']!r}"
+        assert "cannot listen" in job.orch(*restart), "another machine only shares the folder"
+        job.move_to(hosts["a"])
+        assert not job.orch("attach", "--restart-run=1.5"), "an agent of an earlier run"
+
+        on(hosts, "a", tmp_path)
+        after = job.wait_for(lambda status: status["quorum"] and status["term"] > before["term"])
+        assert [row["id"] for row in after["coordinators"]] == ["c0"]
+        assert not job.orch(*restart), "it runs already"
+        job.orch("scale", "2")
+        grown = job.wait_for(lambda status: len(members(status)) == 2)
+        for worker in grown["workers"]:
+            assert b"HF_HOME=/models\0" in Path(f"/proc/{worker['pid']}/environ").read_bytes()
+        lost_hosts.finish(job, workers=2)
+        job.until(lambda: not agents_on(hosts, "bc"))
+        assert not job.orch(*restart), "the job has ended"
+
+
 @pytest.mark.thorough
 def test_a_job_is_not_disturbed_by_a_stopped_agent_or_a_host_that_cannot_reach_the_coordinator(tmp_path: Path) -> None:
     def trains_for(seconds: float) -> None:

@@ -403,3 +403,23 @@ def test_no_agent_is_restarted_after_the_end_of_its_job(site: Site, monkeypatch:
 def test_a_restart_gives_up_on_a_frozen_host(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(launcher, "RESTART_S", 0.05)
     assert not site.launcher("silent").restart(["silent"], 1)
+
+
+def test_the_submitting_host_gets_the_variables_of_an_agent_but_not_the_token(site: Site, monkeypatch) -> None:
+    monkeypatch.setenv("NCCL_DEBUG", "INFO")
+    ssh = site.launcher("h1")
+    assert ssh.restart_submitter("login", "address", ["sh", "-c", "env | tee sent"])
+    sent = (site.folder / "sent").read_text()
+    assert {"NCCL_DEBUG=INFO", "FLAVOUR=sweet & sour"} <= {*sent.splitlines()}
+    assert TOKEN not in sent
+    assert not ssh.restart_submitter("login", "address", ["true"]), "its agent was running"
+
+
+@pytest.mark.parametrize(
+    ("submitter", "logins"),
+    [("", ["gone sh", "-oHostKeyAlias=login gone sh"]), ("me@door", ["me@door sh"]), ("none", [])],
+)
+def test_the_login_to_the_submitting_host_can_be_named_or_forbidden(site: Site, submitter, logins) -> None:
+    (typed := site.folder / "typed").touch()
+    site.launcher("h1", {"Port": "2222", "submitter": submitter}).restart_submitter("login", "gone", ["true"])
+    assert [line.partition("-oPort=2222 ")[2] for line in typed.read_text().splitlines()] == logins

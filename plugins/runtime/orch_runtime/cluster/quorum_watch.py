@@ -3,24 +3,30 @@
 :mod:`orch_runtime.protocol.agent.quorum_recovery` has the rules.
 """
 
+import contextlib
 import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
+import click
+
+from orch_core.contracts.address import host_of
 from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import OrchError
-from orch_core.contracts.ids import AgentId
+from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
+from orch_core.network import links
 from orch_runtime.agent import saved_states
 from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.agent import quorum_recovery
 from orch_runtime.protocol.agent.quorum_recovery import RestartSchedule
 
 LOOK_S = 1.0
+PROBE_S = 1.0
 CLOSE_S = 20.0  # for a request to the backend; a folder that hangs must not keep the agent from exiting
 
 logger = logging.getLogger(__name__)
@@ -74,21 +80,31 @@ class QuorumWatch:
             if schedule.is_due(state, leaderless_s):
                 saved = saved_states.newest(self._folder, self._job, saved_states.RECENT)
                 state = state if saved is None or saved.revision <= state.revision else saved
-                schedule.started(self._restart(schedule.names(state, leaderless_s)), leaderless_s)
+                self._restart_missing(state, schedule, leaderless_s)
             if leaderless_s >= quorum_recovery.ADVICE_S and not has_advised and not state.is_ending:
                 has_advised = True
                 self._report(Event(time.time(), "quorum-lost", quorum_recovery.advice(state)))
             self._closing.wait(LOOK_S)
 
-    def _restart(self, names: Sequence[str]) -> Collection[str]:
-        """Restart those of the named agents that are not running, and return the names of those started."""
-        assert self._job.spec.cluster is not None
-        if not names:
-            return ()
+    def _restart_missing(self, state: ClusterState, schedule: RestartSchedule, leaderless_s: float) -> None:
+        """Make one attempt to restart those of the coordinators' agents that are not running."""
+        job, cluster = self._job, self._job.spec.cluster
+        assert cluster is not None
+        if (replica := schedule.submitter(state, leaderless_s)) is not None and _is_refused(replica.address):
+            name, address = replica.host, host_of(replica.address)
+            argv = [cluster.python, "-m", "orch_core.cli.main", "attach", f"--job={job.job}"]
+            argv += [f"--restart-run={job.started_at!r}"]
+            schedule.started([SUBMITTER], leaderless_s)
+            self._restart(lambda launcher: [name] if launcher.restart_submitter(name, address, argv) else [])
+        if names := schedule.names(state, leaderless_s):
+            schedule.started(self._restart(lambda launcher: launcher.restart(names, cluster.per_host)), leaderless_s)
+
+    def _restart(self, request: Callable[[Launcher], Collection[str]]) -> Collection[str]:
+        """Make a request to a new launcher, and report and return the names of the agents that it has started."""
         try:
             launcher = self._make_launcher()
             try:
-                started = launcher.restart(names, self._job.spec.cluster.per_host)
+                started = request(launcher)
             finally:
                 launcher.detach()
         except Exception as error:  # plugin code; it is tried again
@@ -100,3 +116,27 @@ class QuorumWatch:
             text = f"the agent of {name} is started again, because the job has no leader and needs its coordinator"
             self._report(Event(time.time(), "agent-restarted", text, host=name))
         return started
+
+
+@contextlib.contextmanager
+def while_joining(
+    folder: Path, job: JobFile, agent: AgentId, saved: ClusterState, make_launcher: Callable[[], Launcher]
+) -> Iterator[None]:
+    """Watch during a `with` block for an agent that has only a `saved` state, because no other agent may be left."""
+
+    def report(event: Event) -> None:
+        with contextlib.suppress(OSError):
+            click.echo(f"orch: {event.text}", err=True)
+
+    with contextlib.closing(QuorumWatch(folder, job, agent, lambda: saved, make_launcher, report)) as watch:
+        watch.start()
+        yield
+
+
+def _is_refused(address: str) -> bool:
+    """Return whether a host is up and nothing listens at its `address`. Only then can a login help."""
+    try:
+        links.dial_and_wait(address, PROBE_S).close()
+    except (OSError, OrchError) as error:
+        return isinstance(error, ConnectionRefusedError)
+    return False

@@ -1,6 +1,5 @@
 """The `orch attach` subcommand, which shows a job of `orch run --on` again."""
 
-import contextlib
 import os
 
 import click
@@ -14,8 +13,9 @@ from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
 
 @click.command("attach")
 @click.option("--detach", is_flag=True, help="Only restart this host's background process, and return.")
+@click.option("--restart-run", type=float, hidden=True)  # for `QuorumWatch`: the time at which its run has started
 @shown_job_option
-def command(detach: bool, job: str | None) -> int:
+def command(detach: bool, restart_run: float | None, job: str | None) -> int:
     """Show the progress, output and dashboard of a job that `orch run --on` has started. Ctrl-C detaches.
 
     If the job's background process on the submitting host is gone, as after a reboot, this starts it again. If the job
@@ -28,13 +28,10 @@ def command(detach: bool, job: str | None) -> int:
         if folder.is_unfinished(path):  # submitted by an earlier release
             raise ConfigurationError(f"to attach to job {described.job}, type: {resume_command.typed(described)}")
         raise ConfigurationError(f"job {described.job} was not started with --on: use orch status --watch, or logs -f")
-    if folder.is_unattended(path):
-        with contextlib.suppress(folder.InUse):  # another command was faster
-            with contextlib.closing(folder.reclaim(path)) as claimed:
-                if folder.is_unfinished(path):
-                    with contextlib.suppress(OSError):
-                        os.chdir(described.directory)  # the backend's options may name files
-                    submit_host_daemon.start(claimed, folder.read_description(path))
+    is_restarted = submit_host_daemon.restart(path, restart_run)
+    if restart_run is not None:
+        click.echo("started\n" if is_restarted else "", nl=False)
+        return 0
     if not folder.is_living(path) and job_outcome.read_summary(path) is not None:
         return attached_terminal.show_ended(path)
     return attached_terminal.attach(path, owns=False, detaches=detach)

@@ -25,7 +25,7 @@ from orch_runtime.cli.agent_runner import log_to, run_agent
 from orch_runtime.cli.options.network_options import check_addresses
 from orch_runtime.cli.options.run_checks import default_workers, enough_gpus, visible_processes
 from orch_runtime.cli.output import resume_command
-from orch_runtime.cluster import launcher_factory, sent_folder
+from orch_runtime.cluster import launcher_factory, quorum_watch, sent_folder
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
 from orch_runtime.cluster.join.joined_agent import JoinedAgent
@@ -34,6 +34,7 @@ from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.local.resource_limits import prepare_host
+from orch_runtime.protocol.agent.quorum_recovery import keeps_hosts
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S
 from orch_runtime.protocol.leader.slot_assignment import CLAIM_S, conflict
 from orch_runtime.rpc.folder_transfer import fetch_code
@@ -109,12 +110,14 @@ def run(wanted: Joining, *, fills_host: bool = False) -> int:
             revive = None
             if earlier is not None:
                 stack.enter_context(earlier.resuming(claimed))
-                waiting.enter_context(earlier.restarting_others(agent, partial(make_launcher, earlier.job)))
             if shared is not None and ports is not None:
                 if earlier is None:  # the launcher reads the coordinators' addresses from job.json
                     claimed.write(replace(shared.job, on=""))
                 revive = partial(shared.revive, agent, wanted.name, ports, partial(make_launcher, shared.job))
                 waiting.callback(shared.close)
+            if known is not None and (saved := known.saved) is not None and (earlier or keeps_hosts(saved)):
+                make = partial(make_launcher, known.job)
+                waiting.enter_context(quorum_watch.while_joining(claimed.path, known.job, agent, saved, make))
             try:
                 registering = _register(wanted, agent, shared, revive, earlier)
                 cluster_state = runner.run(registering if earlier is None else earlier.during(registering))

@@ -45,6 +45,11 @@ class SharedFolder:
             return None
         return SharedFolder(Path(named), job) if job.token == token and job.spec.coordinators_move else None
 
+    @property
+    def saved(self) -> ClusterState | None:
+        """A recent cluster state that an agent has saved."""
+        return saved_states.newest(self.path, self.job, saved_states.RECENT)
+
     def addresses(self, given: Sequence[str]) -> tuple[str, ...]:
         """Return the coordinators' addresses in this folder, and those `given` to the agent. Either may be outdated."""
         return tuple(dict.fromkeys([*(one.address for one in folder.read_description(self.path).coordinators), *given]))

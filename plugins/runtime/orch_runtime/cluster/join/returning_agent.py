@@ -16,18 +16,16 @@ from typing import Any, TypeVar
 
 import click
 
-from orch_core.contracts.cluster_state import ClusterState, Event, Replica
+from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import AgentId
 from orch_core.contracts.job import JobFile
-from orch_core.contracts.launch import Launcher
 from orch_runtime.agent import folder, saved_states, start_reserve
 from orch_runtime.agent.coordinators import Coordinators, coordinator_program
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.previous_runs import SUMMARY
 from orch_runtime.agent.spawn.environment import environment
 from orch_runtime.agent.spawn.process import Spawner
-from orch_runtime.cluster.quorum_watch import QuorumWatch
 from orch_runtime.protocol.agent.quorum_recovery import own_coordinator
 
 LOOK_S = 0.5
@@ -107,17 +105,3 @@ class EarlierAgent:
         finally:
             task.cancel()
         return task.result()
-
-    @contextlib.contextmanager
-    def restarting_others(self, agent: AgentId, make_launcher: Callable[[], Launcher]) -> Iterator[None]:
-        """Restart the other coordinators' agents during a `with` block, because no other agent may be left to."""
-
-        def report(event: Event) -> None:
-            with contextlib.suppress(OSError):
-                click.echo(f"orch: {event.text}", err=True)
-
-        with contextlib.closing(
-            QuorumWatch(self.path, self.job, agent, lambda: self.saved, make_launcher, report)
-        ) as one:
-            one.start()
-            yield

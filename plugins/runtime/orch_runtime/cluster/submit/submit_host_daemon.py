@@ -20,8 +20,9 @@ from orch_core.contracts.cluster_state import Replica
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
+from orch_core.contracts.launch import MACHINE
 from orch_core.network.hosts import own_address
-from orch_runtime.agent import saved_states, start_reserve
+from orch_runtime.agent import folder, saved_states, start_reserve
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.cli.agent_runner import log_to, supervise
 from orch_runtime.cli.job_dashboard import ENDPOINT, show_dashboard
@@ -68,15 +69,36 @@ def remember(claimed: JobFolder, job: JobFile, options: RunOptions) -> None:
     submit_host_state.write(claimed.path, Submission(ports, str(options.summary or ""), **page))
 
 
-def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:
+def restart(path: Path, run: float | None = None) -> bool:
+    """Start the agent of the unfinished job in `path` again unless it is running, and return whether this call has.
+
+    Another host's agent gives the start time of its `run`. It must not start a later run of the same name, nor move the
+    agent to another machine that shares the folder. Raises ConfigurationError.
+    """
+    if not folder.is_unattended(path):
+        return False
+    with contextlib.suppress(folder.InUse), contextlib.closing(folder.reclaim(path)) as claimed:
+        job = folder.read_description(path)
+        if folder.is_unfinished(path) and run in (None, job.started_at):
+            with contextlib.suppress(OSError):
+                os.chdir(job.directory)  # the backend's options may name files
+            for name in (MACHINE, launcher_factory.SUBMITTED_FROM, launcher_factory.RECEIVER):
+                os.environ.pop(name, None)  # they describe a launched agent
+            start(claimed, job, may_move=run is None)
+            return True
+    return False
+
+
+def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = (), *, may_move: bool = True) -> None:
     """Fork the submitting host's agent, which inherits the folder's lock. Call this before gRPC is imported.
 
-    `words` are messages for the user. Raises ConfigurationError if the agent cannot have the ports that it needs.
+    `words` are messages for the user. `may_move` allows another address than the earlier agent's. Raises
+    ConfigurationError if the agent cannot have the ports that it needs.
     """
     own = submit_host_state.read(claimed.path)
     if claimed.is_reattached:
         start_reserve.release(claimed.path)
-        own = replace(own, ports=_reserve_again(claimed, job, own.ports))
+        own = replace(own, ports=_reserve_again(claimed, job, own.ports, may_move=may_move))
         submit_host_state.write(claimed.path, own)
     messages = os.open(claimed.path / MESSAGES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
     sys.stdout.flush()
@@ -107,7 +129,9 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = ()) -> None:
         os._exit(code)
 
 
-def _reserve_again(claimed: JobFolder, job: JobFile, ports: tuple[str, str] | None) -> tuple[str, str] | None:
+def _reserve_again(
+    claimed: JobFolder, job: JobFile, ports: tuple[str, str] | None, *, may_move: bool
+) -> tuple[str, str] | None:
     """Reserve the ports of this host's coordinators, or new ones if this host has another address by now."""
     if ports is None:
         claimed.reserve(address for one in job.coordinators for address in (one.address, one.peer_address))
@@ -115,7 +139,7 @@ def _reserve_again(claimed: JobFolder, job: JobFile, ports: tuple[str, str] | No
     try:
         claimed.reserve(ports)
     except ConfigurationError:
-        if not (others := [one.address for one in job.coordinators if one.address != ports[0]]):
+        if not may_move or not (others := [one.address for one in job.coordinators if one.address != ports[0]]):
             raise
         try:
             return claimed.reserve_ports(own_address(*split(others[0])))

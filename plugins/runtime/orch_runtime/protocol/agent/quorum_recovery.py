@@ -7,6 +7,8 @@ Only a leader replaces coordinators and names the fleet manager, so these rules 
   a leader. Consensus is safe with any replica that returns with its log, also with one that has been removed since.
 * **Any agent restarts the coordinators' agents,** if the launcher backend keeps its hosts, as ssh does. Several may do
   so at once, because a host admits one agent of a job.
+* **That includes the submitting host's agent,** whose coordinator may be the only voter. The effect is that of `orch
+  attach`. That host may well refuse logins, so every attempt lengthens the pause before the next.
 * **A log has one process.** It is used only at its coordinator's address, and so on one machine, whose kernel holds its
   lock. That does not depend on the locks of a network file system, nor on whether a silent host is dead or frozen.
 * **Other backends give a new agent a new host,** so a dead coordinator never returns. If most are dead and training has
@@ -113,6 +115,13 @@ class RestartSchedule:
             return []  # only the submitting host stays to see an ending job through
         names = [one.host for one in cluster_state.coordinators if one.agent not in (self._agent, SUBMITTER)]
         return [name for name in names if leaderless_s >= self._rests_until.get(name, 0.0)]
+
+    def submitter(self, cluster_state: ClusterState, leaderless_s: float) -> Replica | None:
+        """Return the submitting host's coordinator if this attempt should restart its agent, named SUBMITTER here."""
+        is_over = cluster_state.status.final or cluster_state.is_ending
+        if is_over or self._agent == SUBMITTER or leaderless_s < self._rests_until.get(SUBMITTER, 0.0):
+            return None
+        return next((one for one in cluster_state.coordinators if one.agent == SUBMITTER), None)
 
     def started(self, names: Iterable[str], leaderless_s: float) -> None:
         """Record that agents were started. One that keeps exiting, as on a full disk, is started less often."""
