@@ -13,10 +13,9 @@ from orch_testing.netns import Hosts
 from tests.campaign.job import NAME, Job
 from tests.campaign.machines import Machine
 from tests.campaign.schedule import MOMENTARY, Fault, Kind
+from tests.campaign.survivors import AGENT, COORDINATOR
 
 log = logging.getLogger(__name__)
-
-AGENT, COORDINATOR = "orch_core.cli.main agent", "orch_runtime.coordinator.main"
 
 
 @dataclass(slots=True)

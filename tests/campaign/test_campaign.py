@@ -1,11 +1,14 @@
 """Tests of the campaign's schedules, and the campaign's short form."""
 
 from itertools import combinations
+from types import SimpleNamespace
 
 import pytest
 
+from tests.campaign.machines import Process
 from tests.campaign.runner import run_trial, why_not
 from tests.campaign.schedule import AT_ONCE, Kind, Mode, faults_of, layout_of
+from tests.campaign.survivors import why_attach
 
 SCHEDULES = [faults_of(seed, layout_of(seed, Mode.PLAIN), 120) for seed in range(20)]
 
@@ -27,6 +30,24 @@ def test_faults_end_in_time_and_at_most_two_are_active():
         assert max(sum(one.begin_s <= at.begin_s < one.end_s for one in faults) for at in faults) == AT_ONCE
 
 
+@pytest.mark.parametrize(
+    ("program", "folder", "reason"),
+    [
+        ("orch_core.cli.main agent --name n1", "campaign@n1", None),
+        ("orch_core.cli.main agent --name n1", "campaign", None),
+        ("orch_core.cli.main run --job campaign", "campaign", None),
+        ("orch_core.cli.main attach --job=campaign", "campaign", None),
+        ("orch_core.cli.main agent --name n1", "other", "the only agents left, on n1, have never received the job"),
+        ("orch_core.cli.main status --watch", "campaign", "no agent or coordinator is left on any host"),
+    ],
+)
+def test_orch_attach_is_allowed_only_if_nothing_could_act(tmp_path, program, folder, reason):
+    (tmp_path / ".orch" / folder).mkdir(parents=True)
+    (tmp_path / ".orch" / folder / "cluster-state.json").touch()
+    machine = SimpleNamespace(name="n1", disk=tmp_path, processes=lambda: [Process(9, 2, f"python -m {program}")])
+    assert why_attach([machine]) == reason
+
+
 @pytest.mark.live
 @pytest.mark.timeout(600)
 def test_a_job_under_random_faults_finishes_unattended_with_the_undisturbed_weights(tmp_path):
@@ -34,4 +55,5 @@ def test_a_job_under_random_faults_finishes_unattended_with_the_undisturbed_weig
         pytest.skip(reason)
     result = run_trial(tmp_path, seed=0, duration_s=15, mode=Mode.PLAIN)
     assert result["violation"] is None, (tmp_path / "log").read_text()
-    assert (result["faults"], result["needed_attach"]) == (3, False)
+    assert (result["faults"], result["needed_attach"]) == (3, None)
+    assert "n0" in result["survivors"]

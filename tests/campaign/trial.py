@@ -7,8 +7,8 @@ Once the faults are over, these must hold without anybody's help:
 * no process of the job is left on any host;
 * the job's history matches the faults, and `orch status` has never claimed progress falsely (see `comparison`).
 
-There is one exception. No host can log in to the submitting host, so after its reboot only `orch attach` restarts its
-coordinator. If the job has no leader without that vote, the trial runs the command, and reports `needed_attach`.
+There is one exception. If the faults leave nothing that could restart a coordinator (see `survivors`), the trial runs
+`orch attach`, and gives the reason as `needed_attach`. A job that needs that command in any other case is a violation.
 
 The last line of the output is the result as JSON. The hosts' disks are copied to FOLDER/kept.
 """
@@ -29,16 +29,15 @@ from orch_core.contracts import codec
 from orch_runtime.coordinator.status_document import FINAL
 from orch_testing.netns import Hosts
 from orch_testing.polling import Hung, wait_until
-from tests.campaign import comparison, machines
-from tests.campaign.injection import COORDINATOR, Injected, Injector
+from tests.campaign import comparison, machines, survivors
+from tests.campaign.injection import Injected, Injector
 from tests.campaign.job import Job, Status, Violation
-from tests.campaign.schedule import HOSTS, Kind, Mode, faults_of, layout_of
+from tests.campaign.schedule import HOSTS, Mode, faults_of, layout_of
 from tests.campaign.status_watch import watching
 
 log = logging.getLogger(__name__)
 
 PATIENCE_S = 180.0
-LEADERLESS_S = 60.0  # after this time, the job is taken to need the submitting host's coordinator
 POLL_S = 3.0
 RECENT_S = 3.0  # within this time, every member makes a step
 LAST_STEPS = 10  # so that every process learns of the end before it gets there
@@ -56,8 +55,10 @@ def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
             _await(lambda: _why_not_whole(job, job.status()))
             with watching(job.machines[HOSTS[0]]) as statuses:
                 injected = Injector(job, network).run(faults_of(seed, layout, duration_s))
+                result["survivors"] = [name for name, machine in job.machines.items() if survivors.can_act(machine)]
+                result |= {"faults": len(injected), "needed_attach": survivors.why_attach(job.machines.values())}
             (top / "injected.json").write_bytes(codec.encode(injected))
-            result |= {"faults": len(injected), **_recover(job, injected)}
+            result |= _recover(job, result["needed_attach"])
             result |= _finish(job)
             result |= _compare(job, injected, statuses)
         except Violation as violation:
@@ -69,19 +70,13 @@ def main(top: Path, seed: int, duration_s: float, mode: Mode) -> dict[str, Any]:
     return result
 
 
-def _recover(job: Job, injected: Sequence[Injected]) -> dict[str, Any]:
-    """Wait until the job is whole, and return how long that took and whether it needed `orch attach`."""
+def _recover(job: Job, why_attach: str | None) -> dict[str, Any]:
+    """Wait until the job is whole, and return how long that took. Raises Violation."""
     began = time.monotonic()
-    has_rebooted = any(one.fault.kind is Kind.POWER and one.fault.host == HOSTS[0] for one in injected)
-    needs_attach = False
-    if has_rebooted:
-        try:
-            _await(lambda: not (job.status() or {}).get("quorum"), LEADERLESS_S)
-        except Violation:
-            needs_attach = True
-            log.info("no leader:\n%s%s", job.ask("status"), job.ask("attach", "--detach"))
+    if why_attach is not None:
+        log.info("%s:\n%s", why_attach, job.ask("attach", "--detach"))
     _await(lambda: _why_not_whole(job, job.status()))
-    return {"whole_after_s": round(time.monotonic() - began, 1), "needed_attach": needs_attach}
+    return {"whole_after_s": round(time.monotonic() - began, 1)}
 
 
 def _finish(job: Job) -> dict[str, Any]:
@@ -130,7 +125,7 @@ def _why_not_whole(job: Job, status: Status | None) -> str:
         (machine.address, process.local_pid)
         for machine in job.machines.values()
         for process in machine.processes()
-        if COORDINATOR in process.command
+        if survivors.COORDINATOR in process.command
     }
     if listed != running:
         return f"orch status lists the coordinators {listed}, but {running} run"
