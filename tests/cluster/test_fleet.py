@@ -248,6 +248,23 @@ def test_workers_die_with_an_agent_that_has_ended_for_certain(job: Job) -> None:
     assert [process.worker for process in job.fleet.dead] == ["w0.1"]
 
 
+@pytest.mark.parametrize(
+    ("keeps_hosts", "connected", "attempts"), [(True, "idle", 3), (True, "x1", 0), (False, "idle", 0)]
+)
+def test_the_host_of_the_last_members_may_return_before_they_count_as_dead(tmp_path, keeps_hosts, connected, attempts):
+    job, restarted = Job(tmp_path), []
+    job.hosts.keeps_hosts, job.hosts.is_dead = lambda: keeps_hosts, lambda name: name == "x0"
+    job.hosts.restart = lambda names, _: restarted.extend(names)
+    state = training_at(job.cluster_state, "a:1", "b:1")
+    job.cluster_state = replace(state, formed_members=state.living_members, checkpoints=("run-10-1",))
+    job.on_update(connected)
+    for _ in range(attempts):
+        job.fleet._look()
+        assert not job.fleet.dead
+    job.fleet._look()
+    assert (restarted, [process.worker for process in job.fleet.dead]) == (["x0"] * attempts, ["w0.1"])
+
+
 def test_an_ended_job_starts_nothing(job: Job) -> None:
     job.cluster_state = replace(job.cluster_state, status=JobStatus.FINISHED)
     job.on_update()

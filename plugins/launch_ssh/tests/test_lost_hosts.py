@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -111,6 +112,26 @@ def test_an_agent_restarts_the_only_coordinator_after_the_submitting_host_has_re
         lost_hosts.finish(job, workers=2)
         job.until(lambda: not agents_on(hosts, "bc"))
         assert not job.orch(*restart), "the job has ended"
+
+
+def test_a_job_resumes_on_the_host_with_its_only_checkpoint_although_another_is_ready(tmp_path: Path) -> None:
+    (home := tmp_path / ".orch").mkdir()
+    with Hosts("abc") as hosts, Launched(hosts["a"], tmp_path) as job:
+        lost_hosts.submit(job, *on(hosts, "bc", tmp_path, home), "--checkpoint-every", "5", workers=1)
+        before = job.wait_for(lambda status: status["checkpoint"])
+        (used,) = agents_on(hosts, "bc")
+        hosts.isolate({used})
+        for pid in hosts[used].pids():
+            with suppress(OSError):
+                if b"orch_" in Path(f"/proc/{pid}/cmdline").read_bytes():  # sshd keeps the host's disk
+                    os.kill(pid, signal.SIGKILL)
+        job.until(lambda: agents_on(hosts, "bc".replace(used, "")))
+        hosts.heal()
+        after = job.wait_for(lambda status: members(status) not in ([], members(before)))
+        assert after["view"]["members"][0]["address"].startswith(f"{hosts[used].address}:")
+        (tmp_path / "enough").touch()
+        summary = job.wait_for(lambda status: status.get("summary"))["summary"]
+        assert (summary["status"], summary["steps"] > before["checkpoint"]["step"]) == ("finished", True)
 
 
 @pytest.mark.thorough

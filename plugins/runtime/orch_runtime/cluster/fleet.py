@@ -27,6 +27,7 @@ from orch_runtime.local.priority import carry_data
 from orch_runtime.protocol.agent.fleet_size import (
     AgentRecord,
     first_to_start,
+    last_holders,
     needed_agents,
     observe,
     orphans,
@@ -42,6 +43,7 @@ READ_S = 0.2
 LOOK_S = 1.0
 QUEUE_S = 10.0  # agents that wait longer than this for a host are reported to the user
 TROUBLE_S, TROUBLE_STARTS = 30.0, 4  # after so long without an answer, or so many failed starts, another host may try
+HOLDER_RESTARTS = 3  # attempts, before the job does without the host of its last members
 EXIT_WAIT_S = 10.0  # time for agents to exit by themselves after the job
 
 logger = logging.getLogger(__name__)
@@ -87,6 +89,7 @@ class Fleet:
         self._addresses: Sequence[str] = ()  # the coordinators' addresses that pending agents know
         self._released: set[str] = set()  # machines that are set aside, and were handed back
         self._abandoned: set[str] = set()  # orphans that were stopped
+        self._restarts: dict[str, int] = {}  # the attempts for each of the `last_holders`
         self._cluster_state: ClusterState | None = None
         self._connected: Mapping[str, AgentProgress] = {}
         self._agents: Mapping[str, AgentRecord] = {}
@@ -341,13 +344,24 @@ class Fleet:
             )
 
     def _lost_workers(self, cluster_state: ClusterState, now: float) -> Sequence[Process]:
-        return [
-            Process(slot.worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL)
+        lost = [
+            slot
             for slot in cluster_state.places
             if slot.state is not IncarnationState.GONE
             and slot.host not in self._agents
             and self._launcher.is_dead(slot.host)
         ]
+        returning = self._restart_holders(cluster_state, {slot.host for slot in lost})
+        workers = [slot.worker for slot in lost if slot.host not in returning]
+        return [Process(worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL) for worker in workers]
+
+    def _restart_holders(self, cluster_state: ClusterState, dead: Collection[str]) -> Sequence[str]:
+        """Try to restart those `dead` agents whose hosts may have the only checkpoint, and return their names."""
+        holders = last_holders(cluster_state, self._connected) if self._launcher.keeps_hosts() else ()
+        self._restarts = {name: self._restarts.get(name, 0) + (name in dead) for name in holders}
+        if names := [name for name in holders if name in dead and self._restarts[name] <= HOLDER_RESTARTS]:
+            self._launcher.restart(names, self._backend.room)
+        return names
 
     def _start_failed(self, name: str, why: str, now: float) -> None:
         """Count a failed agent start, delay the next attempt, and report the reason.

@@ -12,6 +12,7 @@ host has vanished, so the rule does not wait for that.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.launch import AgentState
 from orch_core.contracts.status import AgentProgress
 
@@ -67,6 +68,18 @@ def orphans(agents: Iterable[AgentRecord], in_use: Collection[str], now: float) 
     silent = [(one, one.since + ARRIVE_S if one.heard_at is None else one.heard_at) for one in agents]
     lost = [one for one, since in silent if one.is_ours and not one.is_pending and now - since >= ORPHAN_S]
     return [one.name for one in lost if one.name not in in_use]
+
+
+def last_holders(cluster_state: ClusterState, connected: Collection[str]) -> set[str]:
+    """Return the agents of the members with the training state, if none is `connected` and there is a checkpoint.
+
+    Unless the hosts share a folder, only theirs have that checkpoint. So where the backend can, such an agent is
+    restarted before its workers are declared dead. It then keeps their slots, which would otherwise go to other hosts.
+    """
+    holders = {*cluster_state.living_members}.intersection(cluster_state.formed_members)
+    hosts = {slot.host for slot in cluster_state.places if slot.worker in holders}
+    resumes = bool(cluster_state.checkpoints) and not cluster_state.is_ending
+    return hosts if resumes and hosts.isdisjoint(connected) else set()
 
 
 def reconcile(wanted: int, room: int, agents: Sequence[AgentRecord], now: float, spares: int = 0) -> FleetRequest:
