@@ -139,6 +139,7 @@ def _survival(spec: JobSpec) -> str:
     if not spec.cluster.coordinators:
         return f"the coordinators stay on this host: {here}"
     if _agents(spec) == 1:
+        here += " or that host can log in here" if spec.cluster.keeps_hosts else ""
         return f"with one other host, the only coordinator runs on this one: {here}; --spare-hosts 1 avoids that"
     counted = "this host counts as the third: " if _agents(spec) == 2 else ""
     return f"{counted}once coordinators run on three hosts, the job survives the loss of any one of them"
