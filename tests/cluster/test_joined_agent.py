@@ -1,10 +1,17 @@
-"""Tests of a joined agent's attempts to take over the fleet."""
+"""Tests of a joined agent's attempts to take over the fleet, and of its report of the job's end."""
 
 import asyncio
+from functools import partial
 from unittest.mock import Mock
 
+import pytest
+
+from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import JobSpec, JobStatus
+from orch_runtime.cluster.join import joined_agent
 from orch_runtime.cluster.join.joined_agent import FIRST_RETRY_S, JoinedAgent
+from orch_runtime.protocol.agent.shutdown import Shutdown
 
 
 def test_a_failed_take_over_is_repeated_soon_and_then_ever_more_rarely(tmp_path):
@@ -15,3 +22,17 @@ def test_a_failed_take_over_is_repeated_soon_and_then_ever_more_rarely(tmp_path)
     for _ in outcomes:
         asyncio.run(JoinedAgent._take_over(agent))
     assert [call.args[2] for call in agent._decline_fleet.call_args_list] == [15, 30, 60, 120, 240, 300, 300, 15]
+
+
+@pytest.mark.parametrize("known_to", ["leader", "workers", None])
+def test_an_end_without_a_leader_is_recorded_although_the_weights_have_no_hash(monkeypatch, known_to):
+    monkeypatch.setattr(joined_agent, "status_lines", Mock())
+    monkeypatch.setattr(joined_agent, "saved_states", saved := Mock())
+    results = {known_to: Mock(weights_sha256="")}
+    agent = Mock(__class__=JoinedAgent, _is_launched=True, _was_led=False)
+    agent._cluster_state = ClusterState(JobSpec("job"), 0.0, finished=results.get("leader"))
+    agent._closing.completed = partial(Shutdown.completed, Mock(_end=Mock(result=results.get("workers"))))
+    agent._workers.processes = [Mock(worker="w0.1", exit_code=0)]
+    JoinedAgent.close(agent, Mock(left=False, status=JobStatus.STOPPED, weights_sha256=None))
+    assert [call.args[1].status for call in saved.save.call_args_list] == [JobStatus.STOPPED] * bool(known_to)
+    assert agent.announce.called == bool(known_to)

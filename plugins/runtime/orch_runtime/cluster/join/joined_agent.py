@@ -64,9 +64,11 @@ class JoinedAgent(ClusterAgent):
         if self._is_launched and state is not None and not summary.left:
             processes = self._workers.processes
             ran_main = any(slot_and_incarnation(p.worker)[0] == MAIN and p.exit_code == 0 for p in processes)
+            completed, _ = self._closing.completed(state, None)
+            has_finished = completed is not None and completed.finished is not None
             if state.status.final:
                 self.announce(status_lines.message(state, summary))
-            elif ran_main and not self._was_led and summary.weights_sha256 is not None:  # no leader commits the end
+            elif ran_main and not self._was_led and has_finished:  # no leader commits the end
                 self.announce(status_lines.message(state, summary))
                 ended = replace(state, status=summary.status, revision=state.revision + REVISIONS // 2)
                 with contextlib.suppress(OSError):  # a queued agent must not revive the job
