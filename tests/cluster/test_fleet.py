@@ -265,6 +265,46 @@ def test_the_host_of_the_last_members_may_return_before_they_count_as_dead(tmp_p
     assert (restarted, [process.worker for process in job.fleet.dead]) == (["x0"] * attempts, ["w0.1"])
 
 
+def without_its_last_member(folder: Path) -> Job:
+    """Return a job with a checkpoint, whose only member was on the host a0. No restart succeeds there."""
+    job = Job(folder)
+    job.hosts.keeps_hosts = lambda: True
+    state = training_at(job.cluster_state, "a:1")
+    places = (replace(state.places[0], host="a0"),)
+    job.cluster_state = replace(state, places=places, formed_members=state.living_members, checkpoints=("run-10-1",))
+    job.on_update()
+    return job
+
+
+def dead_after(job: Job, rounds: int) -> list[str]:
+    for _ in range(rounds):
+        job.fleet._look()
+    return [process.worker for process in job.fleet.dead]
+
+
+def test_no_new_agent_hides_the_death_of_the_last_member_on_a_host_that_has_lost_its_files(tmp_path: Path) -> None:
+    assert dead_after(without_its_last_member(tmp_path), module.HOLDER_RESTARTS + 1) == ["w0.1"]
+
+
+def test_the_last_members_host_is_restarted_once_however_long_it_was_silent(tmp_path: Path) -> None:
+    job, restarted = without_its_last_member(tmp_path), []
+
+    def restart(names, _):
+        restarted.extend(names)
+        job.hosts.running |= dict.fromkeys(names, AgentState.RUNNING)
+
+    job.hosts.restart, job.hosts.is_dead, job.hosts.started = restart, lambda _: False, 1
+    assert (dead_after(job, 10), restarted) == ([], [])
+    job.hosts.is_dead = lambda _: True
+    assert (dead_after(job, 10), restarted) == ([], ["a0"])
+
+
+def test_a_stopped_job_does_not_wait_for_the_last_members_host(tmp_path: Path) -> None:
+    job = without_its_last_member(tmp_path)
+    job.cluster_state = replace(job.cluster_state, status=JobStatus.STOPPED)
+    assert job.fleet._lost_workers(job.cluster_state, 0.0)
+
+
 def test_an_ended_job_starts_nothing(job: Job) -> None:
     job.cluster_state = replace(job.cluster_state, status=JobStatus.FINISHED)
     job.on_update()

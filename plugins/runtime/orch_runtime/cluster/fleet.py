@@ -352,6 +352,8 @@ class Fleet:
             and self._launcher.is_dead(slot.host)
         ]
         returning = self._restart_holders(cluster_state, {slot.host for slot in lost})
+        if returning:  # a new agent on a host that has lost its files would hide the death of the earlier one
+            self._start_at = max(self._start_at, now + LOOK_S)
         workers = [slot.worker for slot in lost if slot.host not in returning]
         return [Process(worker, 0, now, exited_at=now, exit_code=-signal.SIGKILL) for worker in workers]
 
