@@ -73,6 +73,10 @@ class JobFolder:
         """Return the folder's random ID, which is the same for every agent that ever locks the folder."""
         return os.pread(self._lock, IDENTITY_BYTES, 0).decode("ascii", "replace")
 
+    def sign(self) -> None:
+        """Let commands on this host send signals to the process that ``job.json`` names."""
+        _sign(self._lock)
+
     def log_of(self, worker: str) -> Path:
         return self.path / "logs" / f"{worker}.out"
 
@@ -220,13 +224,18 @@ def claim(root: Path, name: JobName) -> JobFolder:
     return JobFolder(path, lock, before)
 
 
-def reclaim(path: Path) -> JobFolder:
-    """Lock the folder of a job that `orch run --on` has submitted, and keep its files. Raises InUse."""
+def reclaim(path: Path, *, signs: bool = True) -> JobFolder:
+    """Lock the folder of a job that `orch run --on` has submitted, and keep its files. Raises InUse.
+
+    Without `signs`, call `JobFolder.sign` once ``job.json`` names the new agent. After a reboot, the earlier agent's
+    PID may belong to any process.
+    """
     lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     if not _try_lock(lock):
         os.close(lock)
         raise InUse(f"job {path.name} is running, and was submitted on another host: orch attach --job {path.name}", "")
-    _sign(lock)
+    if signs:
+        _sign(lock)
     (path / STOP_REQUEST).unlink(missing_ok=True)
     with collecting(path):  # waits for a command that is updating the folder
         return JobFolder(path, lock, is_reattached=True)

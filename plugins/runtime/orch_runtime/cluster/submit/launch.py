@@ -47,7 +47,9 @@ def execute(options: RunOptions, on: On) -> int:
         return attached_terminal.attach(root / name, owns=True, detaches=on.detach)
     spec, host, warnings = _plan(options, on, root / name)
     prepare_host(0, spec.workers + spec.servers, coordinators=1)
-    claimed = folder.reclaim(root / name) if folder.is_unfinished(root / name) else folder.claim(root, name)
+    claimed = (
+        folder.reclaim(root / name, signs=False) if folder.is_unfinished(root / name) else folder.claim(root, name)
+    )
     try:
         if claimed.is_reattached:
             job, words = folder.read_description(claimed.path), [continues]

@@ -75,9 +75,9 @@ def restart(path: Path, run: float | None = None) -> bool:
     Another host's agent gives the start time of its `run`. It must not start a later run of the same name, nor move the
     agent to another machine that shares the folder. Raises ConfigurationError.
     """
-    if not folder.is_unattended(path):
-        return False
-    with contextlib.suppress(folder.InUse), contextlib.closing(folder.reclaim(path)) as claimed:
+    if not folder.is_unattended(path) or run not in (None, folder.read_description(path).started_at):
+        return False  # without the lock, which would turn away a rightful caller
+    with contextlib.suppress(folder.InUse), contextlib.closing(folder.reclaim(path, signs=False)) as claimed:
         job = folder.read_description(path)
         if folder.is_unfinished(path) and run in (None, job.started_at):
             with contextlib.suppress(OSError):
@@ -97,8 +97,8 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = (), *, may_mo
     """
     own = submit_host_state.read(claimed.path)
     if claimed.is_reattached:
-        start_reserve.release(claimed.path)
         own = replace(own, ports=_reserve_again(claimed, job, own.ports, may_move=may_move))
+        start_reserve.release(claimed.path)
         submit_host_state.write(claimed.path, own)
     messages = os.open(claimed.path / MESSAGES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
     sys.stdout.flush()
@@ -116,6 +116,7 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = (), *, may_mo
         _leave_terminal(messages)
         job = replace(job, agent_pid=os.getpid())
         claimed.write(job)
+        claimed.sign()
         os.close(written)
         code = _serve(claimed, job, own, words)
     except OrchError as error:

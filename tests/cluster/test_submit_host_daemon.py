@@ -1,0 +1,61 @@
+"""Tests of who may restart the submitting host's agent, and of what the other callers leave untouched."""
+
+from contextlib import closing
+from unittest.mock import Mock
+
+import pytest
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
+from orch_runtime.agent import folder, start_reserve
+from orch_runtime.cluster import submit_host_state
+from orch_runtime.cluster.submit import submit_host_daemon as daemon
+
+RUN = 1.5
+
+
+@pytest.fixture
+def path(tmp_path, monkeypatch):
+    """Return the folder of an unfinished job after a reboot."""
+    spec = JobSpec("job", cluster=ClusterSpec("ssh", coordinators=3, folder=str(tmp_path / "job")))
+    with closing(folder.claim(tmp_path, "job")) as claimed:
+        claimed.write(JobFile("job", 1, (), "token", spec, RUN, on="ssh:h1"))
+    monkeypatch.setattr(folder.proc, "namespace", lambda: "new boot")
+    monkeypatch.setattr(daemon.os, "fork", Mock(side_effect=AssertionError("an agent is started")))
+    return claimed.path
+
+
+def test_during_a_restart_nobody_starts_a_second_agent_or_signals_the_old_pid(path, monkeypatch):
+    def start(claimed, *_, **__):
+        assert not daemon.restart(path, RUN)
+        assert not daemon.restart(path)
+        assert not folder.is_held_here(path)
+        claimed.sign()
+        assert folder.is_held_here(path)
+
+    monkeypatch.setattr(daemon, "start", start)
+    assert daemon.restart(path, RUN)
+
+
+def test_an_agent_of_an_earlier_run_does_not_lock_the_folder(path, monkeypatch):
+    monkeypatch.setattr(folder, "reclaim", Mock(side_effect=AssertionError("the folder is locked")))
+    assert not daemon.restart(path, RUN - 1)
+
+
+def test_a_job_that_ends_while_a_restart_waits_for_the_lock_stays_ended(path, monkeypatch):
+    def reclaim(*args, real=folder.reclaim, **options):
+        (path / "summary.json").touch()
+        return real(*args, **options)
+
+    monkeypatch.setattr(folder, "reclaim", reclaim)
+    assert not daemon.restart(path, RUN)
+
+
+def test_a_machine_that_only_shares_the_folder_keeps_its_signature_and_its_reserve(path):
+    submit_host_state.write(path, submit_host_state.Submission(("192.0.2.1:7001", "192.0.2.1:7002")))
+    (path / "coordinator-c0").mkdir()
+    (reserve := path / "coordinator-c0" / start_reserve.FILE).touch()
+    signature = (path / folder.LOCK).read_bytes()
+    with pytest.raises(ConfigurationError, match="cannot listen"):
+        daemon.restart(path, RUN)
+    assert (reserve.exists(), (path / folder.LOCK).read_bytes()) == (True, signature)
