@@ -294,6 +294,41 @@ def the_submitting_host_reboots_before_a_lost_voter_is_replaced():
 
 
 @scenario
+def the_submitting_host_is_cut_off_or_never_returns():
+    for fault in (World.cut_off, World.power_off):
+        world = over_ssh(hosts=1)
+        fault(world, world.submitter)
+        world.run(300.0)
+        require((world.logins, len(world.groups)) == (0, 1), "silence was taken for a reboot")
+
+
+@scenario
+def the_submitting_host_is_restarted_by_many_agents_and_its_user():
+    for attaches_s in (0.0, 1.0, 3.0, 10.0):
+        world = over_ssh()
+        reboot(world, world.voting[:2], 5.0)
+        world.run(attaches_s)
+        if not world.submitter.alive:
+            world.start(world.submitter)
+        require(len(world.settle(2 * HEAL_S).groups) == 1, "the same coordinators have not continued")
+
+
+@scenario
+def an_agent_with_an_old_state_restarts_the_removed_first_coordinator():
+    world = over_ssh(hosts=5)
+    world.cut_off(next(host for host in world.living if host not in world.voting))
+    world.cut_off(world.submitter)
+    reboot(world, [world.submitter], 60.0)
+    assert world.submitter not in world.voting
+    assert world.run(HEAL_S, lambda: world.submitter.alive)
+    world.run(60.0)
+    for host in world.living:
+        host.is_cut_off = False
+    require(len(world.settle().groups) == 1, "a removed coordinator has founded a group")
+    require("c0" not in world.submitter.logs, "the log of a removed coordinator stays")
+
+
+@scenario
 def the_submitting_host_refuses_logins():
     world = over_ssh(hosts=1)
     world.admits_logins = False

@@ -415,6 +415,14 @@ def test_the_submitting_host_gets_the_variables_of_an_agent_but_not_the_token(si
     assert not ssh.restart_submitter("login", "address", ["true"]), "its agent was running"
 
 
+def test_the_submitting_host_gets_arguments_and_variables_verbatim(site: Site, monkeypatch) -> None:
+    text = 'it\'s "$HOME" {a} *;\n`b`'
+    monkeypatch.setenv("HF_HOME", text)
+    argv = ["sh", "-c", 'printf %s "$0" "$HF_HOME" | tee sent', text]
+    assert site.launcher("h1").restart_submitter("login", "address", argv)
+    assert (site.folder / "sent").read_text() == 2 * text
+
+
 @pytest.mark.parametrize(
     ("submitter", "logins"),
     [("", ["gone sh", "-oHostKeyAlias=login gone sh"]), ("me@door", ["me@door sh"]), ("none", [])],
