@@ -118,7 +118,7 @@ def _change_view(workers: int, per_host: int) -> Cost:
 
     arriving = [
         (
-            codec.encode(Greeting(TOKEN, Introduction(view, names[peer], "", MODEL))),
+            codec.encode(Greeting(Introduction(view, names[peer], "", MODEL))),
             codec.encode(Wave(tuple(Hello.of(names[one], position(one)) for one in tree.branch(peer)))),
         )
         for peer in tree.neighbours(0)
@@ -131,7 +131,7 @@ def _change_view(workers: int, per_host: int) -> Cost:
         for effect in [effect for event in happened for effect in member.handle(event, 0.0)]:
             match effect:
                 case events.Greet(introduction, peers):
-                    traffic += len(codec.encode(Greeting(TOKEN, introduction))) * len(peers)
+                    traffic += len(codec.encode(Greeting(introduction))) * len(peers)
                 case events.Relay(_, peers, wave):
                     traffic += len(codec.encode(wave)) * len(peers)
                 case events.OpenGroup(plan):

@@ -34,6 +34,7 @@ PROMISES = (
     "recutting",
     "sharded workers",
     "sent folder",
+    "a secret token",
     "the main worker's saves",
     "continued loggers",
     "failed set-ups",

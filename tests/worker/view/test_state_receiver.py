@@ -1,5 +1,6 @@
 """Tests of a joiner against fake members, each a socket that the test controls."""
 
+import asyncio
 import socket
 import time
 from dataclasses import replace
@@ -19,6 +20,7 @@ from orch_runtime.worker.view import control_bridge as module
 from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.greetings import LENGTH, Greeting
 from orch_runtime.worker.view.state_receiver import StateReceiver
+from orch_runtime.worker.view.token_proof import admit
 from orch_testing.polling import wait_until
 from tests.worker.view.test_state_sender import snapshot
 
@@ -41,6 +43,8 @@ class Member:
     def asked(self):
         """Accept the next joiner, and return the last step that it already has."""
         self._sock, _ = self._listener.accept()
+        self._sock.setblocking(False)
+        asyncio.run(asyncio.wait_for(admit(self._sock, "token", self.row.address), HANG_S))
         self._sock.settimeout(HANG_S)
         self._files += [self._sock, file := self._sock.makefile("rb")]
         greeting = codec.decode(Greeting, file.read(LENGTH.unpack(file.read(LENGTH.size))[0]))

@@ -54,6 +54,7 @@ from orch_runtime.worker.view.device_watch import DeviceWatch
 from orch_runtime.worker.view.greetings import Greeting, framed
 from orch_runtime.worker.view.peers import Listener, Peers
 from orch_runtime.worker.view.state_receiver import CONNECT_S, read_blob, read_header, read_state
+from orch_runtime.worker.view.token_proof import greet_and_wait
 
 POLL_S = 0.1  # how often the links' deadlines, the device and the parent process are checked
 
@@ -246,14 +247,14 @@ class LocalRankReceiver:
     def _connect(self, order: Follow) -> bool:
         """Receive until the connection ends, and return whether the member has found this worker too slow."""
         setting, address = self._setting, joined(order.host, order.ports[self._ranks.rank - 1])
-        greeting = Greeting(setting.token, follower=setting.worker, had=order.had, attempt=order.attempt)
+        greeting = Greeting(follower=setting.worker, had=order.had, attempt=order.attempt)
         with dial_and_wait(address, CONNECT_S, setting.tls_token, spares_host=True) as sock:
             with self._lock:
                 if self._order is not order:
                     return False
                 self._sock = sock
             try:
-                sock.sendall(framed(codec.encode(greeting)))
+                greet_and_wait(sock, setting.token, address, framed(codec.encode(greeting)))
                 while (header := read_header(sock)).kind is not Kind.OUTPACED:
                     self._bridge.await_room_unless(lambda: self._order is not order)
                     self._receive(sock, header, order)

@@ -24,19 +24,18 @@ V = TypeVar("V")
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """The first frame on a connection between workers, which says what the connection is for.
+    """The first frame on a connection between workers, after `token_proof`. It says what the connection is for.
 
     With none of `introduction`, `link`, `follower` and `vote` it is a probe, which gets one byte as an answer.
     """
 
-    token: str
     introduction: Introduction | None = None  # a link between neighbours; waves of hellos follow
     follower: WorkerId | None = None  # the joiner that asks to catch up
     had: Step | None = None  # the last step that the joiner has received; None: it has no state yet
     memory: Window | None = None  # for members on the same host
     vote: Vote | None = None  # it is answered like a probe
     link: tuple[ViewNumber, WorkerId] | None = None  # the view and the sender of a link that is dialled on demand
-    version: Literal[2] = 2
+    version: Literal[3] = 3
     attempt: int = 0  # equal for the connections that a joiner's local ranks make to one member at one time
 
 

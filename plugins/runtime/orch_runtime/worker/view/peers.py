@@ -14,7 +14,6 @@ directions and the peer's control thread. It is repeated until the worker is a m
 
 import asyncio
 import contextlib
-import hmac
 import logging
 import select
 import socket
@@ -49,6 +48,7 @@ from orch_runtime.protocol.worker.member_events import (
     LinkWanted,
 )
 from orch_runtime.protocol.worker.view_plan import Plan
+from orch_runtime.worker.view import token_proof
 from orch_runtime.worker.view.greetings import (
     READS_MEMORY,
     READS_SOCKET,
@@ -126,7 +126,7 @@ class Peers:
         self._views: dict[ViewNumber, _ViewLinks] = {}
         self._dropped_below = ViewNumber(0)
         self._memory = Window.open()
-        self.probe = ReachabilityProbe(framed(codec.encode(Greeting(token))), listener.reached, tls_token)
+        self.probe = ReachabilityProbe(token, listener.reached, tls_token)
         self._tasks: set[asyncio.Task[None]] = set()
 
     def start(self) -> None:
@@ -149,7 +149,7 @@ class Peers:
         number = introduction.view.number
         self.drop(number)
         ours = self._views.setdefault(number, _ViewLinks())
-        frame = framed(codec.encode(Greeting(self._token, introduction, memory=self._memory)))
+        frame = framed(codec.encode(Greeting(introduction, memory=self._memory)))
         for member in introduction.view.members:
             if member.worker in peers:
                 ours.waves[member.worker] = asyncio.Queue()
@@ -198,7 +198,7 @@ class Peers:
 
     def send_vote(self, vote: Vote, addresses: Iterable[str]) -> None:
         """Try once to send `vote` to each address, on a new connection."""
-        frame = framed(codec.encode(Greeting(self._token, vote=vote)))
+        frame = framed(codec.encode(Greeting(vote=vote)))
         for address in addresses:
             self._spawn(self._deliver(address, frame), f"vote to {address}")
 
@@ -222,17 +222,16 @@ class Peers:
     async def _receive(self, sock: socket.socket) -> None:
         try:
             async with asyncio.timeout(SLOW_PEER_S):  # keepalives find a vanished host much sooner
+                await token_proof.admit(sock, self._token, self.address)
                 greeting = await read_frame(sock, Greeting)
         except (OSError, EOFError, MalformedMessage) as error:
-            logger.info("event=hello-unread cause=%r", str(error) or type(error).__name__)
+            level = logging.WARNING if isinstance(error, PermissionError) else logging.INFO
+            logger.log(level, "event=hello-unread cause=%r", str(error) or type(error).__name__)
             sock.close()
             return
         theirs, joiner = greeting.introduction, greeting.follower
         link = greeting.link if theirs is None else (theirs.view.number, theirs.sender)
-        if not hmac.compare_digest(greeting.token.encode(), self._token.encode()):
-            logger.warning("event=hello-refused sender=%s cause='wrong token'", joiner if link is None else link[1])
-            sock.close()
-        elif link is not None:
+        if link is not None:
             self._accept_link(*link, sock, greeting)
         elif joiner is not None:
             logger.info("event=followed follower=%s had=%s", joiner, greeting.had)
@@ -302,7 +301,7 @@ class Peers:
         opened = self._views[view].group
         assert opened is not None
         plan, group = opened
-        frame = framed(codec.encode(Greeting(self._token, link=(view, plan.me), memory=self._memory)))
+        frame = framed(codec.encode(Greeting(link=(view, plan.me), memory=self._memory)))
         sock = await self._connect(view, peer, frame, self._tls_token, SILENCE_MS)
         try:
             answer = await exactly(sock, len(READS_MEMORY))
@@ -340,7 +339,7 @@ class Peers:
             except ConfigurationError as error:
                 logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
                 pause_s = CONNECT_S
-            except OSError:
+            except (OSError, EOFError):
                 late_s = 0.0 if is_accepted else max(0.0, time.monotonic() - due)
                 timeout_s, pause_s = min(CONNECT_S + 2 * late_s, SLOW_PEER_S), REDIAL_S
             if was_accepted and not is_accepted:
@@ -352,7 +351,7 @@ class Peers:
             async with asyncio.timeout(VOTE_VALID_S):
                 with await self._greeted(address, frame, VOTE_VALID_S, self._tls_token) as sock:
                     await asyncio.get_running_loop().sock_recv(sock, len(ANSWER))
-        except (OSError, ConfigurationError) as error:
+        except (OSError, EOFError, ConfigurationError) as error:
             logger.info("event=vote-unsent address=%s cause=%r", address, str(error) or type(error).__name__)
 
     async def _greeted(
@@ -363,10 +362,11 @@ class Peers:
         tls_token: str,
         accepted: Callable[[socket.socket], None] = lambda sock: None,
     ) -> socket.socket:
-        """Connect to `address`, send `frame`, and return the socket. Raises the same errors as `links.dial`."""
+        """Connect to `address`, send `frame` if any, and return the socket. Raises like `links.dial`, or EOFError."""
         sock = await links.dial(address, timeout_s, tls_token, spares_host=True, connected=accepted)
         try:
-            await asyncio.get_running_loop().sock_sendall(sock, frame)
+            if frame:
+                await token_proof.greet(sock, self._token, address, frame)
         except BaseException:
             _close_in_use(sock)
             raise
@@ -396,9 +396,9 @@ class ReachabilityProbe:
     that set changes.
     """
 
-    def __init__(self, greeting: bytes, changed: Callable[[], None], tls_token: str = "") -> None:
+    def __init__(self, token: str, changed: Callable[[], None], tls_token: str = "") -> None:
         self.reached: frozenset[WorkerId] = frozenset()
-        self._greeting = greeting
+        self._token = token
         self._changed = changed
         self._tls_token = tls_token
         self._targets: dict[WorkerId, str] = {}
@@ -440,9 +440,9 @@ class ReachabilityProbe:
         try:
             async with asyncio.timeout(SLOW_ANSWER_S):
                 with await links.dial(address, PATIENCE_S, self._tls_token, spares_host=True) as sock:
-                    await loop.sock_sendall(sock, self._greeting)
+                    await token_proof.greet(sock, self._token, address, framed(codec.encode(Greeting())))
                     return await loop.sock_recv(sock, len(ANSWER)) == ANSWER
-        except (OSError, ConfigurationError) as error:
+        except (OSError, EOFError, ConfigurationError) as error:
             logger.debug("event=unreached worker=%s cause=%r", worker, str(error) or type(error).__name__)
             return False
 

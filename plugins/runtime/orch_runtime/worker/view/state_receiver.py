@@ -38,6 +38,7 @@ from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.state_difference import OwnCopies, OwnTensors
 from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.greetings import PORT, SAMPLES, Greeting, framed
+from orch_runtime.worker.view.token_proof import greet_and_wait
 
 CONNECT_S = 1.0
 AGAIN_S = 0.1  # between two attempts
@@ -147,8 +148,8 @@ class StateReceiver:
                 self._attempt += 1
             had, others = self.follower.had, self._ranks.size - 1
             try:
-                greeting = Greeting(self._token, follower=self._me, had=had, attempt=self._attempt)
-                sock.sendall(framed(codec.encode(greeting)))
+                greeting = Greeting(follower=self._me, had=had, attempt=self._attempt)
+                greet_and_wait(sock, self._token, member.address, framed(codec.encode(greeting)))
                 ports = tuple(port for (port,) in PORT.iter_unpack(_exactly(sock, others * PORT.size)))
                 self._ranks.post(Follow(self._attempt, host_of(member.address), ports, had))
                 while self._take(sock):
