@@ -3,13 +3,18 @@
 import asyncio
 import os
 import socket
-from contextlib import ExitStack
+import time
+from contextlib import ExitStack, asynccontextmanager
+from unittest.mock import Mock
 
 import pytest
 
 from orch_core.contracts.cluster_state import Cause, View, ViewMember
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_runtime.protocol.worker.hello_exchange import Introduction
+from orch_runtime.protocol.worker.link_deadlines import CHECK_S, ON_DEMAND_DEADLINE_S
+from orch_runtime.protocol.worker.member_events import LinkAccepted, LinkOpened, LinkUnanswered
+from orch_runtime.worker.sharded.local_rank_thread import LocalRankThread
 from orch_runtime.worker.view.peers import LinkWatch, Listener, Peers
 from orch_runtime.worker.view.state_sender import StateSender
 
@@ -68,6 +73,58 @@ def test_an_address_that_is_none_is_a_peer_that_does_not_answer(nonsense):
 
 def peers(token, reached=ignore):
     return Peers("127.0.0.1", token, Listener(ignore, ignore, reached, ignore), StateSender())
+
+
+@asynccontextmanager
+async def greeting(other):
+    """Greet `other`, which has not started. When its kernel has accepted, yield a queue of events and broken links."""
+    news = asyncio.Queue()
+    listener = Listener(news.put_nowait, lambda *link: news.put_nowait(link), ignore, news.put_nowait)
+    caller = Peers("127.0.0.1", "token", listener, StateSender())
+    members = (ViewMember(A, other.address), ViewMember(B, caller.address))
+    caller.start()
+    try:
+        caller.greet(Introduction(View(ViewNumber(1), members, Cause.START, "a test's", Step(0), 0.0), B), (A,))
+        assert await news.get() == LinkAccepted(1, A)
+        yield news
+    finally:
+        await caller.close()
+        await other.close()
+
+
+@pytest.mark.parametrize("fate", ["dies", "belongs to another job"])
+def test_a_failed_handshake_is_a_broken_link_and_not_a_slow_peer(fate):
+    async def scenario():
+        other = peers("another")
+        async with asyncio.timeout(HANG_S), greeting(other) as news:
+            if fate == "dies":
+                other._server.abort()
+            else:
+                other.start()
+            assert await news.get() == (1, A, False)
+
+    asyncio.run(scenario())
+
+
+def test_the_handshake_waits_for_a_frozen_peer(monkeypatch):
+    async def scenario():
+        other = peers("token")
+        async with greeting(other) as news:
+            monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: time.monotonic() + 25)
+            other.start()
+            assert await asyncio.wait_for(news.get(), HANG_S) == LinkOpened(1, A)
+
+    asyncio.run(scenario())
+
+
+def test_a_local_rank_does_not_take_a_peer_for_slow_whose_kernel_has_stopped_accepting():
+    rank = LocalRankThread(Mock(), Mock(), Mock(), ignore)
+    rank._plan, deadlines = Mock(view=Mock(number=1)), rank._deadlines
+    deadlines.wait_for((A,), 0.0, both_ways=False)
+    rank._happened(LinkAccepted(1, A))
+    rank._happened(LinkUnanswered(1, A))
+    checks = [deadlines.overdue(deadlines.due_at) for _ in range(round(ON_DEMAND_DEADLINE_S / CHECK_S))]
+    assert checks[-2:] == [(), (A,)]
 
 
 def probing(scenario, *, token="token"):

@@ -29,7 +29,7 @@ from orch_runtime.dataplane.wire.tcp_framing import Header, Kind
 from orch_runtime.local.local_ranks import KILLED_WITHIN_S, LocalRanks
 from orch_runtime.local.priority import carry_data, raise_priority
 from orch_runtime.protocol.worker.link_deadlines import ON_DEMAND_DEADLINE_S, LinkDeadlines
-from orch_runtime.protocol.worker.member_events import Event, LinkAccepted, LinkOpened, LinkWanted
+from orch_runtime.protocol.worker.member_events import Event, LinkAccepted, LinkOpened, LinkUnanswered, LinkWanted
 from orch_runtime.protocol.worker.stall_clock import Stall, StallClock
 from orch_runtime.protocol.worker.view_plan import Plan
 from orch_runtime.worker.settings import WorkerSettings
@@ -186,6 +186,8 @@ class LocalRankThread:
                 self._peers.dial(event.view, ViewMember(peer, address))
             case LinkAccepted(plan.view.number, peer):
                 self._deadlines.accepted(peer, now)
+            case LinkUnanswered(plan.view.number, peer):
+                self._deadlines.unanswered(peer)
             case LinkOpened(plan.view.number, peer):
                 self._deadlines.linked_to(peer, now)
                 failpoints.reach("hello-sent", event.view)

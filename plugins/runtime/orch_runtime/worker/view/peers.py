@@ -20,6 +20,7 @@ import socket
 import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from orch_core import failpoints
@@ -322,9 +323,10 @@ class Peers:
         """Dial `peer` until `frame` has been sent to it, and return the socket.
 
         A timeout that is noticed late shows an overloaded host, so the next attempt gets that much longer. With
-        `silence_ms`, the connection fails if sent data stays unacknowledged for that long.
+        `silence_ms`, the connection fails if sent data stays unacknowledged for that long. A failed exchange of proofs
+        is reported as a broken link: the peer has gone, or another program has its port.
         """
-        timeout_s, is_accepted = CONNECT_S, False
+        timeout_s, is_accepted, lost = CONNECT_S, False, partial(self._lost, view, peer.worker)
 
         def accepted(sock: socket.socket) -> None:
             nonlocal is_accepted
@@ -335,7 +337,7 @@ class Peers:
         while True:
             due, was_accepted, is_accepted = time.monotonic() + timeout_s, is_accepted, False
             try:
-                return await self._greeted(peer.address, frame, timeout_s, tls_token, accepted)
+                return await self._greeted(peer.address, frame, timeout_s, tls_token, accepted, lost)
             except ConfigurationError as error:
                 logger.info("event=address-unknown peer=%s address=%s cause=%r", peer.worker, peer.address, str(error))
                 pause_s = CONNECT_S
@@ -361,14 +363,17 @@ class Peers:
         timeout_s: float,
         tls_token: str,
         accepted: Callable[[socket.socket], None] = lambda sock: None,
+        lost: Callable[[Exception], None] = lambda error: None,
     ) -> socket.socket:
         """Connect to `address`, send `frame` if any, and return the socket. Raises like `links.dial`, or EOFError."""
         sock = await links.dial(address, timeout_s, tls_token, spares_host=True, connected=accepted)
         try:
             if frame:
                 await token_proof.greet(sock, self._token, address, frame)
-        except BaseException:
+        except BaseException as error:
             _close_in_use(sock)
+            if isinstance(error, OSError | EOFError):
+                lost(error)
             raise
         return sock
 

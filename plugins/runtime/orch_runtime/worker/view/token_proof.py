@@ -10,7 +10,7 @@ The nonces prevent replays, and the roles reflections. Because of the address, a
 port cannot pass the handshake on to a living worker. The data that follows is not protected.
 
 On a TLS connection the certificates are the proof, and the handshake is left out. All functions raise OSError or
-EOFError, and PermissionError if the peer's proof is wrong.
+EOFError, and PermissionError if the peer's proof is wrong. None has a timeout, because a slow peer is not a dead one.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ import hmac
 import secrets
 import socket
 
-from orch_core.network.tls import HANDSHAKE_S, Sealed
+from orch_core.network.tls import Sealed
 from orch_runtime.worker.view.greetings import exactly
 
 OPENING = b"orch"  # a server tells TLS from a plain connection by the first byte, so that must not be random
@@ -31,9 +31,8 @@ async def greet(sock: socket.socket, token: str, address: str, greeting: bytes) 
     loop, proof = asyncio.get_running_loop(), b""
     if not _has_tls(sock):
         nonce = secrets.token_bytes(NONCE_BYTES)
-        async with asyncio.timeout(HANDSHAKE_S):
-            await loop.sock_sendall(sock, OPENING + nonce)
-            proof = _respond(token, address, nonce, await exactly(sock, NONCE_BYTES + PROOF_BYTES))
+        await loop.sock_sendall(sock, OPENING + nonce)
+        proof = _respond(token, address, nonce, await exactly(sock, NONCE_BYTES + PROOF_BYTES))
     await loop.sock_sendall(sock, proof + greeting)
 
 
