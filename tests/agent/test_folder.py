@@ -330,3 +330,15 @@ def test_a_stop_before_the_first_event_does_not_apply_to_the_next_run(tmp_path):
     (request := tmp_path / "job" / folders.STOP_REQUEST).touch()
     folders.claim(tmp_path, "job").close()
     assert not request.exists()
+
+
+@pytest.mark.parametrize("home", [".orch", "runs", "."])
+def test_git_ignores_a_jobs_secrets_and_none_of_the_users_files(tmp_path, home):
+    (tmp_path / "runs").mkdir()
+    (tmp_path / "runs" / "notes.txt").touch()
+    folder = folders.claim(tmp_path / home, "job")
+    folder.describe(JobSpec(name="job"), 1)
+    folder.close()
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    added = subprocess.check_output(["git", "ls-files", "--others", "--exclude-standard"], cwd=tmp_path, text=True)
+    assert added == "runs/notes.txt\n"

@@ -36,6 +36,7 @@ IDENTITY_BYTES = 8  # of the first field in the lock file; the PID namespace fol
 LOGS = "logs"
 SUBFOLDERS = (LOGS, "failures", "notes")
 OUTPUTS, TOKEN = "agents", "token"  # used only by jobs started with --on
+DEFAULT_HOME = ".orch"
 LOCK_TRIES, LOCK_PAUSE_S = 10, 0.02  # `is_living` holds the lock too, but only for microseconds
 HOST = "127.0.0.1"
 NAMES_SHOWN = 5
@@ -165,7 +166,7 @@ class JobFolder:
 
 def home() -> Path:
     """Return the absolute path of the directory that contains the job folders. Raises ConfigurationError."""
-    path = Path(os.environ.get("ORCH_HOME") or ".orch")
+    path = Path(os.environ.get("ORCH_HOME") or DEFAULT_HOME)
     try:
         return path.absolute()
     except OSError as error:
@@ -451,10 +452,21 @@ def _has_content(file: Path, pattern: bytes) -> bool:
 
 def _open_lock(path: Path, stack: contextlib.ExitStack) -> int:
     """Create a job folder if it is missing, and open its lock file until `stack` is closed."""
+    is_new = not path.exists()
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if path.parent.name == DEFAULT_HOME:
+        _hide_from_git(path.parent)
+    elif is_new:  # another ORCH_HOME, or an existing folder, may have files that the user wants to commit
+        _hide_from_git(path)
     lock = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     stack.callback(os.close, lock)
     return lock
+
+
+def _hide_from_git(folder: Path) -> None:
+    """Make git ignore a folder, unless the user has put other rules there."""
+    with contextlib.suppress(OSError), (folder / ".gitignore").open("x") as file:
+        file.write("# orch keeps tokens, arguments and environment variables here.\n*\n")
 
 
 def _holder(path: Path) -> str:
