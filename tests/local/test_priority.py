@@ -1,11 +1,13 @@
 """Tests of the scheduling policy that a job's processes get."""
 
 import os
+import subprocess
+import sys
 import threading
 
 import pytest
 
-from orch_runtime.local.priority import ordinary_policy
+from orch_runtime.local.priority import ordinary_policy, sparing_a_core
 
 
 @pytest.mark.parametrize(
@@ -33,3 +35,12 @@ def test_training_keeps_the_users_policy_unless_it_is_a_real_time_one(started_wi
     thread.start()
     thread.join()
     assert found == [get]
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_a_spared_core_is_given_back_to_both_processes():
+    cores, count = len(os.sched_getaffinity(0)), "print(len(os.sched_getaffinity(0)))"
+    code = f"from orch_runtime.local.priority import *; {count}; use_all_cores(); {count}"
+    with sparing_a_core(cores) as variables:
+        printed = subprocess.check_output([sys.executable, "-c", code], env=os.environ | variables)
+    assert [*map(int, printed.split()), len(os.sched_getaffinity(0))] == [cores - 1, cores, cores]

@@ -21,6 +21,7 @@ from orch_core.filesystem import free_bytes
 from orch_runtime.agent.folder import JobFolder
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.agent.spawn.process import Child, Spawner
+from orch_runtime.local.priority import sparing_a_core
 from orch_runtime.protocol.exit_codes import cause_of, how_it_ended
 
 STEADY_S = 5.0  # a process that exits sooner than this counts as a failed start
@@ -106,14 +107,12 @@ class Coordinators:
         """Start the coordinators that are due, and return the monotonic time when the next one is due, if any."""
         if self._ending:
             return None
-        looks = []
-        for replica in self._replicas:
-            if replica.child is not None and replica.child.alive:
-                continue
-            if now >= replica.due_at:
-                self._start(replica)
-            else:
-                looks.append(replica.due_at)
+        absent = [replica for replica in self._replicas if replica.child is None or not replica.child.alive]
+        looks = [replica.due_at for replica in absent if now < replica.due_at]
+        if due := [replica for replica in absent if now >= replica.due_at]:
+            with sparing_a_core(len(due)) as variables:  # for the import of torch, which takes much longer than theirs
+                for replica in due:
+                    self._start(replica, {**self._environment, **variables})
         return min(looks, default=None)
 
     def failure(self, *, begun: bool) -> Failure | None:
@@ -143,13 +142,13 @@ class Coordinators:
             if replica.child is not None:
                 replica.child.signal(number)
 
-    def _start(self, replica: _Replica) -> None:
+    def _start(self, replica: _Replica, environment: Mapping[str, str]) -> None:
         output = self._open_log(replica)
         try:
             child = self._spawner.spawn(
                 f"coordinator {replica.id}",
                 self._program(self._folder.description_path, replica.id),
-                self._environment,
+                environment,
                 output,
             )
         except ConfigurationError as error:

@@ -33,7 +33,7 @@ from orch_runtime.coordinator.election_monitor import ElectionMonitor, Obstacles
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
-from orch_runtime.local.priority import raise_priority
+from orch_runtime.local.priority import raise_priority, use_all_cores
 from orch_runtime.local.resource_limits import raise_file_limit
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import fetch_code
@@ -52,6 +52,7 @@ logger = logging.getLogger(__name__)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    use_all_cores()
     options = _options(argv)
     logging.basicConfig(
         stream=sys.stderr,

@@ -1,13 +1,16 @@
-"""Scheduling priorities of threads.
+"""Scheduling priorities of threads, and the cores on which they run.
 
 Next to CPU-bound training, an ordinary asyncio process can stall for seconds, so threads that make decisions or report
 statuses get a higher priority.
 """
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 FIFO_PRIORITY = 10
 NICE = -10
+CORES = "ORCH_ALL_CORES"
 
 
 def ordinary_policy() -> int:
@@ -59,3 +62,31 @@ def lower_priority() -> None:
         os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(os.sched_get_priority_min(os.SCHED_FIFO)))
     except OSError:
         pass  # not permitted: then the loop has an ordinary priority, too
+
+
+@contextmanager
+def sparing_a_core(processes: int) -> Iterator[dict[str, str]]:
+    """Keep the `processes` that this thread starts off one core, if they would otherwise occupy all.
+
+    Yields the environment variables with which :func:`use_all_cores` ends that restriction in such a process.
+    """
+    cores = os.sched_getaffinity(0)
+    if not 1 < len(cores) <= processes:
+        yield {}
+        return
+    _run_on(cores - {sorted(cores)[os.getpid() % len(cores)]})
+    try:
+        yield {CORES: " ".join(map(str, cores))}
+    finally:
+        _run_on(cores)
+
+
+def use_all_cores() -> None:
+    """Undo :func:`sparing_a_core` in the process that it has restricted, before that starts any thread."""
+    if cores := os.environ.pop(CORES, ""):
+        _run_on({*map(int, cores.split())})
+
+
+def _run_on(cores: set[int]) -> None:
+    with suppress(OSError):  # some sandboxes forbid it
+        os.sched_setaffinity(0, cores)

@@ -47,7 +47,6 @@ def serve(control: socket.socket, agent: int) -> WorkerRequest:
     if why := unfit():
         control.send(f"unfit: {why}".encode())
         os._exit(UNFIT)
-    gc.collect()
     gc.freeze()  # these objects live forever: collecting would write to their pages, and so copy them
     gc.enable()
     control.send(b"ready")
