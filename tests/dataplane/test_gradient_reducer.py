@@ -159,6 +159,7 @@ def deals(draw: st.DrawFn) -> list[list[int]]:
 def test_every_deal_gives_the_bits_of_the_reference(chunks: bool, sync: type[Mean]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(layouts, "LARGE", 0)
+        patch.setattr("orch_runtime.dataplane.reduce.widening.BLOCK", 7)
         if chunks:
             use_chunks(patch)
 

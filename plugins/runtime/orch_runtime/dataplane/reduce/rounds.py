@@ -247,12 +247,16 @@ class Round:
         route, scratch, out = chunk.route, self._arrived[chunk.number], self._sum_of(chunk)
         values = self._own(chunk) | {subtree: [value] for subtree, value in scratch.items()}
         weights = self._call.weights
+        if weights is not None and route.additions and route.up is None:
+            weights.write_mean(values, route.additions, out)
+            self._end_chunk(chunk, out)
+            return
         for left, right, subtree in route.additions:
             for operand in (left, right):
                 if weights is not None and is_single(operand):
                     scratch[operand] = weights.widened(operand, values[operand])
                     values[operand] = [scratch[operand]]
-            is_total = route.up is None and subtree in route.sums and weights is None
+            is_total = route.up is None and subtree in route.sums
             target = out if is_total else scratch[left if left in scratch else right]
             add(values.pop(left), values.pop(right), target)
             scratch[subtree], values[subtree] = target, [target]

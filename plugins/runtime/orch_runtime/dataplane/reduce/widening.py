@@ -16,10 +16,11 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.ids import Shard
-from orch_runtime.dataplane.tensors.scattered import empty_on
-from orch_runtime.protocol.sharding.summation_tree import Subtree
+from orch_runtime.dataplane.tensors.scattered import Scattered, empty_on
+from orch_runtime.protocol.sharding.summation_tree import Addition, Subtree
 
 WIDE = torch.float32
+BLOCK = 1 << 17  # elements: the two float32 operands of an addition fit into the cache of one core
 _SHARD = struct.Struct("<Id?")
 
 
@@ -97,6 +98,27 @@ class ShardWeights:
     def widened(self, subtree: Subtree, pieces: Sequence[Tensor]) -> Tensor:
         """Return the narrow gradient of the single shard `subtree` as a weighted float32 tensor."""
         return widened(pieces, self._weights[Shard(subtree.lo)].factor)
+
+    def write_mean(
+        self, values: Mapping[Subtree, Sequence[Tensor]], additions: Sequence[Addition], out: Tensor
+    ) -> None:
+        """Add the pieces of the partial sums `values` on the host, and write their weighted mean to the narrow `out`.
+
+        This goes block by block, so that no float32 value is written to memory and read again.
+        """
+        operands = {subtree: Scattered(pieces) for subtree, pieces in values.items()}
+        factors = {one: self._weights[Shard(one.lo)].factor if is_single(one) else 1.0 for one in values}
+        for start in range(0, len(out), BLOCK):
+            block = slice(start, min(start + BLOCK, len(out)))
+            sums: dict[Subtree, Tensor] = {}
+            for *pair, subtree in additions:
+                left, right = (
+                    sums.pop(one) if one in sums else widened(operands[one].within(block), factors[one]) for one in pair
+                )
+                sums[subtree] = left.add_(right)
+            left.mul_(1.0 / self.shards)
+            out[block] = left if self._correction == 1.0 else left.mul_(self._correction)
+            del left, right  # the next block gets the same memory
 
     def conclude(self, total: Tensor, out: Tensor) -> None:
         """Write the weighted mean to the narrow `out`. `total`, the sum over all shards, stays unchanged."""
