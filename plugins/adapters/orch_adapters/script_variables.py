@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import functools
 import json
+import operator
 import os
 import random
 import sys
@@ -117,16 +118,20 @@ class Table:
 
 
 class _Scalars(NamedTuple):
-    """The entries of an object's scalar attributes, which later tables reuse while no attribute is bound anew.
+    """The entries of an object's scalar attributes, which later tables reuse while none of them is bound anew.
 
-    Most of a table is the settings of configuration objects. `entries` keeps the scalars alive, so their ids stay
-    unique. `others` names the attributes that have to be visited each time.
+    Most of a table is the settings of configuration objects. `others` names the attributes that have to be visited
+    each time.
     """
 
     names: list[str]
-    ids: list[int]
+    values: dict[str, Any]
     entries: dict[Path, Entry]
     others: list[str]
+
+    def fit(self, attributes: dict[str, Any]) -> bool:
+        present = map(attributes.__getitem__, self.values)
+        return self.names == [*attributes] and all(map(operator.is_, present, self.values.values()))
 
 
 class Variables:
@@ -292,14 +297,15 @@ class _Walk:
         slots = _own_slots(cast(Any, type(owner)))
         self.table.holders[path] = holder = _SlottedAttributes(owner, slots) if slots else vars(owner)
         attributes = holder.copy()  # another thread may change the object
-        names, ids = [*attributes], [*map(id, attributes.values())]
         known = self._objects._scalars.get(path)
-        if known is None or known.ids != ids or known.names != names:
-            known = _Scalars(names, ids, {}, [])
-            for name in filter(is_listed, names):
+        if known is None or not known.fit(attributes):
+            known = _Scalars([*attributes], {}, {}, [])
+            for name in filter(is_listed, attributes):
                 if type(attributes[name]) not in SCALARS:
                     known.others.append(name)
-                elif (own := (*path, name)) not in self._ignored:
+                    continue
+                known.values[name] = attributes[name]
+                if (own := (*path, name)) not in self._ignored:
                     known.entries[own] = Entry(Kind.VALUE, attributes[name])
         self.scalars[path] = known
         self.table.entries.update(known.entries)

@@ -8,7 +8,7 @@ index in the order of ``run.prepare``, as in ``1:weight``.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from operator import attrgetter, methodcaller
+from operator import attrgetter, is_
 from typing import Any
 
 import torch
@@ -113,8 +113,9 @@ class Prepared:
         self._scales = QuantizationScales({})
         self._by_sharding: dict[object, str] = {}  # the name of the first parameter that is sharded in each way
         self._shaped: list[nn.Module] = []
-        self._shape: list[list[int]] = []  # the parameters and submodules of each of those modules
-        self._all_ids: list[int] = []
+        self._shape: list[list[object]] = []  # the parameters and submodules of each of those modules
+        self._all_members: list[object] = []
+        self._optimized: list[Tensor] = []  # the optimizers' parameters at the last check
 
     # ---- registration by the script
 
@@ -199,7 +200,7 @@ class Prepared:
         if self._scales.layers:
             self.others.append(self._scales)
             self.internal.add(self._scales.name)
-        self._shape, self._all_ids = [_ids([module]) for module in self._shaped], _ids(self._shaped)
+        self._shape, self._all_members = [_members([module]) for module in self._shaped], _members(self._shaped)
         for name, parameter in zip(self.names, self.parameters, strict=True):
             if local_shards.is_sharded(parameter):
                 self._by_sharding.setdefault(local_shards.sharding(parameter), name)
@@ -249,11 +250,16 @@ class Prepared:
     def check(self) -> None:
         """Raise LoopError if parameters or modules changed since :meth:`close`, or an optimizer has an unknown one."""
         self.reshard()
-        if _ids(self._shaped) != self._all_ids:
-            changed = next(
-                module for module, ids in zip(self._shaped, self._shape, strict=True) if ids != _ids([module])
-            )
+        if not _are_same(_members(self._shaped), self._all_members):
+            pairs = zip(self._shaped, self._shape, strict=True)
+            changed = next(module for module, members in pairs if not _are_same(_members([module]), members))
             raise LoopError(self._what_changed(changed))
+        optimized = [*chain.from_iterable(group["params"] for one in self.optimizers for group in one.param_groups)]
+        if not _are_same(optimized, self._optimized):
+            self._check_optimizers()
+            self._optimized = optimized
+
+    def _check_optimizers(self) -> None:
         known = self.name_of
         for optimizer in self.optimizers:
             for group in optimizer.param_groups:
@@ -352,10 +358,16 @@ def _unwrapped(model: nn.Module) -> nn.Module:
     return model
 
 
-def _ids(modules: Sequence[nn.Module]) -> list[int]:
-    """Return the ids of the parameters and submodules of `modules`, without running any bytecode for each."""
-    tables = chain.from_iterable(map(attrgetter("_parameters", "_modules"), modules))
-    return [*map(id, chain.from_iterable(map(methodcaller("values"), tables)))]
+def _members(modules: Sequence[nn.Module]) -> list[object]:
+    """Return the parameters and submodules of `modules`."""
+    found: list[object] = []
+    for table in filter(None, chain.from_iterable(map(attrgetter("_parameters", "_modules"), modules))):
+        found += table.values()
+    return found
+
+
+def _are_same(now: Sequence[object], before: Sequence[object]) -> bool:
+    return len(now) == len(before) and all(map(is_, now, before))  # each `id()` would call the audit hooks
 
 
 def _line(name: str, tensor: Tensor) -> str:
