@@ -195,3 +195,18 @@ class TestInPlace:
             assert parameter.grad.data_ptr() % 64 == 0
             assert parameter.grad.untyped_storage().data_ptr() == mean.untyped_storage().data_ptr()
             parameter.grad.detach_()  # as zero_grad() once did, and scripts still do
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_a_uniform_bucket_is_packed_and_handed_over_at_once(dtype: torch.dtype) -> None:
+    parameters = [nn.Parameter(torch.zeros(shape, dtype=dtype)) for shape in [(3, 5), (), (0, 2), (32,), (7,)]]
+    layout = Layout.of([("", one) for one in parameters], 1 << 20, aligned=True)
+    [bucket], grads = layout.buckets, [torch.randn(5, 3).to(dtype).T, *map(torch.randn_like, parameters[1:])]
+    flat = bucket.concatenated(grads, dtype)
+    assert torch.equal(flat.float(), gathered(layout, grads)[0])
+    for unusual in (None, grads[0].to_sparse(), grads[0].double(), grads[0][:2]):
+        assert bucket.concatenated([unusual, *grads[1:]], dtype) is None
+    mean = torch.cat([torch.ones(32, dtype=dtype), flat])[32:]
+    bucket.write(mean, layout.presence(grads), parameters, is_free=True)
+    assert all(torch.equal(one.grad.detach_(), grad) for one, grad in zip(parameters, grads, strict=True))
+    assert parameters[-1].grad.data_ptr() == mean.data_ptr()

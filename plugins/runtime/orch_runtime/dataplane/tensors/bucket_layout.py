@@ -11,6 +11,7 @@ import functools
 import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import overload
 
 import torch
@@ -18,6 +19,7 @@ from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.sync import Bucket, BucketParameter
+from orch_runtime.dataplane.tensors import many_tensors
 from orch_runtime.dataplane.tensors.scattered import Scattered, Value, empty_on
 from orch_runtime.dataplane.tensors.side_stream import pinned
 
@@ -28,6 +30,7 @@ FEWEST_BUCKETS = 8
 SMALLEST_BYTES = 4 << 20  # unless that makes them smaller than this
 NARROW = (torch.bfloat16, torch.float16)
 CPU = torch.device("cpu")
+_KIND = attrgetter("dtype", "device")
 _DIGITS = bytes.maketrans(b"\0\1", b"01")
 
 
@@ -64,6 +67,8 @@ class BucketLayout:
 
         `is_free` means that nothing else needs `mean`, so that `.grad` may use its memory directly.
         """
+        if is_free and self._hand_over(mean, presence, parameters):
+            return
         fresh: tuple[list[Tensor], list[Tensor]] = ([], [])
         added: tuple[list[Tensor], list[Tensor]] = ([], [])
         by_device = {mean.device: mean.contiguous()}
@@ -88,6 +93,51 @@ class BucketLayout:
             if targets:
                 with torch.no_grad():
                     change(targets, values)
+
+    def concatenated(self, grads: Sequence[Tensor | None], dtype: torch.dtype) -> Tensor | None:
+        """Return this bucket's gradients as a new flat CPU tensor, or None if one is missing or needs a conversion."""
+        if self._uniform is None or self._uniform.dtype != dtype:
+            return None
+        pieces = [*map(grads.__getitem__, self.positions)]
+        for at, zeros in self._uniform.paddings:
+            pieces.insert(at, zeros)
+        flat = many_tensors.concatenated(pieces)
+        return flat if flat is not None and (flat.dtype, len(flat), flat.is_cpu) == (dtype, self.size, True) else None
+
+    def _hand_over(self, mean: Tensor, presence: int, parameters: Sequence[Tensor]) -> bool:
+        """Make the parts of `mean` the gradients and return True, unless any parameter needs more than that."""
+        uniform, own = self._uniform, [*map(parameters.__getitem__, self.positions)]
+        if uniform is None or uniform.mask & ~presence or mean.dtype != uniform.dtype or not mean.is_contiguous():
+            return False
+        if mean.data_ptr() % ALIGNED or not all(map(Tensor.is_contiguous, own)):
+            return False
+        if any(one.grad is not None for one in own) or {*map(_KIND, own)} != {_KIND(mean)}:
+            return False
+        parts = many_tensors.parts_at(mean, uniform.shapes, uniform.strides, uniform.offsets)
+        for parameter, part in zip(own, parts, strict=True):
+            parameter.grad = part
+        return True
+
+    @functools.cached_property
+    def _uniform(self) -> "_UniformSlots | None":
+        slots, dtype = self.slots, self.narrow or self.dtype
+        if any(slot.dtype != dtype or slot.offset * dtype.itemsize % ALIGNED for slot in slots):
+            return None
+        paddings = [(at, _zeros(slot.padding, dtype, CPU)) for at, slot in enumerate(slots, 1) if slot.padding]
+        shapes, strides, offsets = zip(*((slot.shape, slot.strides, slot.offset) for slot in slots), strict=True)
+        return _UniformSlots(dtype, sum(1 << at for at in self.positions), shapes, strides, offsets, paddings[::-1])
+
+
+@dataclass(frozen=True, slots=True)
+class _UniformSlots:
+    """The slots of a bucket whose gradients are aligned and need no conversion, in the form for `many_tensors`."""
+
+    dtype: torch.dtype
+    mask: int  # of their positions
+    shapes: Sequence[tuple[int, ...]]
+    strides: Sequence[tuple[int, ...]]
+    offsets: Sequence[int]
+    paddings: Sequence[tuple[int, Tensor]]  # the last first, each with the number of slots before it
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,8 +230,10 @@ class Layout:
             if weight != 1.0:
                 torch._foreach_mul_(pieces, weight)
             return Scattered(pieces)
-        flat = out if out is not None and dtype == exact else empty_on(self.device, bucket.size, exact)
-        self.gather(bucket, grads, flat)
+        flat = bucket.concatenated(grads, exact) if out is None and self.device == CPU else None
+        if flat is None:
+            flat = out if out is not None and dtype == exact else empty_on(self.device, bucket.size, exact)
+            self.gather(bucket, grads, flat)
         if weight != 1.0:
             flat.mul_(weight)
         return flat if dtype == exact else flat.to(dtype) if out is None else out.copy_(flat)

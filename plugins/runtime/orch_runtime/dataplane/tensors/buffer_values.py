@@ -15,6 +15,8 @@ import torch
 from torch import Tensor
 from torch._utils import _unflatten_dense_tensors
 
+from orch_runtime.dataplane.tensors import many_tensors
+
 PACKED_BYTES = 64 << 10  # a larger buffer is not packed
 _PACKED = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.int32, torch.bool)
 _KIND = operator.attrgetter("shape", "dtype", "device")
@@ -153,7 +155,7 @@ class BufferValues(Sequence[Tensor]):
             return
         flat = flat.to(pack.device, self._flats[positions].dtype)
         if len(chosen) == len(positions) and (targets := self._views.of(pack, buffers)):
-            torch._foreach_copy_(targets, flat.split_with_sizes(pack.sizes))
+            torch._foreach_copy_(targets, many_tensors.split(flat, pack.sizes))
             return
         views = _unflatten_dense_tensors(flat, pack.likes)
         if len(chosen) < len(positions):

@@ -7,11 +7,15 @@ stream, so the numbers have arrived by then. Only a worker without peers may hav
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from itertools import compress
 
 import torch
 from torch import Tensor
 
+from orch_runtime.dataplane.tensors import many_tensors
 from orch_runtime.dataplane.tensors.side_stream import moment
+
+SMALL = 4096  # elements; a copy of so few costs less than a torch call
 
 
 class HostCopy:
@@ -53,6 +57,20 @@ class Norms:
             for position, norm in zip(positions, copy.read(), strict=True):
                 self._norms[position] = norm
         return self._norms
+
+
+class SmallGradients:
+    """The small float32 `parameters` on the CPU, whose gradients get one norm together."""
+
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        self._is_small = [one.is_cpu and one.dtype is torch.float32 and one.numel() <= SMALL for one in parameters]
+        self._is_large = [not is_small for is_small in self._is_small]
+
+    def joined(self, gradients: Sequence[Tensor | None]) -> list[Tensor]:
+        """Return those of the parameters' `gradients` that have a norm, with the small ones as a single tensor."""
+        flat = many_tensors.concatenated([one for one in compress(gradients, self._is_small) if one is not None])
+        each = gradients if flat is None else [flat, *compress(gradients, self._is_large)]
+        return [one for one in each if one is not None and has_norm(one)]
 
 
 def has_norm(tensor: Tensor) -> bool:

@@ -54,7 +54,7 @@ from orch_runtime.worker.settings import SOLO_NAME
 from orch_runtime.worker.state.history import GuardRecord
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.gradient_collection import GradientCollection
-from orch_runtime.worker.step.gradient_norms import HostCopy, Norms, has_norm, sum_of_squares
+from orch_runtime.worker.step.gradient_norms import HostCopy, Norms, SmallGradients, sum_of_squares
 from orch_runtime.worker.step.optimizer_hold import OptimizerHold
 from orch_runtime.worker.step.stopwatch import LOSS
 from orch_runtime.worker.step.training_state import TrainingState
@@ -118,6 +118,7 @@ class StepGuard:
         self._guard = guard = plugins.installed().make_guard(spec.guard, spec.guard_options)
         self._weights = WeightCheck(prepared) if guard is not None and guard.stops_on_non_finite_weights else None
         self._hold = OptimizerHold(prepared)
+        self._small = SmallGradients(prepared.parameters)
         self._findings: tuple[Finding, ...] = ()
         self._is_in_step = False  # a step has been applied here, and its post-backward code has not ended
         self.is_skipped = False  # that step
@@ -156,7 +157,7 @@ class StepGuard:
     def _start_measuring(
         self, guard: Guard, gradients: Sequence[Tensor | None]
     ) -> tuple[Norms, HostCopy | None, dict[str, HostCopy]]:
-        present = [gradient for gradient in gradients if gradient is not None and has_norm(gradient)]
+        present = self._small.joined(gradients)
         scaler, scale, own = self._prepared.scaler, None, {}
         if scaler is not None and present:
             scale = HostCopy(scaler.scale(torch.ones((), device=present[0].device)))  # get_scale() would wait
