@@ -22,6 +22,7 @@ from orch_runtime.protocol.sharding.member_tree import RADIX, Sets, member_tree
 from orch_runtime.protocol.sharding.summation_tree import Addition, Subtree, joined
 
 ALIGNED = 32  # slices start at multiples of this many elements
+LINE = 32  # elements that fill whole cache lines
 CACHED_BUCKETS = 8192
 
 Sums = tuple[Subtree, ...]
@@ -67,8 +68,9 @@ def along_tree(size: int, held: Held, hosts: Sets, me: int, shards: int) -> tupl
 
 @functools.lru_cache(maxsize=CACHED_BUCKETS)
 def by_hosts(size: int, most: int, held: Held, hosts: Sets, me: int, shards: int, bucket: int) -> tuple[Chunk, ...]:
-    """Split a tensor into chunks of at most `most` elements, each routed through one adder per host."""
-    rotation, edges = _rotation(held, hosts, me, shards), _edges(0, size, most)
+    """Split a tensor into even chunks of at most `most` elements, each routed through one adder per host."""
+    even = math.ceil(size / math.ceil(size / most) / LINE) * LINE if size else most
+    rotation, edges = _rotation(held, hosts, me, shards), _edges(0, size, min(most, even))
     return tuple(
         Chunk(number, *edge, rotation.route(bucket * len(edges) + number)) for number, edge in enumerate(edges)
     )
