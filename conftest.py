@@ -32,6 +32,8 @@ def pytest_configure() -> None:
         "orch", derandomize=True, database=None, deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
     )
     hypothesis.settings.load_profile("orch")
+    # On some CPUs, peft's import of bitsandbytes would download a kernel and run it.
+    os.environ["LOCAL_KERNELS"] = f"kernels-community/quantization-bitsandbytes={os.devnull}"
     warm.install()
     open_sockets.install()
 
