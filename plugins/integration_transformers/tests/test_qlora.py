@@ -35,7 +35,7 @@ def test_after_a_kill_and_a_resume_the_export_loads_and_has_the_weights_of_plain
 
     torch.manual_seed(0)
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 1, "num_attention_heads": 2}
-    LlamaForCausalLM(LlamaConfig(vocab_size=40, **sizes)).save_pretrained(tmp_path / "base")
+    LlamaForCausalLM(LlamaConfig(vocab_size=40, attention_bias=True, **sizes)).save_pretrained(tmp_path / "base")
     with job(tmp_path, 1_000_000) as first:
         first.wait_step(10, 300)
         first.wait_out(first.kill_worker("w0.1"))

@@ -57,6 +57,7 @@ def test_an_older_checkpoint_without_scales_resumes_with_those_of_the_script():
     old, new = job("nf4", 0), job("nf4", 0)
     saved = old.save()
     del saved.snapshot.state.header["others"][SCALES]
+    install(job("nf4", 0).prepared, saved.snapshot.state)  # as in a replay
     assert new.resume(saved) == []
     assert new.digests == old.digests
 
@@ -76,3 +77,12 @@ def test_exports_have_the_whole_state_dict(kind, tmp_path):
     torch_exports.write_file(*stored(model), tmp_path / "a.pt", nothing)
     for found in (safetensors.torch.load_file(tmp_path / "a.safetensors"), torch.load(tmp_path / "a.pt")["model"]):
         torch.testing.assert_close(found, model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("kind", LAYERS)
+def test_a_joiner_adopts_a_bias_that_a_forward_pass_has_cast(kind):
+    old, new = job(kind, 0), job(kind, 1)
+    old.model[0](X.bfloat16())
+    assert old.model[0].bias.dtype != new.model[0].bias.dtype
+    install(new.prepared, sent(old.prepared))
+    assert new.digests == old.digests

@@ -211,6 +211,7 @@ def install(prepared: Prepared, blob: Blob) -> None:
     try:
         if header["version"] != VERSION:
             raise MalformedMessage(f"a state has version {header['version']}; this program speaks version {VERSION}")
+        prepared.scales.cast_biases(zip(prepared.parameters, tensors, strict=False))
         _check_shapes(prepared, tensors)
         if prepared.is_sharded:
             _restore_sharding(prepared, header, tensors)
@@ -236,7 +237,7 @@ def install(prepared: Prepared, blob: Blob) -> None:
         for optimizer, raw in zip(prepared.optimizers, header["optimizers"], strict=True):
             _install_optimizer(prepared, optimizer, raw, tensors)
         names = sorted([*prepared.named_others(), *_kept(prepared)])
-        if sorted(header["others"]) != names:
+        if {*header["others"]} not in ({*names}, {*names} - {SCALES}):  # older checkpoints have no scales
             raise ConfigurationError(
                 f"this worker has prepared and keeps {names}, the others {sorted(header['others'])}: "
                 f"call run.prepare() and run.keep() in the same way on every worker, before run.epochs()"

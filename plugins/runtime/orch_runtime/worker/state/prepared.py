@@ -110,7 +110,7 @@ class Prepared:
         self.name_of: dict[int, str] = {}  # id of a parameter -> its name
         self.modules: list[tuple[str, nn.Module]] = []
         self.fsdp_modules: list[Any] = []  # those to which `fully_shard` has been applied
-        self._scales = QuantizationScales({})
+        self.scales = QuantizationScales({})
         self._by_sharding: dict[object, str] = {}  # the name of the first parameter that is sharded in each way
         self._shaped: list[nn.Module] = []
         self._shape: list[list[object]] = []  # the parameters and submodules of each of those modules
@@ -196,10 +196,10 @@ class Prepared:
                     self.others.append(ExtraState(f"{EXTRA_STATE}{prefix}{inside}", module))
                 self.modules.append((f"{prefix}{bare(f'{path}.').rstrip('.')}", module))
         self._shaped = [module for _, module in self.modules]
-        self._scales = QuantizationScales.of(self._shaped, self.name_of)
-        if self._scales.layers:
-            self.others.append(self._scales)
-            self.internal.add(self._scales.name)
+        self.scales = QuantizationScales.of(self._shaped, self.name_of)
+        if self.scales.layers:
+            self.others.append(self.scales)
+            self.internal.add(self.scales.name)
         self._shape, self._all_members = [_members([module]) for module in self._shaped], _members(self._shaped)
         for name, parameter in zip(self.names, self.parameters, strict=True):
             if local_shards.is_sharded(parameter):
@@ -317,7 +317,7 @@ class Prepared:
         for model in map(_unwrapped, self.models):
             state = model.state_dict(keep_vars=True)
             names = {name: name_of.get(id(value), "") for name, value in state.items()}
-            names |= self._scales.layout(names)
+            names |= self.scales.layout(names)
             for path, module in model.named_modules(remove_duplicate=False):
                 if id(module) in extra:
                     names[f"{path}._extra_state" if path else "_extra_state"] = extra[id(module)]

@@ -27,7 +27,7 @@ class QuantizationScales:
 
     @classmethod
     def of(cls, modules: Iterable[nn.Module], name_of: Mapping[int, str]) -> "QuantizationScales":
-        """Find the quantized layers among `modules`, and keep them from changing their weights in evaluations."""
+        """Find the quantized layers among `modules`, and keep them from changing their parameters in passes."""
         library = sys.modules.get("bitsandbytes.nn")
         kinds: Any = () if library is None else (library.Linear4bit, library.Linear8bitLt)
         layers: list[Any] = [module for module in modules if isinstance(module, kinds) and _entries(module)]
@@ -35,7 +35,19 @@ class QuantizationScales:
             # With this flag, an evaluation on a CPU reorders the weight and rounds its scales, on that worker only.
             if getattr(layer, "support_avx512bf16_for_cpu", False):
                 layer.support_avx512bf16_for_cpu = False
+            if layer.bias is not None and getattr(layer, "compute_type_is_set", False) and layer.compute_dtype:
+                layer.bias.data = layer.bias.data.to(layer.compute_dtype)  # as its first forward pass would
         return cls({name_of[id(layer.weight)]: layer for layer in layers})
+
+    def cast_biases(self, received: Iterable[tuple[Tensor, Tensor]]) -> None:
+        """Give the layers' biases the dtypes of their values in `received`, which pairs parameters with values.
+
+        A layer without a fixed compute dtype casts its bias to that of its input, and a new worker has had no input.
+        """
+        biases = {id(layer.bias) for layer in self.layers.values()}
+        for parameter, value in received:
+            if parameter.dtype != value.dtype and id(parameter) in biases:
+                parameter.data = parameter.data.to(value.dtype)
 
     def layout(self, weights: Mapping[str, str]) -> dict[str, str]:
         """Map a model's `state_dict()` keys of scales to this object's keys, given that map for its `weights`."""
