@@ -63,7 +63,8 @@ def _classify(operation: Any) -> tuple[str, bool]:
     arguments = getattr(getattr(operation, "_schema", None), "arguments", ())
     has_dropout = any(one.name in _DROPOUT_ARGUMENTS and str(one.type) == "float" for one in arguments)
     is_tagged = torch.Tag.nondeterministic_seeded in getattr(operation, "tags", ())
-    return getattr(operation, "_opname", ""), has_dropout or is_tagged
+    name = getattr(operation, "_opname", "")
+    return name, (has_dropout or is_tagged) and name != "_cudnn_init_dropout_state"  # which refuses a rate of 0
 
 
 def _constant(name: str, arguments: Mapping[str, Any]) -> Any:

@@ -14,6 +14,7 @@ from orch_replay.messages import Began, Message, StateCompared, StepValues
 from orch_replay.replay_noise import ReplayNoise, relative_difference
 
 LOSS = "loss"
+NORM_ROUNDING = 1e-5  # releases add the squares of equal gradients in different orders
 DRIFTED = 0.5  # if noise moves the typical tensor by this share of its norm, agreement within the noise proves nothing
 
 
@@ -91,6 +92,8 @@ class Comparison:
             if (recorded := self.recorded(name, step)) is None or MEASUREMENT.search(f"{name} ("):
                 continue
             relative = relative_difference(recorded, value)
+            if name == GRADIENT_NORM and relative <= NORM_ROUNDING:
+                relative = 0.0
             if name not in self._repeatable:
                 self._repeatable[name] = name in (LOSS, GRADIENT_NORM) or relative <= tolerance
                 if not self._repeatable[name]:

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+from orch_core.curves.file_format import GRADIENT_NORM
 from orch_core.curves.reader import Curve, Curves
 from orch_replay import report
 from orch_replay.comparison import Comparison
@@ -121,3 +122,10 @@ def test_replays_that_drift_far_apart_verify_nothing():
 @pytest.mark.parametrize(("second", "verdict"), [(0.9, "close"), (1.21, "different"), (math.inf, "different")])
 def test_a_loss_differs_only_if_a_second_replay_confirms_it(second, verdict):
     assert confirmed({}, [{}, {}], [[*LOSSES[:3], last] for last in (1.2, second)]).verdict == verdict
+
+
+@pytest.mark.parametrize(("norm", "differs"), [(1 + 2e-7, False), (1 + 1e-4, True)])
+def test_only_the_last_bits_of_a_gradient_norm_may_differ(norm, differs):
+    comparison = replayed([], recorded={GRADIENT_NORM: [1.0] * 4}).comparison
+    comparison.add_step(StepValues(0, {GRADIENT_NORM: norm}))
+    assert (comparison.difference is not None) == differs

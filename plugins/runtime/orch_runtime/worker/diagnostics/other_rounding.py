@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 
-PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "convolution", "linear", "matmul"})
+PRODUCTS = frozenset({"mm", "addmm", "bmm", "baddbmm", "convolution", "linear", "matmul", "gemm_4bit"})
 CHUNK = 1 << 19  # elements that are changed at a time, which bounds the memory
 TF32_EPSILON = 2.0**-10
 SUM_ROUNDINGS = 8  # the error of a long sum, in units of its last place. 16-bit products add in float32, and round once
