@@ -7,6 +7,7 @@ computed, because `.grad` would round it anyway. So no bit differs from converti
 Both ends need the weights of all shards. The members exchange them before their first such round in a step.
 """
 
+import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,7 +17,7 @@ import torch
 from torch import Tensor
 
 from orch_core.contracts.ids import Shard
-from orch_runtime.dataplane.tensors.scattered import Scattered, empty_on
+from orch_runtime.dataplane.tensors.scattered import Scattered, add, empty_on
 from orch_runtime.protocol.sharding.summation_tree import Addition, Subtree
 
 WIDE = torch.float32
@@ -108,6 +109,8 @@ class ShardWeights:
         """
         operands = {subtree: Scattered(pieces) for subtree, pieces in values.items()}
         factors = {one: self._weights[Shard(one.lo)].factor if is_single(one) else 1.0 for one in values}
+        if self.shards == 2 and {*factors.values(), self._correction} == {1.0} and _halve_sum(values, out):
+            return
         for start in range(0, len(out), BLOCK):
             block = slice(start, min(start + BLOCK, len(out)))
             sums: dict[Subtree, Tensor] = {}
@@ -129,3 +132,16 @@ class ShardWeights:
         else:
             mean = torch.mul(total, 1.0 / self.shards, out=empty_on(total.device, len(total), WIDE))
             torch.mul(mean, self._correction, out=out)
+
+
+def _halve_sum(values: Mapping[Subtree, Sequence[Tensor]], out: Tensor) -> bool:
+    """Write the mean of two narrow `values` to `out` without widening them. Return False if it is not finite.
+
+    The bits are the same: torch adds in float32, and halving commutes with rounding, except where the sum is so small
+    that it needs no rounding.
+    """
+    (left, right), total = values.values(), torch.empty_like(out)
+    add(left, right, total)
+    if is_finite := math.isfinite(total.sum().item()):
+        torch.mul(total, 0.5, out=out)
+    return is_finite
