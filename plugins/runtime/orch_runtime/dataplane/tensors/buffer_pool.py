@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 POOLED_FROM = 1 << 20  # bytes; smaller tensors come from torch's own allocator (64-byte aligned on the CPU)
-KEPT_PER_SIZE = 64  # free blocks of one size
+KEPT_PER_SIZE = 1024  # free blocks of one size: a billion parameters have 160 buckets, and a step two copies
 _GRAIN = 1 << 20
 _ALIGNED = 64
 _HUGE = getattr(mmap, "MADV_HUGEPAGE", None)
@@ -108,7 +108,8 @@ def _bytes(shape: int | Sequence[int], dtype: torch.dtype) -> int:
 
 
 def _shaped(memory: "np.ndarray[Any, np.dtype[np.uint8]]", shape: int | Sequence[int], dtype: torch.dtype) -> Tensor:
-    return torch.from_numpy(memory)[: _bytes(shape, dtype)].view(dtype).view(shape)
+    flat = torch.from_numpy(memory)[: _bytes(shape, dtype)].view(dtype)
+    return flat if isinstance(shape, int) else flat.view(shape)
 
 
 def _whole(wanted: int) -> int:

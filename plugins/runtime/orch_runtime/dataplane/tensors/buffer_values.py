@@ -20,7 +20,7 @@ from orch_runtime.dataplane.tensors import many_tensors
 PACKED_BYTES = 64 << 10  # a larger buffer is not packed
 _PACKED = (torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int64, torch.int32, torch.bool)
 _KIND = operator.attrgetter("shape", "dtype", "device")
-_SHAPE_AND_DTYPE = operator.attrgetter("shape", "dtype")
+_SHAPE, _DTYPE = operator.attrgetter("shape"), operator.attrgetter("dtype")
 _BITS = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 Flags: TypeAlias = "np.ndarray[Any, np.dtype[np.bool_]]"  # one for each buffer
@@ -207,7 +207,7 @@ def _differing(pairs: Iterable[tuple[int, Tensor, Tensor]]) -> list[int]:
 def _identity(pack: _Pack, buffers: Sequence[Tensor]) -> list[object]:
     """Return the addresses and kinds of the buffers of `pack`, without running any bytecode for each."""
     each = [*map(buffers.__getitem__, pack.positions)]
-    return [*map(Tensor.data_ptr, each), *map(Tensor.is_contiguous, each), *map(_SHAPE_AND_DTYPE, each)]
+    return [*map(Tensor.data_ptr, each), *map(Tensor.is_contiguous, each), *map(_SHAPE, each), *map(_DTYPE, each)]
 
 
 def _views_of(buffers: Sequence[Tensor], groups: tuple[Positions, ...], known: BufferValues | None) -> _Views:
@@ -216,7 +216,8 @@ def _views_of(buffers: Sequence[Tensor], groups: tuple[Positions, ...], known: B
 
 
 def _as_integers(flat: Tensor) -> "np.ndarray[Any, Any]":
-    return (flat if flat.dtype == torch.int64 else flat.view(_BITS[flat.itemsize])).numpy()
+    array = (flat.view(torch.int16) if flat.dtype is torch.bfloat16 else flat).numpy()
+    return array.view(f"i{array.itemsize}")
 
 
 def _on_host(flats: dict[Positions, Tensor]) -> dict[Positions, Tensor]:

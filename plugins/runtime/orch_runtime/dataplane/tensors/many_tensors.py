@@ -23,7 +23,7 @@ def concatenated(tensors: Sequence[Any]) -> Tensor | None:
         return None
 
 
-def split(flat: Tensor, sizes: Sequence[int]) -> Sequence[Tensor]:
+def split(flat: Tensor, sizes: Sequence[int]) -> tuple[Tensor, ...]:
     """Return consecutive parts of `flat` that share its memory."""
     with _untracked():
         return flat.split_with_sizes(sizes)

@@ -8,7 +8,7 @@ index in the order of ``run.prepare``, as in ``1:weight``.
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
-from operator import attrgetter, is_
+from operator import is_
 from typing import Any
 
 import torch
@@ -334,7 +334,8 @@ class Prepared:
         }
 
     def buffer_tensors(self) -> list[Tensor]:
-        return [buffer.tensor for buffer in self.buffers]
+        """Return the present tensors of `buffers`. A step needs them four times, so this avoids a call for each."""
+        return [one.tensor if (found := one.owner._buffers.get(one.key)) is None else found for one in self.buffers]
 
     def put_buffer(self, position: int, value: Tensor) -> None:
         """Give a buffer the value, of any shape, that all workers have at the start or the end of a step."""
@@ -361,8 +362,11 @@ def _unwrapped(model: nn.Module) -> nn.Module:
 def _members(modules: Sequence[nn.Module]) -> list[object]:
     """Return the parameters and submodules of `modules`."""
     found: list[object] = []
-    for table in filter(None, chain.from_iterable(map(attrgetter("_parameters", "_modules"), modules))):
-        found += table.values()
+    for module in modules:
+        if parameters := module._parameters:
+            found += parameters.values()
+        if children := module._modules:
+            found += children.values()
     return found
 
 
