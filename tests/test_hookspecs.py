@@ -8,7 +8,7 @@ import pluggy
 import pytest
 
 from orch_core import hookspecs
-from orch_core.plugins import BROADCASTS, FACTORIES
+from orch_core.plugins import BROADCASTS, FACTORIES, OTHER_FACTORIES
 
 PAGE = Path(__file__).parents[1] / "docs/reference/hooks.md"
 HOOKS = [function for name, function in vars(hookspecs).items() if name.startswith("orch_") and callable(function)]
@@ -41,6 +41,7 @@ def test_every_hook_says_when_it_is_called_and_what_its_result_means(hook: Calla
 def test_the_loader_knows_every_hook() -> None:
     assert {hook.__name__ for hook in HOOKS} == {
         *FACTORIES.values(),
+        *OTHER_FACTORIES.values(),
         "orch_add_options",
         "orch_check_alerts",
         "orch_count_servers",
