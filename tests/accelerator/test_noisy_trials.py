@@ -1,5 +1,6 @@
 """Trials of a bfloat16 model whose gradient rounding moves by more than the least tolerance."""
 
+import itertools
 from types import SimpleNamespace
 
 import pytest
@@ -51,6 +52,7 @@ def tried(noisy_device):
         def run_trial(evidence, *columns):
             passes = TrialPasses(session, [[*zip(*columns, strict=True)]], make_piece, run_pieces)
             one = trial.Trial(Snapshot(ScriptObjects({})), [], [BATCH], smallest_part=4, needs_all_values=False)
+            tried.last = one
             return one.run(evidence, lambda selection, seed: passes.run(selection, rounding=seed))
 
         evidence, inputs = Evidence(), torch.randn(trials, BATCH, WIDTH).bfloat16()
@@ -105,3 +107,14 @@ def test_a_count_that_rounding_changes_is_still_a_sum(tried):
 def test_noise_does_not_hide_a_value_that_cannot_be_merged(tried):
     found = tried(values=lambda logits: {"norm": logits.norm().item()})
     assert (found.split, found.obstacle) == ([], "norm cannot be made out of parts of a batch")
+
+
+def test_a_value_that_varies_with_the_kernels_and_fits_no_rule_is_named(tried):
+    calls = itertools.count(1)
+
+    def varying_loss(logits, labels):
+        return F.cross_entropy(logits, labels) + 1e-5 * next(calls)
+
+    values = itertools.chain([1.0, 70.0, 500.0, 9.0], itertools.cycle([1.0, 70.0, 500.0]))
+    found = tried(varying_loss, trials=1, gain=1.0, values=lambda logits: {"odd": next(values)})
+    assert (found.part_rules, tried.last.unrepeatable) == ({"odd": [trial.LAST]}, {"odd"})

@@ -131,13 +131,19 @@ class SharedTrial:
             pass
         evidence = dataclasses.replace(evidence, is_shared=False)
         try:
-            return self._trial.run(evidence, self._compute)
+            found = self._trial.run(evidence, self._compute)
         except torch.OutOfMemoryError:
             self._warn(
                 "a trial has run out of the device's memory and is left out, so batches are divided only as earlier "
                 "trials allow: use a smaller batch with more gradient accumulation"
             )
             return dataclasses.replace(evidence, attempts=evidence.attempts + 1, is_due=False)
+        for name in sorted(self._trial.unrepeatable):
+            self._warn(
+                f"{name} differs between equal passes, so a divided batch gets the value of its last part: if it must "
+                "cover the whole batch, call torch.use_deterministic_algorithms(True) or use --shards 1"
+            )
+        return found
 
     def _compute(self, selection: Selection, rounding: int | None = None, *, intercepts: bool = True) -> TrialRun:
         self._begun += 1

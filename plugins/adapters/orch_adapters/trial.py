@@ -51,6 +51,7 @@ class Trial:
 
     Attributes:
         whole: The selection of all samples, with which the other runs are compared.
+        unrepeatable: The names of values that will come from one part, although varying kernels may hide their rule.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Trial:
         self._compute: Compute
         self._runs: dict[tuple[Selection, bool], TrialRun] = {}  # True: the second, equal run
         self._noise = TrialNoise()
+        self.unrepeatable: set[str] = set()
         self._is_in_doubt = False  # the last comparison has found a difference that may be noise
 
     @property
@@ -98,7 +100,7 @@ class Trial:
         return found
 
     def _compare(self, evidence: Evidence) -> Evidence:
-        self._is_in_doubt = False
+        self._is_in_doubt, self.unrepeatable = False, set()
         found = replace(evidence, attempts=evidence.attempts + 1, is_due=False)
         reference = self._run(self.whole)
         if not (reference.gradient.isfinite().all() and reference.gradient.any()):
@@ -200,6 +202,7 @@ class Trial:
                         rules[name] = [LAST]
                     elif not same and not rules.get(name):  # the kernels vary, and may be the cause
                         self._is_in_doubt |= known.get(name) != [LAST]
+                        self.unrepeatable.add(name)
                         rules[name] = [LAST]
         self._is_in_doubt |= any(_has_lost(known.get(name), own) for name, own in rules.items())
         obstacles = [f"{name} cannot be made out of parts of a batch" for name, own in rules.items() if not own]
