@@ -155,7 +155,8 @@ def test_a_restart_does_not_begin_from_what_a_joiner_got_from_a_donor_that_died_
         if what == "pass" and run.step == 4 and not messages:
             blob = run._session.steps._state.snapshot().pack()
             copies, half = [tensor.clone() for tensor in blob.tensors], len(blob.tensors) // 2
-            messages.extend([Blob([]), Blob(blob.header, copies[:half]), Blob(None, copies[half:])])
+            questions = [Blob([[], []])] * 2  # about frozen and other tensors
+            messages.extend([*questions, Blob(blob.header, copies[:half]), Blob(None, copies[half:])])
 
     def view(number, cause, *workers):
         members = tuple(ViewMember(worker, "") for worker in workers)
