@@ -297,3 +297,10 @@ def test_waiting_for_a_host_is_advised_only_while_some_host_can_request_one(mana
     status = {"status": "running", "stale": False, "quorum": True, "progress": {"state": "advancing"}}
     (problem,) = job_health.problems(status | {"unhosted": 1, "manager": manager}, job)
     assert advice in problem.remedy
+
+
+def test_a_death_that_a_restarted_agent_reports_without_a_step_has_that_of_its_election():
+    died = event(20, "coordinator-died", coordinator="c0", cause="SIGKILL", step=None)
+    elected = event(20.1, "leader", coordinator="c1", cause="election", took_s=0.1, step=196)
+    assert incidents(history(died, elected), "step") == [(196,)]
+    assert incidents(history(died), "step") == [(None,)]

@@ -20,6 +20,7 @@ from orch_runtime.history.incident import Incident, Kind
 from orch_runtime.history.ledger import LAG_S, Ledger, add_names, began_at
 
 RESTART_S = 15.0  # a coordinator that has died answers again within this time
+SAME_STEP_S = 2.0  # reported steps may be this old anyway
 SKEW_S = 0.5  # between the clocks of two hosts
 OWN_FAULTS = ("frozen", "SIGTERM", "unknown")  # the causes of a removal that a broken link does not explain
 
@@ -35,7 +36,12 @@ def group(events: Sequence[Event], until: float, *, restarts_all: bool = False) 
     for event in _backdated(events):
         if event.cause != leader_outages.CAUSE and id(event) not in taken:
             grouping.take(event)
-    return sorted([*grouping.finish(), *outages], key=lambda incident: incident.at)
+    incidents = sorted([*grouping.finish(), *outages], key=lambda incident: incident.at)
+    for one in incidents:
+        if one.step is None:  # an agent that has just been restarted does not know it yet
+            steps = (event.step for event in one.events if abs(event.at - one.at) <= SAME_STEP_S)
+            one.step = next((step for step in steps if step is not None), None)
+    return incidents
 
 
 def _backdated(events: Sequence[Event]) -> list[Event]:
