@@ -104,3 +104,10 @@ def test_no_other_thread_is_taken_for_the_scripts_if_python_omits_that(tmp_path)
     many = "for _ in range(100): stack_dumps._thread.start_new_thread(time.sleep, (600,))"
     with started(tmp_path, before=many) as process:
         assert dump(process.pid).unknown is Unknown.TOO_MANY_THREADS
+
+
+def test_a_thread_that_has_not_run_yet_is_not_taken_for_its_omitted_creator():
+    responder = stack_dumps.Responder(1, "w0.1", "", 0, 0, own_thread=2, script_thread=3)
+    frameless = b"Thread 0x03 (most recent call first):\n  <no Python frame>\n"
+    assert stack_dumps._ordered(frameless, responder)
+    assert not stack_dumps._ordered(frameless + b"\n...\n", responder)

@@ -192,4 +192,6 @@ def _ordered(dump: bytes, responder: Responder) -> str:
     threads = {int(found[1], 16): found[0] for found in _THREAD.finditer(dump.decode("utf-8", "replace"))}
     threads.pop(responder.own_thread, None)
     script = threads.pop(responder.script_thread, None)
+    if script is not None and "<no Python frame>" in script and b"\n..." in dump:
+        return ""  # Python has cut the dump off, and a thread that has not run yet has the id of its creator
     return "" if script is None else "\n\n".join([script, *threads.values()])
