@@ -6,6 +6,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 import safetensors.torch
@@ -121,26 +122,40 @@ def save(members, step, order):
         member.save(step, order)
 
 
-def test_members_find_a_shared_store_that_cannot_tell_who_is_first(monkeypatch):
-    """Members of one store get the same id, whether they open it together or later. Another store has another id."""
+def test_members_agree_on_the_id_of_a_store_without_conditional_writes(monkeypatch):
+    """Two members find no id, a third reads between their writes, and a fourth comes later and does not wait."""
+    found_none, may_write, waiting = threading.Event(), threading.Event(), threading.Semaphore(0)
+    all_have_written = threading.Barrier(3, timeout=30)
 
     class Plain(MemoryStore):
         def put_if_absent(self, key, data):
+            if not found_none.is_set():
+                found_none.set()
+                may_write.wait(30)
             raise ConfigurationError("there are neither hard links nor exclusive renames")
 
-    monkeypatch.setattr(store_connection, "SETTLED_S", 0.2)
-    stores = [Plain(), Plain()]
-    members = [
-        CheckpointWriter(lambda store=store: store, RetentionPolicy(FACTS, Rule(), one_host=False))
-        for store in 4 * stores
-    ]
-    with ThreadPoolExecutor(len(members)) as pool:
-        numbers = list(pool.map(CheckpointWriter.open, members))
-    late = CheckpointWriter(lambda: stores[0], RetentionPolicy(FACTS, Rule(), one_host=False))
-    assert {late.open()} == {*numbers[::2]} != {*numbers[1::2]}
-    assert len({*numbers}) == 2
-    for member in (late, *members):
-        member.close()
+    def settle(seconds):
+        waiting.release()
+        all_have_written.wait()
+
+    def open_id(store):
+        connection = store_connection.StoreConnection(lambda: store, threading.Condition(), one_host=False)
+        connection.open()
+        connection.close()
+        return connection.store_id
+
+    monkeypatch.setattr(store_connection, "time", SimpleNamespace(sleep=settle))
+    store = Plain()
+    with ThreadPoolExecutor(3) as pool:
+        members = [pool.submit(open_id, store)]
+        assert found_none.wait(30)
+        for _ in ("writes first", "only reads"):
+            members.append(pool.submit(open_id, store))
+            assert waiting.acquire(timeout=30)
+        may_write.set()
+    assert {member.result() for member in members} == {open_id(store)} != {0}
+    all_have_written = threading.Barrier(1)
+    assert open_id(Plain()) not in (0, open_id(store))
 
 
 def test_a_file_is_what_safetensors_reads_and_writes():

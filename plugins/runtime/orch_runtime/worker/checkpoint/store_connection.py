@@ -17,6 +17,7 @@ OPENING_S = 10.0  # training begins without a store that takes longer to open
 REOPENING_S = 30.0  # the longest pause between two attempts
 SETTLED_S = 1.0  # concurrent writes to one key are assumed to finish within this time
 IDENTITY = "store"  # the key of a random number by which members find out whether they see the same store
+PROVISIONAL = b" "  # follows that number while a concurrent write may still replace it
 
 logger = logging.getLogger(__name__)
 
@@ -139,6 +140,9 @@ def _identity(store: CheckpointStore) -> int:
         try:
             store.put_if_absent(IDENTITY, mine)
         except ConfigurationError:  # the store has no conditional writes
-            store.put(IDENTITY, mine)
-            time.sleep(SETTLED_S)
-    return int(store.get(IDENTITY), 16) or 1
+            store.put(IDENTITY, mine + PROVISIONAL)
+    if (identity := store.get(IDENTITY)).endswith(PROVISIONAL):
+        time.sleep(SETTLED_S)
+        identity = store.get(IDENTITY).removesuffix(PROVISIONAL)
+        store.put(IDENTITY, identity)
+    return int(identity, 16) or 1
