@@ -121,7 +121,9 @@ def _check(
     # A link that nothing uses is missed only later.
     until = first["at"] if kind in CUTS else one.at + one.onset_s
     margin_s = 0.0 if kind is Kind.KILL_WORKER else REPORT_S
-    low, high = sorted(_step_at(steps, at) for at in (one.at - margin_s, until + margin_s))
+    # If training stood still before the fault, its last steps may not have been reported either.
+    since = max((step.at for step in steps if step.at <= one.at), default=one.at)
+    low, high = sorted(_step_at(steps, at) for at in (since - margin_s, until + margin_s))
     if first["step"] is None or not low - 1 <= first["step"] <= high + 1:
         yield f"incident {first['id']} has the step {first['step']}, not {low} to {high}"
 
