@@ -13,6 +13,7 @@ The adapters do not infer from a script's settings what its batches, losses and 
 * :mod:`.logged_values` puts what the script logs into the job's curves.
 * :mod:`.job_setup` gives all workers the same folders and tracker runs, and :mod:`.world_size` the script's world size.
 * :mod:`.main_worker` completes the saves and logs of a main worker that has died.
+* :mod:`.rank_state` and :mod:`.shard_checksums` save and check a script under `orch torchrun --autosave`.
 """
 
 from orch_adapters.batch_order import Interleaved
@@ -27,13 +28,15 @@ from orch_adapters.main_calls import from_main, main_first, wait_for_main
 from orch_adapters.main_worker.statements import is_repeating, watch
 from orch_adapters.object_changes import APPEND, Snapshot
 from orch_adapters.outcomes import Outcome, Piece, count_tokens
-from orch_adapters.script_state import EarlierState, EarlierVariables
-from orch_adapters.script_variables import is_own, is_own_module, script_frames
+from orch_adapters.rank_state import RankObjects, RankState
+from orch_adapters.script_state import EarlierState, EarlierVariables, listed
+from orch_adapters.script_variables import is_own, is_own_module, scopes_of, script_frames
+from orch_adapters.shard_checksums import checksum_share
 from orch_adapters.shared_evaluation import load, share
 from orch_adapters.training import MicroBatchLoader, Training, ranks_of, say, start
 from orch_adapters.variable_liveness import parsed
 from orch_adapters.world_size import show_world_size, world_size_for
-from orch_runtime.api.training import Generators, readers
+from orch_runtime.api.training import Generators, readers, sample_checksum
 
 __all__ = [
     "APPEND",
@@ -45,9 +48,12 @@ __all__ = [
     "MicroBatchLoader",
     "Outcome",
     "Piece",
+    "RankObjects",
+    "RankState",
     "Snapshot",
     "Training",
     "as_data_loader",
+    "checksum_share",
     "claim_folder",
     "continues_experiment",
     "count_tokens",
@@ -59,6 +65,7 @@ __all__ = [
     "is_own",
     "is_own_module",
     "is_repeating",
+    "listed",
     "load",
     "main_first",
     "name_here",
@@ -69,7 +76,9 @@ __all__ = [
     "record_evaluation",
     "record_logged",
     "run_hook",
+    "sample_checksum",
     "say",
+    "scopes_of",
     "script_frames",
     "settle",
     "share",

@@ -54,7 +54,7 @@ class Saved:
                 self._copy = {**value} if isinstance(value, dict) else copy.copy(value)
             if len(value) <= NESTED_ITEMS:
                 self._nested = [Saved(item, copied_bytes) for item in _items(value) if isinstance(item, _MUTABLE)]
-        self._data = value.detach() if _is_dense(value) else None  # keeps the memory if `.data` is assigned
+        self._data = value.detach() if is_dense(value) else None  # keeps the memory if `.data` is assigned
         self._remember()
 
     def _remember(self) -> None:
@@ -70,7 +70,7 @@ class Saved:
             return False
         if self._sample is not None:
             return not torch.equal(_sample_bits(self._data), self._sample)
-        return not torch.equal(_bits(self._data), _bits(self._copy))
+        return not torch.equal(bits_of(self._data), bits_of(self._copy))
 
     def _marked(self) -> Any:
         value = self.value
@@ -335,7 +335,7 @@ def checksum(value: Tensor | np.ndarray, *, sampled: bool) -> int:
     return zlib.crc32(flat.cpu().clone(memory_format=torch.contiguous_format).view(torch.uint8).numpy().tobytes())
 
 
-def _is_dense(value: Any) -> bool:
+def is_dense(value: Any) -> bool:
     """Return whether `value` is an ordinary tensor, whose elements can be read as they lie in memory."""
     return (
         type(value) in (Tensor, torch.nn.Parameter)
@@ -348,7 +348,7 @@ def _layout(tensor: Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr(), tensor.device, tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _bits(tensor: Tensor) -> Tensor:
+def bits_of(tensor: Tensor) -> Tensor:
     """Return a view of a tensor as integers, in which a NaN equals itself."""
     real = torch.view_as_real(tensor) if tensor.is_complex() else tensor
     return real.view(_INTEGERS[real.element_size()])
@@ -356,7 +356,7 @@ def _bits(tensor: Tensor) -> Tensor:
 
 def _sample_bits(tensor: Tensor) -> Tensor:
     """Return the bits of about SAMPLED evenly spaced elements, without waiting for the tensor's device."""
-    bits = _bits(tensor)
+    bits = bits_of(tensor)
     return bits.take(torch.arange(0, bits.numel(), (bits.numel() // SAMPLED) | 1, device=bits.device))
 
 

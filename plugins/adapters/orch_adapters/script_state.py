@@ -41,7 +41,7 @@ class ScriptState:
     def begin(self) -> None:
         """Record the objects as they are when training begins."""
         entries = self._objects.table(complete=True).entries
-        self._initial = {path: (_fingerprint(entry), id(entry.value)) for path, entry in entries.items()}
+        self._initial = {path: (fingerprint_of(entry), id(entry.value)) for path, entry in entries.items()}
         self._small = {
             path: object_changes.detached(entry.value) for path, entry in entries.items() if _is_small(entry)
         }
@@ -53,7 +53,7 @@ class ScriptState:
         ``writer = SummaryWriter() if is_main else None``.
         """
         entries, self._held = self._objects.table().entries, None
-        self._set_up = {path: _fingerprint(entry) for path, entry in entries.items() if path not in self._initial}
+        self._set_up = {path: fingerprint_of(entry) for path, entry in entries.items() if path not in self._initial}
 
     def existed(self, path: Path) -> bool:
         """Return whether `path` had a value when training began."""
@@ -87,7 +87,7 @@ class ScriptState:
         defaults = []
         for path, entry in entries.items():
             fingerprint, identity = self._initial.get(path, (None, 0))
-            if (present := _fingerprint(entry)) != fingerprint:
+            if (present := fingerprint_of(entry)) != fingerprint:
                 defaults += [path] if self._set_up.get(path) == present else []
                 operation, value = object_changes.change_to(entry)
                 original = entry if held is None else held.table.entries.get(path, entry)
@@ -163,7 +163,7 @@ def _is_small(entry: Entry) -> bool:
     return entry.kind is Kind.VALUE and not is_long and object_changes.can_send(entry.value, TEMPORARY_BYTES)
 
 
-def _fingerprint(entry: Entry) -> Any:
+def fingerprint_of(entry: Entry) -> Any:
     if entry.kind is Kind.VALUE:
         return _summary(entry.value)
     return entry.kind, id(entry.value) if entry.kind is Kind.OPAQUE else entry.detail

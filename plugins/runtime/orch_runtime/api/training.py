@@ -22,9 +22,10 @@ from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, Loa
 from orch_runtime.worker.run import Run, current
 from orch_runtime.worker.seeds import Generators, seed_all, seed_of, seed_sample
 from orch_runtime.worker.session import Session
+from orch_runtime.worker.sharded.local_shards import is_sharded, local, region
 from orch_runtime.worker.state.carried_values import Carried, decode, encode
 from orch_runtime.worker.state.history import PLENTY, Lane, Mark, Progress, Spread
 from orch_runtime.worker.state.loop_variables import LoopVariables
-from orch_runtime.worker.state.packing import Packer, copied
+from orch_runtime.worker.state.packing import Packer, copied, unpack
 from orch_runtime.worker.state.prepared import NamedBuffer, Prepared
 from orch_runtime.worker.step.step_driver import StepDriver

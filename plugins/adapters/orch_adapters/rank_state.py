@@ -1,0 +1,128 @@
+"""The script's state on each rank of `orch torchrun`, in files from which any number of ranks can resume.
+
+A value that equals rank 0's is stored only there, so a replicated teacher model is written once. Of a DTensor each rank
+stores its shard with its offsets.
+"""
+
+import json
+import zlib
+from collections.abc import Callable
+from pathlib import Path as FilePath
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from orch_adapters.object_changes import BIND, OVERWRITE, overwrite
+from orch_adapters.script_state import ScriptState, fingerprint_of
+from orch_adapters.script_variables import Kind, Path, ScriptObjects, Table
+from orch_adapters.shard_checksums import shard_checksum
+from orch_runtime.api.training import Packer, is_sharded, local, region, unpack
+
+
+class RankObjects(ScriptObjects):
+    """The script's objects, with each DTensor listed as its local shard. The entry's `detail` has its offsets."""
+
+    def table(self, **options: Any) -> Table:
+        table = super().table(**options)
+        for path, entry in table.entries.items():
+            if entry.kind is Kind.VALUE and is_sharded(entry.value):
+                table.entries[path] = entry._replace(value=local(entry.value), detail=region(entry.value).offsets)
+        return table
+
+    def fingerprints(self) -> dict[Path, Any]:
+        """Return something small for each value, which changes when the value does."""
+        return {path: fingerprint_of(entry) for path, entry in self.table(complete=True).entries.items()}
+
+
+class _Stored(NamedTuple):
+    operation: str
+    packed: Any
+    tensors: list[Tensor]
+    offsets: tuple[int, ...] | None  # of a shard
+
+    @property
+    def digest(self) -> int:
+        sums = [(tensor.shape, shard_checksum(tensor)) for tensor in self.tensors]
+        return zlib.crc32(json.dumps([self.operation, self.packed, self.offsets, sums]).encode())
+
+
+class RankState(ScriptState):
+    """One rank's changes to the script's objects. `gather` returns the values of all ranks."""
+
+    def __init__(self, objects: RankObjects, rank: int, gather: Callable[[Any], list[Any]]) -> None:
+        super().__init__(objects)
+        self._rank, self._gather = rank, gather
+
+    def begin_since(self, before: dict[Path, Any]) -> None:
+        """Begin, and always save the values that have changed since `before`, a result of `RankObjects.fingerprints`.
+
+        A framework loads its checkpoint in between, so a callback that copies the model gets another one at a resume.
+        """
+        self.begin()
+        for path, entry in self._objects.table(complete=True).entries.items():
+            if entry.kind is Kind.VALUE and self._initial[path][0] != before.get(path):
+                self._initial[path] = None, id(entry.value)
+
+    def write(self, folder: FilePath) -> None:
+        """Write this rank's file. All ranks must call this."""
+        entries, own = self._objects.table(complete=True).entries, {}
+        for path, (operation, value) in self.state_dict()["changes"].items():
+            packer, offsets = Packer(), entries[path].detail if isinstance(value, Tensor) else None
+            own[path] = _Stored(operation, packer.pack(value, ""), packer.tensors, offsets)
+        digests = {path: stored.digest for path, stored in own.items()}
+        first = self._gather({} if self._rank else digests)[0]
+        content = {
+            path: None
+            if self._rank and first.get(path) == digests[path]
+            else tuple(stored._replace(tensors=[*map(_compact, stored.tensors)]))
+            for path, stored in own.items()
+        }
+        torch.save(content, folder / f"script-{self._rank}.pt")
+
+    def read(self, folder: FilePath, ranks: int, device: torch.device, *, is_resized: bool) -> list[Path]:
+        """Restore the state that so many ranks have written. After a resize, return what differed between them."""
+        source = self._rank % ranks
+        files = {
+            rank: torch.load(folder / f"script-{rank}.pt", "cpu", weights_only=True, mmap=True)
+            for rank in (range(ranks) if is_resized else {0, source})
+        }
+        own = {path: _Stored(*(stored or files[0][path])) for path, stored in files[source].items()}
+        found = [(rank, path, _Stored(*one)) for rank, file in files.items() for path, one in file.items() if one]
+        table, changes, copied = self._objects.table(complete=True), {}, set()
+        self._objects.changing |= self.state_dict()["changes"].keys()  # by callbacks that a resume calls again
+        for path, stored in [*((path, one) for _, path, one in found if is_resized and one.offsets), *own.items()]:
+            if _copy_in_place(table, path, stored):
+                copied.add(path)
+            else:
+                changes[path] = stored.operation, unpack(stored.packed, stored.tensors, device)
+        self._objects.changing -= copied
+        self.load_state_dict({"changes": changes, "defaults": []})
+        return [path for rank, path, stored in found if is_resized and rank and not stored.offsets]
+
+
+def _compact(tensor: Tensor) -> Tensor:
+    """Return a copy of a view, of which `torch.save` would write the whole storage."""
+    return tensor if tensor.untyped_storage().nbytes() <= 2 * tensor.nbytes else tensor.to("cpu", copy=True)
+
+
+def _copy_in_place(table: Table, path: Path, stored: _Stored) -> bool:
+    """Copy a stored tensor into the script's, without a second copy on the device. Return False if it must be bound."""
+    entry, value = table.entries.get(path), unpack(stored.packed, stored.tensors)
+    if entry is None or entry.kind is not Kind.VALUE or not all(map(torch.is_tensor, (entry.value, value))):
+        return False
+    if not (stored.offsets or entry.detail):
+        holder = table.holders.get(path[:-1])
+        is_of_module = stored.operation == BIND and isinstance(holder, dict) and "_modules" in holder
+        return (stored.operation == OVERWRITE or is_of_module) and overwrite(entry.value, value)
+    target, origin = entry.value.detach(), (0,) * value.dim()
+    for dimension, (here, there) in enumerate(zip(entry.detail or origin, stored.offsets or origin, strict=True)):
+        first, end = max(here, there), min(here + target.shape[dimension], there + value.shape[dimension])
+        if end <= first:
+            return True
+        target, value = (
+            target.narrow(dimension, first - here, end - first),
+            value.narrow(dimension, first - there, end - first),
+        )
+    target.copy_(value)
+    return True

@@ -1,0 +1,43 @@
+"""Checksums of tensors that depend on each element's bits and position, but not on how the tensor is sharded."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from orch_adapters.object_changes import bits_of, is_dense
+from orch_runtime.api.training import is_sharded, local, region
+
+CHUNK = 1 << 20  # elements at a time, each of which needs 16 bytes on the tensor's device
+MIXER = 0x2545F4914F6CDD1D
+
+
+def shard_checksum(tensor: Any) -> int:
+    """Return the checksum of the local shard. Those of all shards add up to that of the whole tensor, modulo 2**64."""
+    shard = local(tensor).detach()
+    if not is_dense(shard) or not shard.numel():
+        return 0
+    bits, offsets = torch.atleast_1d(bits_of(shard)), (*region(tensor).offsets, 0)
+    rows = max(1, CHUNK * len(bits) // bits.numel())
+    total = torch.zeros((), dtype=torch.int64, device=bits.device)
+    for first in range(0, len(bits), rows):
+        part = bits[first : first + rows]
+        for dimension in reversed(range(part.dim())):
+            start = offsets[dimension] + (0 if dimension else first)
+            part = (part * _factors(dimension, start, part)).sum(-1)
+        total += part
+    return int(total)
+
+
+def checksum_share(tensor: Any, rank: int) -> int:
+    """Return this rank's summand of a tensor's checksum. Of several replicas, only the first one counts."""
+    if is_sharded(tensor):
+        positions = zip(tensor.device_mesh.get_coordinate(), tensor.placements, strict=True)
+        rank = sum(position for position, placement in positions if placement.is_replicate())
+    return 0 if rank else shard_checksum(tensor)
+
+
+def _factors(dimension: int, start: int, part: Tensor) -> Tensor:
+    """Return an odd pseudo-random number for each index of the last dimension of `part`."""
+    mixed = (torch.arange(start, start + part.shape[-1], device=part.device) + ((dimension + 1) << 48)) * MIXER
+    return (mixed ^ (mixed >> 29)) * MIXER | 1
