@@ -173,6 +173,18 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     """
 
 
+@hookspec
+def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
+    """Make a framework save and resume under `orch torchrun --autosave` (group ``orch.integration``).
+
+    Called in each rank in place of :func:`orch_integrate`. The result is ignored. Like modes, this hook is not stable.
+
+    Args:
+        after_import: See :func:`orch_integrate`.
+        autosave: The rank's ``orch_torchrun.api.Autosave``.
+    """
+
+
 @hookspec(firstresult=True)
 def orch_unwrap_command(name: str, args: Sequence[str]) -> Unwrapped | None:
     """Find the script that a command such as `accelerate launch` would start (group ``orch.wrapper``).

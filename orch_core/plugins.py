@@ -211,6 +211,10 @@ class Plugins:
         """Let the adapter for the framework `name` install itself, because the script has imported that framework."""
         self._call("integration", name, "orch_integrate", after_import=after_import)
 
+    def autosave(self, name: str, after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
+        """Let the adapter for the framework `name` save and resume the script, if it can."""
+        self._call("integration", name, "orch_autosave", after_import=after_import, autosave=autosave)
+
     def unwrap_command(self, name: str, args: Sequence[str]) -> Unwrapped:
         """Return the script and settings that the wrapper `name` would start with `args`. Raises OrchError."""
         return cast("Unwrapped", self._make("wrapper", name, name=name, args=args))

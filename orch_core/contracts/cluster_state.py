@@ -452,6 +452,7 @@ class ClusterState:
     main_awaited_at: float | None = None  # Unix time, seconds: since when the members wait for a main worker
     setup_failures: tuple[SetupFailure, ...] = ()  # the newest one of each slot
     deferred_failure: Failure | None = None  # the job stops in order to save its state, and then fails with this
+    warnings: tuple[str, ...] = ()  # see `Summary.warnings`
 
     @property
     def reached_step(self) -> GlobalStep:

@@ -2,7 +2,9 @@
 
 import functools
 import re
+from collections.abc import Iterable
 from dataclasses import dataclass
+from enum import IntEnum
 
 from orch_core.contracts import codec
 from orch_core.contracts.ids import AgentId
@@ -79,6 +81,40 @@ class StartEvidence:
     is_complete: bool = False  # the optimizer has no state, and the weights were compared with every earlier step's
 
 
+class Wish(IntEnum):
+    """A rank's vote on what all ranks do between two steps. The highest vote wins."""
+
+    TRAIN = 0
+    SAVE = 1
+    RESIZE = 2  # save, and park if that has succeeded
+    LEAVE = 3  # save, and park in any case
+
+
+@dataclass(frozen=True, slots=True)
+class SaveReport:
+    """The state of a generation's saves. Its ranks agree on it, so the newest report of any host is enough."""
+
+    serial: int = 0  # grows with each change
+    can_save: bool = False  # the script takes part in votes
+    is_parked: bool = False  # the ranks make no further step, and wait to be killed
+    attempts: int = 0  # to save
+    request: int = 0  # the newest `ClusterState.save` for which an attempt was made
+    error: str = ""  # of the newest attempt
+    steps: int = 0  # `RankReport.steps` at the newest complete save
+    took_s: float = 0.0  # of that save
+    name: str = ""  # of that save. This and the following fields are set only with `--autosave`
+    first_step: int | None = None  # the job's step at which the generation has resumed
+    sizes: tuple[int, ...] = ()  # the numbers of ranks that can keep the global batch
+    plan: str = ""  # the framework adapter's decisions, which later generations get back
+    warnings: tuple[str, ...] = ()
+    refusal: str = ""  # why the job must end without a restart
+
+    @staticmethod
+    def newest(reports: "Iterable[SaveReport]") -> "SaveReport":
+        """Return the newest of several ranks' reports. Only a refusal may come from a single rank."""
+        return max(reports, key=lambda one: (bool(one.refusal), one.serial))
+
+
 @dataclass(frozen=True, slots=True)
 class HostReport:
     """An agent's readiness for a generation, and the state of its processes in the newest one that it has seen."""
@@ -98,6 +134,7 @@ class HostReport:
     probe_port: int = 0  # of the store at `store_port`
     answering: tuple[AgentId, ...] = ()  # this and `refusing`: silent members, by what `agent.probes` has found
     refusing: tuple[AgentId, ...] = ()
+    saves: SaveReport = SaveReport()
 
     def encode(self) -> str:
         """Return the value for `AgentStatus.mode_report`."""

@@ -35,6 +35,8 @@ class Settings:
     last_call_s: float = 30.0  # how long to wait for more hosts once there are enough
     patience_s: float = 10.0  # the unit of the limits in `leader.hangs`
     keep_alive_s: float = 15.0  # how long a host may be silent while the script makes no step; see `leader.silence`
+    autosave: str = ""  # the folder of `--autosave`
+    autosave_every_s: float | None = None  # None: chosen from the duration of a save and the rate of failures
 
     def encode(self) -> str:
         """Return the value for `JobSpec.mode_settings`."""

@@ -5,11 +5,12 @@ same number, and its rank 3 in generation 2 is the worker ``w3.2``. Points in ti
 """
 
 import functools
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure
 from orch_core.contracts.ids import AgentId, SlotId, WorkerId, worker_id
+from orch_torchrun.reports import SaveReport
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,22 @@ class Ending:
     is_absence: bool = False  # a member is lost or leaving
     absent_rank: int = 0  # the first rank of that member
     is_local_hang: bool = False  # the other ranks wait for those of one host
+    has_crashed: bool = False  # a rank has failed during a planned end, so no save can follow
+
+    @property
+    def allows_save(self) -> bool:
+        """Whether all ranks are thought to be well, so that it is worth waiting for their save."""
+        return not (self.cause.is_failure or self.has_crashed)
+
+
+@dataclass(frozen=True, slots=True)
+class Inheritance:
+    """The facts about earlier generations that a generation needs for its saves."""
+
+    crashes: int = 0
+    newest_save: str = ""  # this and the following fields: see `SaveReport`
+    sizes: tuple[int, ...] = ()
+    plan: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +80,16 @@ class Generation:
     silent: tuple[AgentId, ...] = ()  # the members whose agents do not report, although their ranks may be training
     is_hang_reported: bool = False  # the present stall has been reported as a hang
     slow_s: float = 0.0  # the idle time in its newest event `slow`
+    inherited: Inheritance = Inheritance()
+    saves: SaveReport = field(default_factory=SaveReport)  # the newest one that the leader has recorded
+    awaits_resize: bool = False  # the ranks are asked to save, so that the job can continue on other hosts
+
+    @property
+    def passed_on(self) -> Inheritance:
+        """The `inherited` of the next generation."""
+        old, new = self.inherited, self.saves
+        crashes = old.crashes + (self.ending is not None and self.ending.cause.is_failure)
+        return Inheritance(crashes, new.name or old.newest_save, new.sizes or old.sizes, new.plan or old.plan)
 
     @property
     def needed(self) -> tuple[Member, ...]:
@@ -116,6 +143,12 @@ class JobState:
     spare_since: float | None = None  # since when more hosts could be used, but fewer than are wanted
     interruption: Interruption | None = None
     first_steps: tuple[tuple[int, int], ...] = ()  # (generation, `first_step`) of the first and of the newest ones
+    trained_size: int = 0  # the number of ranks in the newest generation that has made a step
+
+    def allows(self, size: int) -> bool:
+        """Return whether a generation may have `size` ranks. With `--autosave` they must keep the global batch."""
+        sizes = () if self.generation is None else self.generation.passed_on.sizes
+        return not sizes or size in sizes
 
 
 def state_of(cluster_state: ClusterState) -> JobState:

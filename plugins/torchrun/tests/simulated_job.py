@@ -12,7 +12,7 @@ from orch_runtime.protocol.leader.event_recorder import EventRecorder
 from orch_runtime.protocol.leader.failure_detector import Observed, hear
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_torchrun.leader import commands, generations
-from orch_torchrun.reports import Exit, HostReport, RankReport, StartEvidence
+from orch_torchrun.reports import Exit, HostReport, RankReport, SaveReport, StartEvidence, Wish
 from orch_torchrun.settings import MODE, Settings
 from orch_torchrun.state import state_of
 
@@ -41,6 +41,10 @@ class Agent:
     is_asked: bool = False
     ranks: dict[int, RankReport] = field(default_factory=dict)
     evidence: StartEvidence | None = None
+    saves: SaveReport = field(default_factory=SaveReport)
+    wish: Wish = Wish.TRAIN
+    request: int = 0
+    saves_until: float | None = None
 
     @property
     def living(self):
@@ -65,6 +69,7 @@ class Job:
         self.is_evaluating = False  # the script is healthy, but makes no steps
         self.notices = 0.5  # the chance in each tick that a rank's collective fails without its peer; NCCL's never does
         self.bad_rank = None  # raises before each first step, on any host
+        self.sizes, self.save_error = (), ""  # with `Settings.autosave`
 
     @property
     def generation(self):
@@ -154,7 +159,7 @@ class Job:
             self._exit(*broken, 1, *(broken[0].raises or BAD))
         elif len(running) == generation.size and not self.is_evaluating:
             first = self.step_of.setdefault(number, self.saved)
-            if first == self.steps:
+            if first == self.steps or (self.settings.autosave and self._vote(running, first)):
                 return
             self.step_of[number], self.computed = first + 1, self.computed + 1
             self.saved = first + 1 if self.every and (first + 1) % self.every == 0 else self.saved
@@ -167,6 +172,31 @@ class Job:
             for agent, rank in running:
                 if self.random.random() < self.notices and not agent.is_unkillable:  # or it waits in its collective
                     self._exit(agent, rank, 1, CLOSED)
+
+    def _vote(self, running, step):
+        """Save if an agent has asked for it, and return whether the ranks are parked."""
+        agents, steps = [agent for agent, _ in running], running[0][0].ranks[running[0][1]].steps
+        old, wish, request = agents[0].saves, max(one.wish for one in agents), max(one.request for one in agents)
+        new = replace(old, can_save=True, first_step=step - steps, sizes=self.sizes)
+        if self.sizes and len(running) not in self.sizes:
+            new = replace(old, sizes=self.sizes, is_parked=True)
+        elif (wish or request > old.request) and not old.is_parked:
+            parks = wish is Wish.LEAVE or (wish is Wish.RESIZE and not self.save_error)
+            new = replace(new, attempts=old.attempts + 1, request=request, error=self.save_error, is_parked=parks)
+            if not self.save_error:
+                new, self.saved = replace(new, steps=steps, name=f"1.1-step-{step}-1"), step
+        for agent in agents:
+            agent.saves = replace(new, serial=old.serial + (new != old))
+        return new.is_parked
+
+    def _ask(self, agent, *, is_planned):
+        """End an agent's ranks, after their save if one can follow."""
+        has_failed = any(one.exit and one.exit.code for one in agent.ranks.values())
+        if is_planned and agent.saves.can_save and not (agent.saves.is_parked or has_failed):
+            agent.wish, agent.saves_until = Wish.LEAVE, agent.saves_until or self.now + self.cluster.job.grace_s
+            agent.is_asked |= self.now >= agent.saves_until
+        else:
+            agent.is_asked = True
 
     def _broken(self, running):
         return next(((agent, rank) for agent, rank in running if agent.raises or rank == self.bad_rank), None)
@@ -186,12 +216,20 @@ class Job:
             if member == generation.members[0] or generation.number > agent.seen + 1:
                 agent.store_port = next(self._numbers)
             agent.seen, agent.is_asked, agent.ranks, agent.evidence = generation.number, False, {}, None
+            agent.saves, agent.wish, agent.saves_until = SaveReport(), Wish.TRAIN, None
             if member and not (generation.ending or agent.is_leaving or self.cluster.is_ending):
                 agent.ranks = {rank: RankReport(rank, 1, self.now) for rank in member.ranks}
-        agent.is_asked |= bool(generation.ending) or generation.number > agent.seen or self.cluster.is_ending
+        cluster, ending = self.cluster, generation.ending
+        agent.request = cluster.save if cluster.save > max(cluster.saved, cluster.unsaved) else 0
+        if agent.saves_until is None:
+            agent.wish = Wish.RESIZE if generation.awaits_resize else Wish.TRAIN
+        agent.is_asked |= generation.number > agent.seen or generation.is_over
+        if ending or cluster.is_ending:
+            self._ask(agent, is_planned=ending is None or ending.allows_save)
 
     def _end(self, agent):
-        agent.is_asked |= agent.is_leaving
+        if agent.is_leaving:
+            self._ask(agent, is_planned=True)
         agent.asked_at = agent.asked_at if agent.is_asked else self.now
         for rank in agent.living if agent.is_asked else ():
             if agent.is_unkillable and self.now - agent.asked_at >= GIVE_UP_S:
@@ -210,6 +248,7 @@ class Job:
         report = HostReport(
             *(agent.boot, agent.name, self.settings.processes, agent.node_rank, True, agent.store_port, agent.seen),
             *(bool(agent.living), tuple(ranks), agent.evidence),
+            saves=agent.saves,
             answering=tuple(one.name for one in reached if one.is_up),
             refusing=tuple(one.name for one in reached if not one.is_up and one.refuses),
         )

@@ -56,7 +56,7 @@ def test_with_a_command_on_each_host_the_job_shrinks_after_a_loss_grows_again_an
         assert addresses(watcher.wait_for_steps(2, grown["view"]["number"])) == addresses(shrunk)
         (tmp_path / "end").touch()
         assert [job.end() for job in jobs.values()] == [0, 0, 0], watcher.output()
-        assert "WARNING" not in watcher.output()
+        assert {*re.findall(r"WARNING: (\D+)", watcher.output())} == {"the number of ranks has changed from "}
 
 
 @THOROUGH

@@ -275,7 +275,7 @@ class Agent:
 
     def _begin_to_stop(self) -> str:
         """Handle the first signal, and return a description of its effect."""
-        return "the script receives SIGTERM" if self._job.spec.mode else "the job ends after this step"
+        return "the script is asked to end" if self._job.spec.mode else "the job ends after this step"
 
     def _report_event(self, event: Event) -> None:
         """Print and record an event that only this agent has observed. Any thread may call this."""

@@ -10,6 +10,7 @@ from orch_runtime.protocol.agent.worker_restarts import (
     Intent,
     Process,
 )
+from orch_runtime.protocol.checkpoint.names import name_of
 from orch_runtime.protocol.exit_codes import cause_of, how_it_ended
 from orch_runtime.protocol.leader import bad_hosts, dashboard_placement, fleet_placement, next_cluster_state
 from orch_runtime.protocol.leader.failure_detector import SILENCE_S, STALE_S, Observed

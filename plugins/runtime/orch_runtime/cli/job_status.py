@@ -52,6 +52,8 @@ class StatusReader:
         status["progress"] = job_health.progress(status, history)
         if status["progress"]["state"] in ("stalled", "unknown"):
             status["remaining_s"] = None
+        if status["mode"]:  # its saves are in no checkpoint store
+            status["checkpoint"] = status["checkpoint"] or _last_reported_checkpoint(history)
         status["problems"] = [asdict(one) for one in job_health.problems(status, history)]
         status["story"] = [asdict(one) for one in [*story.entries(history)][-STORY_LIMIT:]]
         return status | {"history": history.json(HISTORY_LIMIT)}, history

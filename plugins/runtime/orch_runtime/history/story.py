@@ -57,13 +57,13 @@ def entries(history: History, *, summarizes: bool = True) -> Iterator[Entry]:
 
 
 def totals(counts: HistoryCounts, mode: str = "") -> str:
-    """Return the line with a job's totals. With a `mode`, orch does not see the script's checkpoints."""
+    """Return the line with a job's totals. With a `mode`, orch may not see the script's checkpoints."""
     parts = [counted(counts.incidents, "incident")]
     parts += [
         f"{counted(n, noun)} lost" for n, noun in ((counts.lost_workers, "worker"), (counts.lost_hosts, "host")) if n
     ]
     parts += [f"{counted(counts.lost_steps, 'step')} repeated"]
-    parts += [] if mode else [counted(counts.checkpoints, "checkpoint")]
+    parts += [] if mode and not counts.checkpoints else [counted(counts.checkpoints, "checkpoint")]
     parts += [counted(counts.leader_changes, "leader change")] if counts.leader_changes else []
     parts += [f"in {counts.runs} runs"] if counts.runs > 1 else []
     missing = counts.missing_events

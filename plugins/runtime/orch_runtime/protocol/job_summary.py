@@ -81,6 +81,7 @@ def summarize(
         else "",
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,
+        warnings=cluster_state.warnings,
     )
 
 

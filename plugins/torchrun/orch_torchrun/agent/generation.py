@@ -16,7 +16,7 @@ from orch_torchrun.agent.log_files import ERROR_FILE, LogFolder
 from orch_torchrun.agent.rank import Rank
 from orch_torchrun.agent.weight_history import WeightHistory
 from orch_torchrun.process.orders import Order, RankOrder
-from orch_torchrun.reports import RankReport, StartEvidence
+from orch_torchrun.reports import RankReport, SaveReport, StartEvidence
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member
 
@@ -76,6 +76,23 @@ class LocalGeneration:
         return tuple(rank.report for rank in self.ranks.values() if rank.report is not None)
 
     @property
+    def saves(self) -> SaveReport:
+        """The newest report of any rank on the generation's saves."""
+        return SaveReport.newest(rank.saves for rank in self.ranks.values())
+
+    @property
+    def can_save(self) -> bool:
+        """Whether the ranks would save if they were asked. One that has completed its script needs no save."""
+        has_failed = any(process.exit_code for process in self.processes)
+        is_able = any(rank.can_save for rank in self.ranks.values())
+        return is_able and not (has_failed or self.saves.is_parked or self.group.is_ending)
+
+    def set_counter(self, index: int, value: int) -> None:
+        """Write one of the step counters of all ranks."""
+        for rank in self.ranks.values():
+            rank.set_counter(index, value)
+
+    @property
     def processes(self) -> tuple[Process, ...]:
         """The core's records of the processes that have started."""
         return tuple(
@@ -114,6 +131,8 @@ class LocalGeneration:
                 streams={stream: f"/proc/{os.getpid()}/fd/{own}" for stream, own in (stdin | rank.pipes).items()},
                 mark=self._descendants.new_mark(rank.worker),
                 error_copy=rank.error_path,
+                save_reports="" if rank.save_pipe is None else rank.save_pipe.path,
+                inherited=generation.inherited,
             )
             if not order.executes:  # another program would pass them on to jobs that it starts
                 variables |= code_versions.variables(self._host.folder.path, spec.code, spec)
@@ -137,6 +156,10 @@ class LocalGeneration:
         self._descendants.end(grace_s, number)
         if not self.group.is_ending:
             self._note_kill(rank for rank in self.ranks.values() if rank.child is not None and rank.child.stopped)
+        for rank in self.ranks.values():
+            if rank.child is not None and rank.can_save:  # it would take SIGTERM for a request to save
+                rank.child.kill()
+                self._note_kill([rank])
         if (due := self.group.end(now, grace_s, number)) is None:
             self._note_kill(self.ranks.values())
         return due

@@ -1,7 +1,8 @@
 """The component that an agent runs in place of orch's `Workers`: it follows the leader's generations on one host.
 
 It decides nothing about restarts. It starts its processes of a generation at most once, and ends them when the leader
-orders it, when a later generation exists, or when the agent itself has received a signal.
+orders it, when a later generation exists, or when the agent itself has received a signal. Unless a rank has failed, it
+first asks a script that can save to do so, which needs no leader.
 """
 
 import asyncio
@@ -25,6 +26,7 @@ from orch_runtime.api.agent import (
     recovery_spans,
 )
 from orch_runtime.api.rules import STALE_S, WINDOW_S, Intent, Process
+from orch_torchrun import step_counters as counters
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.cut_off import CutOff
 from orch_torchrun.agent.generation import LocalGeneration
@@ -32,12 +34,13 @@ from orch_torchrun.agent.log_files import LogFolder
 from orch_torchrun.agent.probes import Probes
 from orch_torchrun.agent.stores import Stores
 from orch_torchrun.agent.weight_history import WeightHistory
-from orch_torchrun.reports import HostReport
+from orch_torchrun.reports import HostReport, SaveReport, Wish
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
 PATIENCE = 10.0  # with the fork server: all ranks are forked at once, and one cold start would delay them all
 HOLD_S = 0.5  # a signal for all of a host's processes may reach the agent after the ranks have exited with code 0
+REPORTING_S = 1.0  # the end of the grace period is left for reporting a save that has taken too long
 AGENT_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP")  # the agent handles these itself
 
 
@@ -56,6 +59,7 @@ class LocalRanks:
         self._seen, self._cut_off = 0, CutOff(max(self._settings.patience_s, self._settings.keep_alive_s))
         self._probes = Probes(host.reporter.agent, self._settings.keep_alive_s)
         self._ends_at: float | None = None  # when the leader's order to end `_seen` takes effect
+        self._saves_until: float | None = None  # the deadline of the last save of `_seen`, once that is requested
         self._signal: int = signal.SIGTERM
         self._is_warm = self._handles_signals = self._is_replaced = False
         self._refreshed_at = time.monotonic()
@@ -88,10 +92,13 @@ class LocalRanks:
         generation = None if cluster_state is None else state_of(cluster_state).generation
         if cluster_state is None or generation is None or self._local is None or generation.number != self._seen:
             return None
+        is_requested = cluster_state.save > max(cluster_state.saved, cluster_state.unsaved)
+        self._local.set_counter(counters.SAVE_REQUEST, cluster_state.save if is_requested else 0)
+        if self._saves_until is None:
+            self._local.set_counter(counters.WISH, Wish.RESIZE if generation.awaits_resize else Wish.TRAIN)
         if generation.first_step is not None and self._exported < generation.number:
             self._exported = generation.number
-            for rank in self._local.ranks.values():
-                rank.set_first_step(generation.first_step)
+            self._local.set_counter(counters.FIRST_STEP, generation.first_step + 1)
             self._export_recovery(cluster_state, self._local)
         return None
 
@@ -104,7 +111,7 @@ class LocalRanks:
         if generation is not None and generation.number > self._seen and not self.busy:
             self._enter(generation, starts=continues)
         self._probes.follow(generation)
-        dues.append(self._end_if_due(generation, situation.intent, now, continues=continues))
+        dues.append(self._end_if_due(generation, situation, now, continues=continues))
         if continues and self._fork_server is not None:
             dues.append(self._fork_server.reconcile(now))
         if continues and not (self._fork_server is not None and self._fork_server.is_warming(now)):
@@ -139,7 +146,7 @@ class LocalRanks:
         self._cut_off.hear(situation.heard_at)
         if (local := self._local) is None or not local.group.busy or local.group.is_ending:
             return
-        if self._cut_off.must_kill(situation.cluster_state, local.reports):
+        if self._saves_until is None and self._cut_off.must_kill(situation.cluster_state, local.reports):
             self._host.supervisor.announce(
                 "no leader answers and the script makes no steps, so its processes are killed"
             )
@@ -173,7 +180,7 @@ class LocalRanks:
         member = next((one for one in generation.members if self._is_me(one)), None)
         if member == generation.members[0] or generation.number > self._seen + 1:  # a missed one may have used it
             self._stores.use_spare()
-        self._local, self._seen, self._ends_at = None, generation.number, None
+        self._local, self._seen, self._ends_at, self._saves_until = None, generation.number, None, None
         if member is not None and starts and generation.ending is None:
             self._local = LocalGeneration(
                 self._host, generation, member, self._fork_server, self.journals, self._history
@@ -184,7 +191,7 @@ class LocalRanks:
         return (member.agent, member.boot) == (self._host.reporter.agent, self._boot)
 
     def _end_if_due(
-        self, generation: Generation | None, intent: Intent, now: float, *, continues: bool
+        self, generation: Generation | None, situation: Situation, now: float, *, continues: bool
     ) -> float | None:
         """End the processes if that is due, and return when to look again, if at all."""
         if generation is None:
@@ -193,14 +200,21 @@ class LocalRanks:
             self._stores.end_used()
         if self._local is None or not self.busy:
             return None
-        if intent is Intent.KILL or generation.number > self._seen or generation.is_over:
+        if situation.intent is Intent.KILL or generation.number > self._seen or generation.is_over:
             self._local.kill()  # after a partition, the job may have continued without this host
             return None
         if generation.ending is not None and self._ends_at is None:
             self._ends_at = now + generation.ending.delay_s
         if continues and (self._ends_at is None or now < self._ends_at):
             return self._ends_at
-        return self._local.end(now, self._host.job.spec.grace_s, self._signal)
+        ending, grace_s = generation.ending, self._host.job.spec.grace_s
+        if self._local.can_save and (ending is None or ending.allows_save):
+            self._local.set_counter(counters.WISH, Wish.LEAVE)
+            self._saves_until = self._saves_until or (situation.until or now + grace_s) - min(REPORTING_S, grace_s / 4)
+            if now < self._saves_until:
+                return self._saves_until
+            self._host.supervisor.announce(f"the script's {grace_s:g} s for a step and a save are over")
+        return self._local.end(now, grace_s, self._signal)
 
     def _handle_signals(self) -> None:
         """Make the further signals of `--signals-to-handle` end the job. The script receives the same signal."""
@@ -241,4 +255,5 @@ class LocalRanks:
             probe_port=self._stores.probe_port,
             answering=self._probes.answering,
             refusing=self._probes.refusing,
+            saves=SaveReport() if local is None else local.saves,
         )

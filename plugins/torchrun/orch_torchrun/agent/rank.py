@@ -13,8 +13,9 @@ from orch_runtime.api.agent import Child, Host
 from orch_runtime.api.host import ExitReport, SharedMemory
 from orch_torchrun import step_counters as counters
 from orch_torchrun.agent import log_files
+from orch_torchrun.agent.save_pipe import SavePipe
 from orch_torchrun.agent.stall_probe import StallProbe, is_dying
-from orch_torchrun.reports import RankReport
+from orch_torchrun.reports import RankReport, SaveReport
 from orch_torchrun.settings import settings_of
 
 RATE_SAMPLES = 10  # the step rate is measured over so many heartbeats with a step
@@ -32,6 +33,8 @@ class Rank:
         self.pipes: dict[int, int] = {}  # redirected descriptor of the process -> the agent's end of its pipe
         self.child: Child | None = None
         self.killed_s: float | None = None  # for how long the agent has run since SIGKILL, or since a failed exit began
+        self.saves = SaveReport()
+        self.save_pipe: SavePipe | None = None
         self._error: ExitReport | None = None  # a copy of the error file in memory, because the disk may be full
         self._shared: SharedMemory | None = None
         self._probe: StallProbe | None = None
@@ -58,6 +61,7 @@ class Rank:
         try:
             self._shared = SharedMemory("orch-steps", counters.SIZE)
             self._error = ExitReport()
+            self.save_pipe = SavePipe(self._on_save_report)
         except OSError as error:
             logger.warning("event=no-step-counters why=%r", str(error))
         try:
@@ -86,11 +90,16 @@ class Rank:
             return [0.0] * counters.RING
         return memoryview(self._shared.memory[:]).cast("d")
 
-    def set_first_step(self, step: int) -> None:
-        """Tell the process at which of the job's steps it has begun, for the step numbers in its telemetry."""
+    def set_counter(self, index: int, value: int) -> None:
+        """Write one of the step counters that the process reads."""
         if self._shared is not None:
             with memoryview(self._shared.memory) as memory, memory.cast("d") as values:
-                values[counters.FIRST_STEP] = step + 1
+                values[index] = value
+
+    @property
+    def can_save(self) -> bool:
+        """Whether the process is running and takes part in votes on saving at this moment."""
+        return self.is_running and bool(self._header()[counters.CAN_SAVE])
 
     def refresh(self, passed_s: float) -> None:
         """Update the report on a live process, `passed_s` seconds after the previous update."""
@@ -130,11 +139,27 @@ class Rank:
         if self._error is not None:
             self._error.close()
             self._error = None
+        if self.save_pipe is not None:
+            self.save_pipe.close()
+            self.save_pipe = None
+
+    def _on_save_report(self) -> None:
+        self._read_saves()
+        self._host.supervisor.changed()
+
+    def _read_saves(self) -> None:
+        if self.save_pipe is not None:
+            self.saves = self.save_pipe.read()
+
+    def _header(self) -> Sequence[float]:
+        size = 8 * counters.RING
+        return memoryview(bytes(size) if self._shared is None else self._shared.memory[:size]).cast("d")
 
     def _counted(self, report: RankReport) -> RankReport:
         if self._shared is None:
             return report
-        header = memoryview(self._shared.memory[: 8 * counters.RING]).cast("d")
+        header = self._header()
+        self._read_saves()  # after the steps, so that they never arrive without `SaveReport.first_step`
         if (steps := int(header[counters.STEPS])) == report.steps:
             return report
         first_at, last_at = header[counters.FIRST_STEP_AT], header[counters.LAST_STEP_AT]

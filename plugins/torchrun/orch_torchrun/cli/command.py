@@ -46,7 +46,8 @@ class TorchrunCommand(click.Command):
             MODE,
             params=[*self._of_torchrun, *flags.of_orch(), script],
             help="Run SCRIPT as torchrun does, with the same flags. After a failure or a hang all processes restart, "
-            "and the script resumes from its own checkpoint. Everything after SCRIPT is passed to your script.",
+            "and the script resumes from its own checkpoint, or from orch's with --autosave. Everything after SCRIPT "
+            "is passed to your script.",
             context_settings={
                 "help_option_names": ["-h", "--help"],
                 "allow_interspersed_args": False,
@@ -113,7 +114,20 @@ def _settings(given: dict[str, Any], conf: dict[str, float]) -> Settings:
         patience_s=given["hang_patience"],
         keep_alive_s=conf.get("keep_alive_interval", KEEP_ALIVE_INTERVAL_S)
         * conf.get("keep_alive_max_attempt", KEEP_ALIVE_ATTEMPTS),
+        autosave=_autosave_folder(given),
+        autosave_every_s=given["autosave_every"],
     )
+
+
+def _autosave_folder(given: dict[str, Any]) -> str:
+    if (folder := given["autosave"]) is None:
+        return ""
+    if not folder or "://" in folder:
+        refuse("--autosave needs a folder that all hosts share, such as --autosave saves")
+    if (given["no_python"] and not given["run_path"]) or os.environ.get("PYTHON_EXEC"):
+        refuse("--autosave must run inside the script's process: leave out --no-python, and unset PYTHON_EXEC")
+    plugins.installed().find("integration", "transformers")
+    return str(os.path.abspath(folder))
 
 
 def _is_static(given: dict[str, Any]) -> bool:

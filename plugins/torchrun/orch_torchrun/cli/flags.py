@@ -83,7 +83,19 @@ def of_orch() -> list[click.Parameter]:
     assert isinstance(coordinators, click.Option)
     coordinators.help = "Number of coordinators: 1, 3, 5, ... They run on different hosts.  [3; 1 on a single host]"
     patience = click.Option(["--hang-patience"], type=click.FloatRange(0, min_open=True), default=10.0, hidden=True)
-    return [timeout, patience, *(of_run[name] for name in OF_RUN), *token_options()]
+    autosave = click.Option(
+        ["--autosave"],
+        metavar="DIR",
+        type=click.Path(file_okay=False),
+        help="Save a script with transformers' Trainer in DIR, before planned ends and at intervals, and resume it.",
+    )
+    every = click.Option(
+        ["--autosave-every"],
+        metavar="SECONDS",
+        type=click.FloatRange(0),
+        help="The interval of --autosave and should_save(). Default: at least 60, and 50 times what a save takes.",
+    )
+    return [autosave, every, timeout, patience, *(of_run[name] for name in OF_RUN), *token_options()]
 
 
 def refuse_unsupported(given: dict[str, Any]) -> None:

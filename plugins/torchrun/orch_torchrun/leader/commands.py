@@ -1,4 +1,4 @@
-"""The user's commands to a running `orch torchrun` job. Repeating a command changes nothing."""
+"""The user's commands to a running `orch torchrun` job. Only "checkpoint" has an effect when it is repeated."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -7,9 +7,9 @@ from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.rules import next_cluster_state
 from orch_torchrun.settings import settings_of
+from orch_torchrun.state import state_of
 
 REFUSED = {
-    "checkpoint": "under orch torchrun the script writes its own checkpoints, so orch cannot request one",
     "drain": "under orch torchrun a single worker cannot leave: use orch scale, or send SIGTERM to its host's agent",
 }
 
@@ -20,6 +20,8 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
         raise ConfigurationError(REFUSED[name])
     if name == "stop":
         new = stop(cluster_state, args.get("how", "stopped"), wall)
+    elif name == "checkpoint":
+        new = _request_save(cluster_state)
     elif name == "scale" and not cluster_state.is_ending:
         new = _scale(cluster_state, args.get("workers", ""), wall)
     else:
@@ -35,6 +37,16 @@ def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
     return replace(cluster_state, stop=how).told(wall, "stop", text)
 
 
+def _request_save(cluster_state: ClusterState) -> ClusterState:
+    generation = state_of(cluster_state).generation
+    if not (settings_of(cluster_state.job).autosave or (generation is not None and generation.saves.can_save)):
+        raise ConfigurationError(
+            "this script writes its own checkpoints, and orch can request one only with --autosave, or once the "
+            "script has called should_save()"
+        )
+    return replace(cluster_state, save=cluster_state.save + 1)
+
+
 def _scale(cluster_state: ClusterState, text: str, wall: float) -> ClusterState:
     settings = settings_of(cluster_state.job)
     allowed = [hosts * settings.processes for hosts in range(settings.min_hosts, settings.max_hosts + 1)]
@@ -44,6 +56,9 @@ def _scale(cluster_state: ClusterState, text: str, wall: float) -> ClusterState:
             f"this job cannot run with {text} workers: --nnodes {settings.min_hosts}:{settings.max_hosts} with "
             f"--nproc-per-node {settings.processes} allows {shown}"
         )
+    if not (state := state_of(cluster_state)).allows(int(text)):
+        shown = ", ".join(map(str, filter(state.allows, allowed)))
+        raise ConfigurationError(f"{text} workers cannot keep this job's global batch: choose one of {shown}")
     if int(text) == cluster_state.wanted:
         return cluster_state
     return replace(cluster_state, wanted=int(text)).told(wall, "scale", f"scaled from {cluster_state.wanted} to {text}")

@@ -13,6 +13,8 @@ from orch_torchrun.reports import HostReport, RankReport, decode_report
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import Generation, Member, state_of
 
+WARNINGS_KEPT = 20
+
 
 class Presence(Enum):
     """The leader's knowledge of whether a member's agent is still there."""
@@ -57,6 +59,12 @@ class Draft:
         """Append an event about the newest generation. The arguments are fields of `Event`."""
         view = None if self.state.generation is None else ViewNumber(self.generation.number)
         self.cluster = self.cluster.told(self.wall, kind, text, worker, view, **fields)
+
+    def warn(self, text: str) -> None:
+        """Add a warning about the job's result to its events and its summary."""
+        self.tell("checkpoint-warning", f"WARNING: {text}")
+        if text not in self.cluster.warnings:
+            self.change_cluster(warnings=(*self.cluster.warnings, text)[-WARNINGS_KEPT:])
 
     def result(self) -> ClusterState:
         """Return the cluster state with all changes."""

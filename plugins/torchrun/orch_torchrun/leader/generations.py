@@ -5,6 +5,10 @@ is lost, the number of hosts should change, or the job is stopped. The agents th
 exits. Only now does the leader name the cause, because it can compare all exits; so one failure costs one restart,
 however many processes it takes along.
 
+A script that can save (`process.save_votes`) does so before a planned end, and then *parks*. For a stop or a leaving
+host the agents wait for that during the grace period. A resize has no deadline, so the generation keeps running, and is
+watched as usual, until its ranks have parked.
+
 Invariants:
 
 * **Two generations never train at once.** The next one begins only when every member that still reports has ended its
@@ -32,6 +36,7 @@ from orch_torchrun.leader import (
     progress,
     repeated_steps,
     restart_limit,
+    saves,
     silence,
 )
 from orch_torchrun.leader.draft import Draft, Presence
@@ -88,13 +93,18 @@ def _watch(draft: Draft) -> None:
     if reports and not draft.generation.cut_short:
         draft.change_generation(cut_short=reports[0].cut_short)
     is_complete = len(draft.generation.completed) == len(members)
+    saves.record(draft)
     if draft.generation.ending is None and not is_complete:
         draft.change_generation(ending=_reason_to_end(draft))
+    saves.watch_end(draft)
     is_over = is_complete or (draft.generation.ending is not None and _is_over(draft))
     repeated_steps.count(draft, is_over=is_over)
     if not is_over:
         return
     draft.change_generation(is_over=True)
+    saves.record(draft)  # its first step may have been unknown until now
+    if not is_complete:
+        saves.report_unsaved(draft)
     if is_complete and draft.generation.cut_short:
         message = f"the script has ended, but its output may be incomplete, because {draft.generation.cut_short}"
         draft.change_cluster(failure=Failure(WorkerId("agent"), "exit", message, at=draft.wall))
@@ -136,6 +146,8 @@ def _reason_to_end(draft: Draft) -> Ending | None:
     for member in _absent(draft):
         if draft.presence(member) is not Presence.SILENT or silence.is_lost(draft, member):
             return _ending_without(draft, member)
+    if draft.generation.saves.is_parked:
+        return placement.resize(draft) or Ending(Cause.LEAVE, "the script has saved and waits for its end", draft.wall)
     ranks = draft.ranks()
     if (first := first_failure.find(draft.generation, ranks)) is not None:
         return Ending(Cause.DEATH, first.failure.message, draft.wall, SETTLE_S if first.is_follow_up else 0.0)
@@ -143,7 +155,9 @@ def _reason_to_end(draft: Draft) -> Ending | None:
         return Ending(Cause.UNREACHABLE, "a host has ended its processes while it had no leader", draft.wall)
     if (hang := hangs.watch(draft)) is not None:
         return Ending(Cause.SILENCE, hang.message, draft.wall, hang=hang, is_local_hang=hangs.is_local(draft))
-    return placement.resize(draft)
+    resize = placement.resize(draft)
+    draft.change_generation(awaits_resize=resize is not None and draft.generation.saves.can_save)
+    return None if draft.generation.awaits_resize else resize
 
 
 def _waits_for_all(draft: Draft) -> bool:
@@ -173,7 +187,7 @@ def _is_over(draft: Draft) -> bool:
             return False
     if not has_ended and not draft.cluster.is_ending:
         _waits_for_all(draft)
-    return has_ended or draft.cluster.is_ending
+    return has_ended or (draft.cluster.is_ending and not saves.may_be_saving(draft))
 
 
 def _account_for_end(draft: Draft) -> None:

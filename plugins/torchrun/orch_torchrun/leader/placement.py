@@ -29,6 +29,8 @@ def resize(draft: Draft) -> Ending | None:
     size, possible = len(draft.generation.members), len(_candidates(draft))
     if any(rank.exit is not None for rank in draft.ranks()):
         return None  # the script is about to end
+    if not draft.state.allows(draft.generation.size):
+        return Ending(Cause.LEAVE, f"{draft.generation.size} ranks cannot keep the global batch", draft.wall)
     if wanted_hosts(draft) < size:
         return Ending(Cause.LEAVE, f"the job shrinks to {_hosts(wanted_hosts(draft))}", draft.wall)
     if possible <= size:
@@ -83,7 +85,10 @@ def _candidates(draft: Draft) -> list[AgentId]:
     """Return the agents that the next generation would have, in the order of their ranks."""
     reports, newest = draft.reports, _newest_number(draft)
     ready = [agent for agent in available(draft) if reports[agent].is_warm and reports[agent].generation >= newest]
-    return in_order(draft, ready)[: wanted_hosts(draft)]
+    agents = in_order(draft, ready)[: wanted_hosts(draft)]
+    while agents and not draft.state.allows(sum(reports[agent].processes for agent in agents)):
+        agents.pop()
+    return agents
 
 
 def _is_reported_but_dead(draft: Draft, member: Member) -> bool:
@@ -109,6 +114,8 @@ def _is_last_call_over(draft: Draft, possible: int) -> bool:
 def _wait_for_hosts(draft: Draft, ready: int) -> None:
     since, limit_s = draft.state.short_since, draft.settings.join_timeout_s
     lack = f"the job needs {_hosts(draft.settings.min_hosts)} and has {ready}"
+    if not draft.state.allows(draft.settings.min_hosts * draft.settings.processes):
+        lack = "the job has too few hosts to keep its global batch"
     if since is None:
         draft.change(short_since=draft.wall, spare_since=None)
         if draft.state.generation is not None:
@@ -132,6 +139,8 @@ def _begin(draft: Draft, agents: Sequence[AgentId]) -> None:
     # An agent is ahead of the leader only if a single coordinator has lost its log.
     number = max(_newest_number(draft), *(report.generation for report in draft.reports.values())) + 1
     generation = Generation(number, tuple(members), draft.reports[agents[0]].store_port, draft.wall)
+    if draft.state.generation is not None:
+        generation = replace(generation, inherited=draft.generation.passed_on)
     draft.change(generation=generation, spare_since=None)
     _show_as_view(draft, *((Cause.START, "start") if ending is None else (ending.cause, ending.reason)))
 

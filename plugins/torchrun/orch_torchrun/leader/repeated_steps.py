@@ -1,8 +1,8 @@
 """The job's step count across generations, and the cost of each restart in seconds and in repeated steps.
 
-Each process counts its steps from 0. The step at which a generation has resumed is known if its optimizer has a count
-of its own, as Adam has, or if its first weights are those of exactly one earlier step. Otherwise it is reported as
-unknown, and the job's steps count from 0 again.
+Each process counts its steps from 0. The step at which a generation has resumed is known with `--autosave`, if its
+optimizer has a count of its own, as Adam has, or if its first weights are those of exactly one earlier step. Otherwise
+it is reported as unknown, and the job's steps count from 0 again.
 """
 
 from collections.abc import Sequence
@@ -14,6 +14,7 @@ from orch_torchrun.reports import RankReport, StartEvidence
 
 COMMIT_EVERY_S = 10.0  # a new leader that hears none of the hosts may count too few repeated steps by this much
 GENERATIONS_KEPT = 16
+AUTOSAVE = "for the Trainer of transformers, use --autosave DIR"
 
 
 def count(draft: Draft, *, is_over: bool) -> None:
@@ -48,6 +49,9 @@ def first_step(evidence: StartEvidence, first_steps: Sequence[tuple[int, int]]) 
 def _resumed(draft: Draft, evidence: StartEvidence | None, ranks: Sequence[RankReport]) -> None:
     earlier, reached = draft.state.first_steps, draft.cluster.reached
     step = None if evidence is None else first_step(evidence, earlier)
+    reports = filter(None, map(draft.report_of, draft.generation.members))
+    step = next((one.saves.first_step for one in reports if one.saves.first_step is not None), step)
+    _warn_of_resize(draft)
     stepped_at = min(rank.first_step_at for rank in ranks if rank.first_step_at is not None)
     if not earlier:
         step = step or 0
@@ -55,19 +59,29 @@ def _resumed(draft: Draft, evidence: StartEvidence | None, ranks: Sequence[RankR
     repeated = None if step is None else max(0, reached - step)
     if draft.state.interruption is not None:
         _record_recovery(draft, step, repeated, max(rank.started_at for rank in ranks), stepped_at)
-    if repeated and step == earlier[0][1]:
+    if repeated and step == earlier[0][1] and not draft.settings.autosave:
         where = "from scratch" if draft.cluster.resumed_at == 0 else "where the job had begun"
         text = (
             f"WARNING: the script has started {where}, so all {repeated} steps are lost: it had written no checkpoint"
         )
-        draft.tell("lost", f"{text} yet, or it does not load one when it starts")
+        draft.tell("lost", f"{text} yet, or it does not load one when it starts ({AUTOSAVE})")
     elif step is None and evidence is not None and evidence.is_complete and not evidence.same_weights:
         text = f"WARNING: the script has probably started from scratch after {reached} steps: its weights are those of"
-        draft.tell("lost", f"{text} no earlier step; it should load its newest checkpoint when it starts")
+        draft.tell("lost", f"{text} no earlier step; it should load its newest checkpoint when it starts ({AUTOSAVE})")
     kept = () if step is None else (*earlier[:1], *earlier[1:][-GENERATIONS_KEPT:])
     draft.change(first_steps=(*kept, (draft.generation.number, step or 0)), interruption=None)
     draft.change_generation(first_step=step or 0, is_estimate=step is None)
     draft.change_cluster(reached=step or 0, lost_steps=draft.cluster.lost_steps + (repeated or 0))
+
+
+def _warn_of_resize(draft: Draft) -> None:
+    before, size = draft.state.trained_size, draft.generation.size
+    draft.change(trained_size=size)
+    if before not in (0, size) and not draft.settings.autosave:
+        draft.warn(
+            f"the number of ranks has changed from {before} to {size}, so the script may skip or repeat samples unless "
+            f"it keeps its global batch ({AUTOSAVE})"
+        )
 
 
 def _record_recovery(draft: Draft, step: int | None, repeated: int | None, forked_at: float, stepped_at: float) -> None:

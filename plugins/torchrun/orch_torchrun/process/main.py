@@ -6,11 +6,13 @@ exception to torchrun's error file, so that the job can report it even if the sc
 
 import atexit
 import contextlib
+import functools
 import os
 import signal
 import sys
 import time
 import traceback
+from collections.abc import Callable
 from pathlib import Path
 
 from orch_core import plugins
@@ -19,7 +21,10 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.api.host import script_location, stack_dumps
 from orch_runtime.api.process import import_hooks, script_loader
 from orch_torchrun import error_file, inherited_mark, preloading
+from orch_torchrun.process import save_votes
+from orch_torchrun.process.autosave import Autosave
 from orch_torchrun.process.orders import VARIABLE, Order, RankOrder
+from orch_torchrun.settings import settings_of
 
 SHUTDOWN_S = 10  # for the interpreter to end after an exception, once the script's exit handlers have run
 CANNOT_EXECUTE = 127  # as in a shell
@@ -42,14 +47,14 @@ def _run_rank(order: RankOrder) -> None:
     if order.executes:
         _execute(list(order.arguments))
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
-    spec = codec.decode(JobFile, (folder / "job.json").read_bytes()).spec
+    job = codec.decode(JobFile, (folder / "job.json").read_bytes())
     with contextlib.suppress(OSError):  # its stacks are then reported as unknown
         stack_dumps.serve(folder, worker)
-    _observe_steps(order)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     failed: list[Exception] = []
     atexit.register(_limit_shutdown, failed)  # the first one that is registered is the last one that runs
-    with plugins.exporting_if_possible(spec, worker, "worker"):
+    with plugins.exporting_if_possible(job.spec, worker, "worker") as flush_telemetry:
+        _install_hooks(order, job, flush_telemetry)
         try:
             run = script_loader.program(list(order.arguments))
             preloading.forget_shadowed(sys.path[0])
@@ -75,18 +80,27 @@ def _limit_shutdown(failed: list[Exception]) -> None:
         signal.alarm(SHUTDOWN_S)
 
 
-def _observe_steps(order: RankOrder) -> None:
-    """Install the step hooks now if this process was forked, and otherwise once the script has imported torch."""
-    at_start = dict(os.environ) if "torch" in sys.modules else None
+def _install_hooks(order: RankOrder, job: JobFile, flush_telemetry: Callable[[], None]) -> None:
+    """Prepare for saves, and install the step hooks once torch is imported, as it is if this process was forked."""
+    imports, folder, is_forked = import_hooks.ImportHooks(), settings_of(job.spec).autosave, "torch" in sys.modules
+    checks: list[Callable[[], None]] = []
+    if is_forked and order.is_first_local:
+        checks.append(functools.partial(preloading.warn_of_late_variables, dict(os.environ)))
+    if folder:
+        autosave = Autosave(save_votes.SaveVotes(order, job, flush_telemetry), Path(folder))
+        autosave.install(imports.after)
+        checks.append(autosave.check_first_step)
+    else:
+        with contextlib.suppress(OSError):  # the agent has no shared memory
+            save_votes.current = save_votes.SaveVotes(order, job, flush_telemetry)
 
     def install() -> None:
         from orch_torchrun.process import step_hooks
 
-        step_hooks.install(order, at_start)
+        step_hooks.install(order, checks)
 
-    imports = import_hooks.ImportHooks()
     imports.after("torch", install)
-    if at_start is None:
+    if folder or not is_forked:
         sys.meta_path.insert(0, imports)
 
 

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass, field
 
+from orch_torchrun.state import Inheritance
+
 VARIABLE = "ORCH_TORCHRUN_ORDER"
 
 
@@ -29,6 +31,8 @@ class RankOrder:
     streams: dict[int, str] = field(default_factory=dict)  # file descriptor -> the file or pipe that replaces it
     mark: int = 0  # see `inherited_mark`
     error_copy: str = ""  # a second error file, which a full disk does not affect
+    save_reports: str = ""  # a pipe for `SaveReport`s, one on each line
+    inherited: Inheritance = field(default_factory=Inheritance)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,7 +11,7 @@ import contextlib
 import inspect
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -21,7 +21,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from orch_runtime.api.host import attach
 from orch_runtime.api.host import step_journal as timing
 from orch_runtime.api.process import pinned_imports
-from orch_torchrun import preloading
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
@@ -31,10 +30,10 @@ FIRST_PASSES = 3  # in the first of them, DistributedDataParallel waits for the 
 FRAMES_SEARCHED = 12
 
 
-def install(order: RankOrder, at_start: Mapping[str, str] | None) -> None:
+def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> None:
     """Report this process's steps in the agent's shared memory, if there is any.
 
-    `at_start` is the environment with which the script began, if torch had been imported by then.
+    `checks` are called before the first step.
     """
     with contextlib.suppress(OSError):
         journal = None
@@ -44,7 +43,7 @@ def install(order: RankOrder, at_start: Mapping[str, str] | None) -> None:
             journal.open()
             journal.enter_view(order.generation, order.world_size)
         hooks = StepHooks(memoryview(attach(order.counters, counters.SIZE)).cast("d"), journal, order)
-        hooks.at_start = at_start
+        hooks.checks = checks
         register_optimizer_step_pre_hook(hooks.before_step)
         register_optimizer_step_post_hook(hooks.after_step)
 
@@ -54,7 +53,7 @@ class StepHooks:
 
     def __init__(self, shared: "memoryview[Any]", journal: timing.Journal | None, order: RankOrder) -> None:
         self._shared, self._journal, self._order = shared, journal, order
-        self.at_start: Mapping[str, str] | None = None  # see `install`
+        self.checks: Sequence[Callable[[], None]] = ()  # see `install`
         self._steps = 0
         self._first: int | None = None  # the id of the first optimizer that has stepped
         self._stepped: set[int] = set()  # the ids of the optimizers in the newest step
@@ -69,8 +68,8 @@ class StepHooks:
         if self._first is None and not _is_preparation():
             self._first = id(optimizer)
             pinned_imports.end_setup()
-            if self.at_start is not None and self._order.is_first_local:
-                preloading.warn_of_late_variables(self.at_start)
+            for check in self.checks:
+                check()
             with contextlib.suppress(Exception):  # an unusual optimizer or tensor must not fail the script
                 self._examine(optimizer)
         self._fingerprint(optimizer)  # again, because a script may change its weights between two steps

@@ -25,7 +25,7 @@ def command(job: str | None) -> None:
             raise
         click.echo("the job has no leader, so its agents are stopped; hosts that cannot be reached may train on")
     else:
-        how = ": its script receives SIGTERM" if folder.read_description(path).spec.mode else " after its current step"
+        how = ": its script is asked to end" if folder.read_description(path).spec.mode else " after its current step"
         click.echo(f"job {name} ends{how}")
 
 

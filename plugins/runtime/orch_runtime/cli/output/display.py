@@ -420,6 +420,7 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
         rows.append(("weights", f"sha256 {summary.weights_sha256}{exact}"))
     if summary.repeat_with:
         rows.append(("repeat with", summary.repeat_with))
+    rows += [("WARNING", clean(text)) for text in summary.warnings]
     rows.append(("folder", str(folder)))
     return render(rows, width)
 

@@ -68,7 +68,7 @@ class End:
             return [f"to continue: {self.command}"]
         if self.how == LEFT or (self.how == KILLED and self.part):
             return [f"to take part again: {self.command}"]
-        if self.mode:
+        if self.mode and self.checkpoint is None:
             return [f"to start the script again, which resumes if it loads its own checkpoint: {self.command}"]
         saved, way = "nothing is saved", "to begin anew"
         if self.checkpoint is not None:
@@ -76,7 +76,7 @@ class End:
             saved, way = f"saved: step {self.checkpoint.step}{whose}", "to continue"
             if self.by_guard:
                 saved += f", in the last good checkpoint {self.checkpoint.name}"
-        if self.part:  # another host may have newer checkpoints
+        if self.part and not self.mode:  # another host may have newer checkpoints
             way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
         return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
 
@@ -91,7 +91,7 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     ended, failure = outcome(path, summary), (summary or {}).get("failure") or {}
     by_guard, remedy = failure.get("kind") == "guard", failure.get("remedy", ())
     has_failed = ended.how == JobStatus.FAILED
-    saved = None if ended.how == LEFT or ended.mode else _saved(path, described, has_failed=has_failed, good=by_guard)
+    saved = None if ended.how == LEFT else _saved(path, described, has_failed=has_failed, good=by_guard)
     resumes = saved is not None or (bool(ended.part) and ended.how != LEFT)
     current = resume_command.updated(described, path)
     if saved is not None and saved.earlier and not ended.part and not remedy:
@@ -195,9 +195,10 @@ def _reported_checkpoints(path: Path) -> list[str]:
 def _saved(path: Path, described: JobFile, *, has_failed: bool, good: bool = False) -> Saved | None:
     """Return the checkpoint that `--resume` would use, or None. With `good`, only one with finite weights counts.
 
-    A checkpoint in a remote store is identified from the event log, to avoid waiting for the network.
+    A checkpoint in a remote store is identified from the event log, to avoid waiting for the network. So is a
+    save in a mode, which uses no store.
     """
-    if scheme_of(described.spec.checkpoint):
+    if described.spec.mode or scheme_of(described.spec.checkpoint):
         names = _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:

@@ -1,0 +1,5 @@
+"""The interface through which a framework's adapter saves and resumes a script under `--autosave`."""
+
+from orch_torchrun.process.autosave import Autosave
+
+__all__ = ["Autosave"]

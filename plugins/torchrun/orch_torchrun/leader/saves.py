@@ -1,0 +1,84 @@
+"""The leader's record of a script's saves, for the status, the history and later generations.
+
+A save needs no leader, because a preemption may take the coordinators along: see `process.save_folder`.
+"""
+
+from dataclasses import replace
+
+from orch_core.contracts.cluster_state import Failure
+from orch_runtime.api.rules import name_of
+from orch_torchrun.leader.draft import Draft, Presence
+from orch_torchrun.reports import SaveReport
+
+
+def record(draft: Draft) -> None:
+    """Record the hosts' newest report on the current generation's saves."""
+    generation, old = draft.generation, draft.generation.saves
+    reports = [report.saves for report in map(draft.report_of, generation.members) if report is not None]
+    new = SaveReport.newest([old, *reports])
+    if new.steps and generation.first_step is None and not new.refusal:
+        return  # the save's step is not known yet
+    draft.change_generation(saves=new)
+    if new.attempts > old.attempts:
+        _record_attempt(draft, old, new)
+    for text in new.warnings[len(old.warnings) :]:
+        draft.warn(text)
+    hosts = range(draft.settings.min_hosts, draft.cluster.wanted // draft.settings.processes + 1)
+    if new.refusal:
+        _fail(draft, "configuration", new.refusal, exit_code=2)
+    elif not any(map(draft.state.allows, [generation.size, *(count * draft.settings.processes for count in hosts)])):
+        sizes = ", ".join(map(str, new.sizes))
+        message = f"--autosave keeps the global batch, so the number of ranks must be one of {sizes}"
+        _fail(draft, "configuration", f"{message}: change --nnodes or --nproc-per-node", exit_code=2)
+
+
+def watch_end(draft: Draft) -> None:
+    """Tell the agents not to wait for a save any longer if a rank is gone."""
+    generation = draft.generation
+    if generation.ending is None or not generation.saves.can_save:
+        return
+    is_lost = any(draft.presence(member) is Presence.DEAD for member in generation.needed)
+    if is_lost or any(rank.exit is not None and rank.exit.code != 0 for rank in draft.ranks()):
+        draft.change_generation(ending=replace(generation.ending, has_crashed=True))
+
+
+def may_be_saving(draft: Draft) -> bool:
+    """Return whether the ranks of an ending generation still have time for their last save."""
+    ending = draft.generation.ending
+    assert ending is not None
+    return draft.generation.saves.can_save and draft.wall < ending.at + draft.cluster.job.grace_s
+
+
+def report_unsaved(draft: Draft) -> None:
+    """Report the steps that a planned end has failed to save. A job that is being stopped then fails."""
+    saves, ending = draft.generation.saves, draft.generation.ending
+    unsaved = max((rank.steps for rank in draft.ranks()), default=0) - saves.steps
+    if ending is None or ending.cause.is_failure or not (saves.can_save or saves.error) or unsaved <= 0:
+        return
+    why = f"a step and a save did not fit into {draft.cluster.job.grace_s:g} s, so raise --shutdown-timeout"
+    if any(rank.exit is not None and rank.exit.is_own_failure for rank in draft.ranks()):
+        why = "a rank has failed"
+    text = f"the script has ended with {unsaved} unsaved step{'s' * (unsaved > 1)}: {saves.error or why}"
+    draft.tell("checkpoint-failed", text, cause="unwritten")
+    if draft.cluster.stop:
+        _fail(draft, "checkpoint", text, exit_code=1)
+
+
+def _record_attempt(draft: Draft, old: SaveReport, new: SaveReport) -> None:
+    generation, cluster = draft.generation, draft.cluster
+    step = (generation.first_step or 0) + new.steps
+    name = new.name or name_of(cluster.started_at, step, generation.number)
+    if (new.name, new.steps) != (old.name, old.steps):
+        draft.change_cluster(checkpoints=(name,))
+        text = f"checkpoint {name} is complete after {new.took_s:.1f} s"
+        draft.tell("checkpoint", text, checkpoint=name, step=step, took_s=new.took_s)
+    if new.error:
+        draft.change_cluster(unsaved=max(cluster.unsaved, new.request))
+        draft.tell("checkpoint-failed", f"a save has failed, and earlier ones are kept: {new.error}", cause="unwritten")
+    else:
+        draft.change_cluster(saved=max(cluster.saved, new.request))
+
+
+def _fail(draft: Draft, kind: str, message: str, *, exit_code: int) -> None:
+    failure = Failure(draft.generation.worker(0), kind, message, exit_code=exit_code, at=draft.wall)
+    draft.change_cluster(failure=draft.cluster.failure or failure)

@@ -1,0 +1,156 @@
+"""The part of `--autosave` that is the same for all frameworks: choosing, committing and checking saves."""
+
+import contextlib
+import functools
+import json
+import math
+import os
+import secrets
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NoReturn
+
+from orch_core import plugins
+from orch_core.filesystem import write_atomically
+from orch_torchrun.process import sigterm
+from orch_torchrun.process.save_folder import NEXT, Record, SaveFolder, age_of
+from orch_torchrun.process.save_votes import SaveVotes
+
+LOSS_TOLERANCE = 1e-3  # relative, for kernels that are not deterministic
+ERROR_SHOWN = 300  # characters
+
+
+class _RankFailed(Exception):
+    """The error of one rank, raised on all of them."""
+
+
+class Autosave:
+    """The saves of one generation, for a framework's adapter. All ranks must call the methods in the same order."""
+
+    def __init__(self, votes: SaveVotes, path: Path) -> None:
+        spec = votes.job.spec
+        self.votes, self.path, self.rank, self.ranks = votes, path, votes.order.rank, votes.order.world_size
+        self._folder, self._start = SaveFolder(path), 0
+        self._command = (os.path.basename(spec.script), *spec.args)
+        self._code = "" if spec.code is None else spec.code.digest
+        self._newest: dict[int, Record] = {}  # by stage, when the generation began
+
+    def install(self, after_import: Callable[[str, Callable[[], object]], None]) -> None:
+        """Call each framework's adapter once the script has imported that framework."""
+        installed = plugins.installed()
+        for name in {plugin.name for plugin in installed.available() if plugin.kind == "integration"}:
+            after_import(name, functools.partial(installed.autosave, name, after_import, self))
+
+    def check_first_step(self) -> None:
+        """End the job if the script trains in a loop that no adapter saves."""
+        if not self.votes.report.can_save:
+            self.refuse(
+                "this script does not train in the loop of transformers' Trainer; leave out --autosave, and call "
+                "should_save() and saved() of orch_torchrun.saving in the script's own loop"
+            )
+
+    def refuse(self, why: str) -> NoReturn:
+        self.votes.refuse(f"--autosave: {why}")
+
+    def warn(self, text: str) -> None:
+        """Add a warning to the job's output and summary."""
+        self.votes.send(warnings=(*self.votes.report.warnings, text))
+
+    def newest(self, stage: int) -> Record | None:
+        """Return the save from which one of the script's trainings continues, or None if it begins."""
+        if not self.votes.has_group:
+            self.refuse("the script's ranks have no common process group; on CPUs, set use_cpu=True")
+        if not self._start:
+            sigterm.protect_loaders(self.votes.can_save)
+            try:
+                self._open()
+            except _RankFailed as error:
+                self.refuse(f"{self.path} cannot be used: {error}")
+        return self._newest.get(stage)
+
+    def save(self, stage: int, step: int, facts: str, *writers: Callable[[Path], object]) -> str:
+        """Let each writer add to a new save, commit it, and return its name. A failure is reported, and gives "".
+
+        A writer that raises must have taken part in the same collectives as on the other ranks.
+        """
+        votes, folder = self.votes, self._folder
+        name = f"{self._start}.{votes.report.attempts}-step-{step:09d}-{votes.order.generation}"
+        try:
+            self._on_first(lambda: folder.create(name))
+            for write in writers:
+                self._on_all(functools.partial(write, self.path / name))
+            listings = self._on_all(lambda: folder.sync(name) if votes.order.is_first_local else {})
+            files = dict(sorted(item for listing in listings for item in listing.items()))  # the largest size wins
+            self._on_first(lambda: folder.commit(Record(name, stage, self._command, self._code, files, facts)))
+        except _RankFailed as error:
+            self._on_first(lambda: folder.delete(name))
+            votes.attempted(error=str(error))
+            return ""
+        votes.attempted(name)
+        return name
+
+    def check_next(self, name: str, batches: int, loss: float) -> None:
+        """Record how training continues after a save, or compare it with that record after a resume.
+
+        That reveals state which nobody has saved. `batches` is the sum of the checksums of this rank's micro-batches,
+        and `loss` is that of the first one.
+        """
+        sums, losses = zip(*self.votes.gather((batches, loss)), strict=True)
+        path = self.path / name / NEXT
+
+        def first_seen() -> Any:
+            if not path.exists():
+                write_atomically(path, json.dumps([sum(sums), losses]).encode())
+            return json.loads(path.read_bytes())
+
+        with contextlib.suppress(_RankFailed):  # the save is usable without this file
+            old_sum, old_losses = self._on_first(first_seen)
+            pairs = zip(old_losses, losses, strict=True) if len(old_losses) == len(losses) else ()
+            if old_sum != sum(sums):
+                self.warn("the batches after the resume differ from those before it: the data is random or has changed")
+            elif differing := [pair for pair in pairs if not _is_close(*pair)]:
+                self.warn(
+                    f"the next loss was {differing[0][0]:.6g} before the resume and is {differing[0][1]:.6g} now: the "
+                    "script has state that orch cannot see, so keep it in attributes of the Trainer or of a callback"
+                )
+
+    def _open(self) -> None:
+        token, self._command, self._code = self.votes.gather((secrets.token_hex(8), self._command, self._code))[0]
+        self._start = self._on_first(lambda: self._folder.claim(token))
+        if not all(seen := self._on_all(lambda: self._folder.has_claim(self._start, token))):
+            self.refuse(
+                f"rank {seen.index(False)} does not see rank 0's {self.path}; choose a folder that all hosts share"
+            )
+        records, damaged = self._on_first(self._folder.records)
+        self._newest, newest = {one.stage: one for one in records}, records[-1].name if records else ""
+        if records and records[-1].command != self._command:
+            self.refuse(f"{self.path} has the saves of `{shlex.join(records[-1].command)}`; choose another folder")
+        lost = max([self.votes.order.inherited.newest_save, *damaged], key=age_of)
+        if lost and not records:
+            self.refuse(f"{self.path / lost} is damaged or gone; restore it, or choose another folder to begin anew")
+        if age_of(lost) > age_of(newest):
+            self.warn(f"the save {lost} is damaged or gone, so the script continues from {newest}")
+        if records and records[-1].code != self._code:
+            self.warn(f"the script continues from {newest}, which another version of its code has written")
+
+    def _on_first(self, act: Callable[[], Any]) -> Any:
+        return self._on_all(act if self.rank == 0 else lambda: None)[0]
+
+    def _on_all(self, act: Callable[[], Any]) -> list[Any]:
+        """Call `act`, and return the results of all ranks. If it raises on any of them, all raise _RankFailed."""
+        from torch.distributed.checkpoint.api import CheckpointException
+
+        result, failure = None, ""
+        try:
+            result = act()
+        except (Exception, CheckpointException) as error:  # noqa: BLE001 - each library has its own for a full disk
+            failure = f"rank {self.rank} raised {type(error).__name__}: {str(error).strip()[-ERROR_SHOWN:]}"
+        results, failures = zip(*self.votes.gather((result, failure)), strict=True)
+        if any(failures):
+            raise _RankFailed(next(filter(None, failures)))
+        return [*results]
+
+
+def _is_close(old: float, new: float) -> bool:
+    return math.isclose(old, new, rel_tol=LOSS_TOLERANCE, abs_tol=1e-6) or (math.isnan(old) and math.isnan(new))

@@ -1,0 +1,186 @@
+"""The ranks' agreement on the step after which they save.
+
+Requests reach the ranks at different times: through each agent, as SIGTERM, or from a timer. So between two steps all
+ranks vote with one small all-reduce, and act only on its result. After the save for a planned end they *park*: they
+wait to be killed, because a script that left its loop would publish a half-trained model.
+"""
+
+import contextlib
+import math
+import os
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NoReturn, TypeVar
+
+from orch_core import telemetry
+from orch_core.contracts import codec
+from orch_core.contracts.job import JobFile
+from orch_runtime.api.host import attach
+from orch_torchrun import step_counters as counters
+from orch_torchrun.process.orders import RankOrder
+from orch_torchrun.process.sigterm import Deferral
+from orch_torchrun.reports import SaveReport, Wish
+from orch_torchrun.settings import settings_of
+
+Value = TypeVar("Value")
+
+SHORTEST_S = 60.0  # between two saves
+BUDGET = 0.02  # the share of the time that saves may take while nothing has crashed
+
+current: "SaveVotes | None" = None  # for the script's own calls, in a rank without `--autosave`
+
+
+def interval_s(took_s: float, crashes: int, age_s: float) -> float:
+    """Return the time until the next save, for a job that has had so many crashes in `age_s` seconds.
+
+    With crashes it is the interval that loses the least time (Young, 1974), unless the budget allows a shorter one.
+    """
+    best_s = math.sqrt(2 * took_s * max(0.0, age_s) / crashes) if crashes else math.inf
+    return max(SHORTEST_S, min(took_s / BUDGET, best_s))
+
+
+class SaveVotes:
+    """One rank's part in the votes, and its reports to its agent. All ranks must call the methods in the same order."""
+
+    def __init__(self, order: RankOrder, job: JobFile, flush_telemetry: Callable[[], None]) -> None:
+        self._flush_telemetry = flush_telemetry
+        self.order, self.job, self.report = order, job, SaveReport()
+        self._settings, self._sigterm = settings_of(job.spec), Deferral()
+        self._shared: memoryview[Any] = memoryview(attach(order.counters, counters.SIZE)).cast("d")
+        self._wish, self._request = Wish.TRAIN, 0  # the newest vote's result
+        self._failures = 0  # of saves, in a row
+        self._due = math.inf
+        self._began_at: float | None = None  # Unix time: when the ranks agreed on the open save
+
+    @property
+    def steps(self) -> int:
+        """The number of optimizer steps of this process."""
+        return int(self._shared[counters.STEPS])
+
+    @property
+    def has_group(self) -> bool:
+        """Whether the default process group has all ranks, or there is only one."""
+        import torch.distributed as dist
+
+        return (dist.get_world_size() if dist.is_initialized() else 1) == self.order.world_size
+
+    @property
+    def must_park(self) -> bool:
+        """Whether the ranks make no further step after the newest vote and its save."""
+        return self._wish is Wish.LEAVE or (self._wish is Wish.RESIZE and not self._failures)
+
+    def can_save(self) -> bool:
+        """Return whether this rank takes part in votes. Its forked processes may ask, too."""
+        return bool(self._shared[counters.CAN_SAVE])
+
+    def vote(self, *, insists: bool = False) -> bool:
+        """Return whether any rank wants to save now. The first call announces that this rank can."""
+        if not self.can_save():
+            self._shared[counters.CAN_SAVE] = 1
+            self._sigterm.begin()
+            self._schedule()
+            self.send(can_save=True)
+        wish, is_due = int(self._shared[counters.WISH]), insists or time.monotonic() >= self._due
+        if self._sigterm.has_arrived:
+            wish = Wish.LEAVE
+        elif wish == Wish.RESIZE and self._failures and not is_due:
+            wish = Wish.TRAIN
+        wish, request = self.reduce([max(wish, int(is_due)), int(self._shared[counters.SAVE_REQUEST])], "MAX")
+        self._wish, self._request = Wish(wish), max(self._request, request)
+        saves = self._wish is not Wish.TRAIN or self._request > self.report.request
+        self._began_at = (self._began_at or time.time()) if saves else None
+        return saves
+
+    def attempted(self, name: str = "", error: str = "") -> None:
+        """Report a save that all ranks have completed, or its `error`, and schedule the next one."""
+        began_at, self._began_at = self._began_at or self._shared[counters.LAST_STEP_AT] or time.time(), None
+        self._failures = self._failures + 1 if error else 0
+        saved = {} if error else {"name": name, "steps": self.steps, "took_s": max(0.0, time.time() - began_at)}
+        self.send(attempts=self.report.attempts + 1, request=self._request, error=error, **saved)
+        self._schedule()
+        if self.order.rank == 0:
+            self._export(began_at)
+
+    def park_if_asked(self) -> None:
+        if self.must_park:
+            self.park()
+
+    def park(self) -> NoReturn:
+        """Wait to be killed, once all ranks are ready for that."""
+        _flush()
+        self._flush_telemetry()
+        self._shared[counters.CAN_SAVE] = 1
+        self.reduce([0], "MAX")
+        self.send(is_parked=True)
+        while True:
+            time.sleep(SHORTEST_S)
+
+    def withdraw(self, *, is_alone: bool = False) -> None:
+        """Stop voting. With `is_alone`, as after an exception, the report that all ranks share stays as it is."""
+        self._shared[counters.CAN_SAVE] = 0
+        if not is_alone:
+            self.send(can_save=False)
+        self._sigterm.end()
+
+    def refuse(self, why: str) -> NoReturn:
+        """End the job without a restart. A single rank may call this, and the script cannot catch it."""
+        self.send(refusal=why)
+        _flush()
+        os._exit(2)
+
+    def send(self, **fields: Any) -> None:
+        """Change fields of the report, and send it to the agent."""
+        self.report = replace(self.report, serial=self.report.serial + 1, **fields)
+        with open(self.order.save_reports, "wb") as pipe:
+            pipe.write(codec.encode(self.report) + b"\n")
+
+    def reduce(self, values: list[int], operation: str) -> list[int]:
+        """Return the "MAX" or the "SUM" of all ranks' 64-bit integers."""
+        import torch
+        import torch.distributed as dist
+
+        if self.order.world_size == 1:
+            return values
+        devices = [pair.partition(":")[0] for pair in dist.get_backend_config().split(",")]
+        tensor = torch.tensor(values, dtype=torch.int64, device="cpu" if "cpu" in devices else devices[0])
+        dist.all_reduce(tensor, getattr(dist.ReduceOp, operation))
+        return tensor.tolist()
+
+    def gather(self, value: Value) -> list[Value]:
+        """Return the values of all ranks."""
+        import torch.distributed as dist
+
+        values = [value] * self.order.world_size
+        if len(values) > 1:
+            dist.all_gather_object(values, value)
+        return values
+
+    def _schedule(self) -> None:
+        every_s = self._settings.autosave_every_s
+        if every_s is None:
+            every_s = interval_s(self.report.took_s, self.order.inherited.crashes, time.time() - self.job.started_at)
+        pause_s = SHORTEST_S * 2 ** min(self._failures - 1, 6) if self._failures else 0.0
+        self._due = time.monotonic() + max(every_s, pause_s)
+
+    def _export(self, began_at: float) -> None:
+        report, job = self.report, self.job
+        if report.error:
+            telemetry.CHECKPOINT_FAILURES.add(1, {"orch.reason": "store"})
+            return
+        telemetry.CHECKPOINT_WRITE_DURATION.record(report.took_s)
+        step = (report.first_step or max(0, int(self._shared[counters.FIRST_STEP]) - 1)) + report.steps
+        name = report.name or f"step-{step}-{self.order.generation}"
+        trace = telemetry.trace_of(telemetry.CHECKPOINT, job.job, job.started_at, name)
+        about: dict[str, telemetry.Attribute] = {"step": step, "checkpoint": name}
+        times = int(began_at * 1e9), time.time_ns()
+        telemetry.past_span(telemetry.CHECKPOINT, *times, trace=trace, parent=0, span_id=trace.root, attributes=about)
+        telemetry.past_span(telemetry.WRITE, *times, trace=trace, parent=trace.root, attributes=about)
+        telemetry.hurry()
+
+
+def _flush() -> None:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):
+            stream.flush()
