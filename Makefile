@@ -132,6 +132,9 @@ simulate-raft: $(STAMP) ## Simulate SEEDS=10000 fixed Raft groups with faults, a
 campaign: $(STAMP) daemons ## Run 26 jobs on test hosts under two minutes of random faults (ARGS="3 7" for some seeds)
 	$(PY) -m tests.campaign $(ARGS)
 
+campaign-autosave: $(COMPILED) daemons ## Run 20 jobs of orch torchrun --autosave on test hosts, with faults during saves
+	@AUTOSAVE_SEEDS=20 $(PYTEST) $(PARALLEL) plugins/torchrun/tests/test_autosave_on_hosts.py $(ARGS)
+
 soak: $(STAMP) daemons ## Kill KILLS=500 workers on test hosts, and check that no process or folder has grown
 	$(PY) benchmarks/soak.py --kills $(or $(KILLS),500) $(ARGS)
 

@@ -58,6 +58,7 @@ BENCHMARKS = (
         "--workers 2 --rounds 2 --kills 3 --wide-joins 2",
         "--workers 2 --rounds 1 --kills 1 --starts warm --wide-joins 0 --sizes frozen",
     ),
+    Benchmark("autosave", "autosave.py", "--pairs 2", None),
     Benchmark("torchrun", "peers/torchrun.py", "--kills 4 --kills-per-job 2 --patience 30", None),
     Benchmark("torchrun-best", "peers/torchrun.py", "--best --kills 6 --kills-per-job 3", "--best --kills 2"),
     Benchmark(

@@ -31,6 +31,7 @@ PROMISES = (
     "healing",
     "pooled checkpoints",
     "QLoRA",
+    "autosave",
     "recutting",
     "sharded workers",
     "sent folder",

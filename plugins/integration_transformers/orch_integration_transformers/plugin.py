@@ -21,6 +21,18 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     after_import("trl.trainer.kto_trainer", lambda: _keep_own_caches("trl.trainer.kto_trainer", "KTOTrainer"))
 
 
+@hookimpl
+def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
+    after_import("transformers.trainer", lambda: _save_trainers(autosave))
+
+
+@functools.cache
+def _save_trainers(autosave: Any) -> None:
+    from orch_integration_transformers.autosave import stages
+
+    stages.install(autosave)
+
+
 @functools.cache
 def _adopt_loops() -> None:
     from orch_integration_transformers import accelerate_integration, process_identity

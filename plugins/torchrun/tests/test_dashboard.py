@@ -1,27 +1,18 @@
 """Tests of the alerts and incidents that the dashboard shows for real jobs."""
 
 import contextlib
-import json
 import os
-import re
 import signal
-import urllib.request
 
 import pytest
 
 from orch_testing.netns import Hosts, why_not
-from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, Here
+from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, Here, ask
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
 
 FOREVER = ("--until", "never")
 OF_THE_MACHINE = {"CpuSaturated", "MemoryHigh", "CommitSlow", "TelemetryDropped", "DashboardOverloaded"}
-
-
-def ask(job, path):
-    page = re.search(r"dashboard: (http://\S+?)/?$", job.output(), re.MULTILINE)[1]
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{page}/api/v1/{path}") as answer:
-        return json.load(answer)
 
 
 def fired(job):

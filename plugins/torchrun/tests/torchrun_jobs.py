@@ -4,9 +4,11 @@ import contextlib
 import ctypes
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
+import urllib.request
 from pathlib import Path
 
 import pytest
@@ -45,6 +47,12 @@ def summary(folder):
 def events(folder, kind):
     (path,) = folder.glob(".orch/*/events.jsonl")
     return [event for event in map(json.loads, path.read_text().splitlines()) if event["kind"] == kind]
+
+
+def ask(job, path):
+    page = re.search(r"dashboard: (http://\S+?)/?$", job.output(), re.MULTILINE)[1]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{page}/api/v1/{path}") as answer:
+        return json.load(answer)
 
 
 def lose(hosts, name):

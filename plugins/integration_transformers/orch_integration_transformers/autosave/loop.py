@@ -1,0 +1,172 @@
+"""The patches that save one call of `Trainer.train` between its steps, and that complete and check its resume.
+
+The ranks vote when the Trainer fetches a step's batches, because only then are the previous step's logging, evaluation
+and end of epoch over. A resume restores the script's state at the same place.
+"""
+
+import functools
+import json
+import sys
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from types import FrameType
+from typing import Any
+
+from orch_adapters import Generators, RankState, listed, sample_checksum
+from orch_integration_transformers.autosave import trainer_files
+from orch_integration_transformers.autosave.trainer_files import replaced
+from orch_torchrun.api import Autosave
+
+FINISHED = sys.maxsize  # the epoch of the save after the last step, so that a resume enters no epoch
+COMPARED = ("learning_rate", "lr_scheduler_type", "max_steps", "num_train_epochs", "optim", "seed", "weight_decay")
+FOR_LOGS = {("", "trainer", name) for name in ("_tr_loss", "current_flos")}  # each rank has its own
+
+
+@dataclass(frozen=True, slots=True)
+class Facts:
+    """The description of a saved Trainer."""
+
+    step: int
+    epoch: int  # the Trainer would derive this and the next field from `step`, which is wrong for a stream
+    steps_in_epoch: int
+    ranks: int
+    samples: int  # of a step, on all ranks
+    settings: dict[str, str]
+    checksums: dict[str, int]
+
+
+class SavedLoop:
+    """One call of `Trainer.train`. `earlier_steps` were made by the script's earlier stages."""
+
+    _state: RankState
+    _log: list[Any]  # the Trainer's, as it was loaded
+
+    def __init__(self, autosave: Autosave, trainer: Any, frame: FrameType, stage: int, earlier_steps: int) -> None:
+        self._autosave, self._votes, self._trainer, self._frame = autosave, autosave.votes, trainer, frame
+        self._stage, self._earlier_steps = stage, earlier_steps
+        self._before = trainer_files.script_objects(trainer, frame).fingerprints()
+        self._settings = {name: str(getattr(trainer.args, name)) for name in COMPARED}
+        self._resumed: Facts | None = None  # until the script's state is restored
+        self._unchecked = ""  # the save whose next batches and loss are awaited
+        self._saved_step = self._epoch = self._epoch_began_at = self._batches = 0
+
+    def resume(self, train: Callable[[Any], Any], name: str, facts: Facts) -> Any:
+        """Like :meth:`run`, from the save `name`."""
+        self._resumed, self._unchecked = facts, name
+        if changed := ", ".join(one for one, value in facts.settings.items() if self._settings.get(one) != value):
+            if facts.epoch == FINISHED:
+                self._autosave.refuse(f"{name} has finished with another {changed}; choose another folder")
+            self._autosave.warn(f"{name} was saved with another {changed}; its optimizer keeps the old settings")
+        if facts.epoch == FINISHED and self._autosave.rank == 0:
+            print(f"orch: this training has finished before, so train() only loads {name}", file=sys.stderr)
+        return self.run(train, str(trainer_files.checkpoint_in(self._autosave.path / name, facts.step)))
+
+    def run(self, train: Callable[[Any], Any], start: Any) -> Any:
+        """Return `train(start)`, during which the Trainer's methods are wrapped in those below."""
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        wrappers: dict[str, Callable[..., Any]] = {
+            "_init_training_state": self._find_position,
+            "_run_epoch": self._run_epoch,
+            "get_batch_samples": self._fetch,
+            "training_step": self._compute,
+            "_finalize_training": self._finish,
+        }
+        with (
+            replaced(
+                trainer, **{name: functools.partial(one, getattr(trainer, name)) for name, one in wrappers.items()}
+            ),
+            replaced(handler, on_train_begin=functools.partial(self._begin, handler.on_train_begin)),
+        ):
+            try:
+                return train(start)
+            except BaseException:
+                self._votes.withdraw(is_alone=True)
+                raise
+
+    def _find_position(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        position, facts = plain(*args, **options), self._resumed
+        if facts is None:
+            return position
+        return facts.epoch, facts.steps_in_epoch * self._trainer.args.gradient_accumulation_steps
+
+    def _begin(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        trainer, votes = self._trainer, self._votes
+        control, self._saved_step = plain(*args, **options), trainer.state.global_step
+        self._state = RankState(trainer_files.script_objects(trainer, self._frame), self._autosave.rank, votes.gather)
+        self._state.begin_since(self._before)
+        self._log = [*trainer.state.log_history]
+        votes.send(first_step=votes.report.first_step if votes.steps else self._earlier_steps + self._saved_step)
+        return control
+
+    def _run_epoch(self, plain: Callable[..., Any], **given: Any) -> Any:
+        trainer, self._epoch = self._trainer, given["epoch"]
+        skipped = given["steps_trained_in_current_epoch"] if self._epoch == given["epochs_trained"] else 0
+        self._epoch_began_at = trainer.state.global_step - skipped // trainer.args.gradient_accumulation_steps
+        return plain(**given)
+
+    def _fetch(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        if self._resumed is not None:
+            self._restore(self._resumed)
+        if self._votes.vote():
+            if self._trainer.state.global_step > self._saved_step:
+                self._save()
+            else:
+                self._votes.park_if_asked()
+        fetched = plain(*args, **options)
+        if self._unchecked:
+            self._batches = sum(sample_checksum(batch, 0) for batch in fetched[0])
+        return fetched
+
+    def _compute(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        loss, name, self._unchecked = plain(*args, **options), self._unchecked, ""
+        if name:
+            self._autosave.check_next(name, self._batches, float(loss))
+            self._votes.park_if_asked()
+        return loss
+
+    def _finish(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Save the result, so that an end during the rest of the script repeats no step."""
+        if (facts := self._resumed) is not None:
+            self._restore(facts)
+            self._trainer._load_rng_state(
+                str(trainer_files.checkpoint_in(self._autosave.path / self._unchecked, facts.step))
+            )
+        else:
+            self._epoch = FINISHED
+            self._votes.vote(insists=True)
+            self._save()
+            self._votes.park_if_asked()
+            self._votes.withdraw()
+        return plain(*args, **options)
+
+    def _save(self) -> None:
+        trainer, autosave, step = self._trainer, self._autosave, self._trainer.state.global_step
+        samples, sums = trainer.get_total_train_batch_size(trainer.args), trainer_files.checksums(trainer, autosave)
+        facts = Facts(step, self._epoch, step - self._epoch_began_at, autosave.ranks, samples, self._settings, sums)
+        writers = functools.partial(trainer_files.write, trainer), self._state.write
+        with Generators.now():
+            self._unchecked = autosave.save(
+                self._stage, self._earlier_steps + step, json.dumps(asdict(facts)), *writers
+            )
+        if self._unchecked:
+            self._saved_step = step
+        else:
+            self._votes.park_if_asked()
+
+    def _restore(self, facts: Facts) -> None:
+        trainer, autosave, self._resumed = self._trainer, self._autosave, None
+        folder, sums = autosave.path / self._unchecked, trainer_files.checksums(trainer, autosave)
+        if wrong := [name for name, value in facts.checksums.items() if sums.get(name) != value]:
+            autosave.refuse(
+                f"after loading {folder}, {len(wrong)} tensors differ from those that were saved, such as "
+                f"{trainer_files.described(trainer, wrong[0])}; if that folder is damaged, move it away, and otherwise "
+                "make the Trainer's subclass save and load them"
+            )
+        trainer.state.log_history[:] = self._log  # without a second `eval_on_start`
+        is_resized, losses = facts.ranks != autosave.ranks, list[str]()
+        differing = self._state.read(folder, facts.ranks, trainer.args.device, is_resized=is_resized)
+        self._state.report_losses(losses.append)
+        for text in dict.fromkeys(text for texts in self._votes.gather(losses) for text in texts):
+            autosave.warn(text)
+        if differing := [path for path in differing if path not in FOR_LOGS]:
+            autosave.warn(f"{listed(differing)} differed between the ranks, and cannot follow a change of their number")

@@ -1,0 +1,118 @@
+"""The start of each call of `Trainer.train`, a *stage*: its checks, its checkpoint and its global batch."""
+
+import functools
+import json
+import sys
+from collections.abc import Callable, Iterator
+from fractions import Fraction
+from types import FrameType
+from typing import Any
+
+import transformers
+from transformers import Trainer
+from transformers.trainer_utils import get_last_checkpoint
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_integration_transformers.autosave.loop import Facts, SavedLoop
+from orch_integration_transformers.autosave.trainer_files import replaced
+from orch_integration_transformers.unsupported_settings import check_version
+from orch_torchrun.api import Autosave
+
+
+def install(autosave: Autosave) -> None:
+    """Save and resume every call of `Trainer.train`."""
+    plain, stages = Trainer.train, Stages(autosave)
+
+    @functools.wraps(plain)
+    def train(self: Any, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **options: Any) -> Any:
+        for why in _objections(self, trial):
+            autosave.refuse(f"{why}, or leave out --autosave")
+        if autosave.votes.can_save():  # a callback trains another model, as a part of the outer step
+            return plain(self, resume_from_checkpoint, trial, *args, **options)
+        return stages.run(
+            self, sys._getframe(1), resume_from_checkpoint, lambda start: plain(self, start, trial, *args, **options)
+        )
+
+    Trainer.train = train
+
+
+class Stages:
+    """The stages of one process. A restarted script runs them all again, and finished ones only load their result."""
+
+    def __init__(self, autosave: Autosave) -> None:
+        self._autosave, self._stage, self._earlier_steps = autosave, 0, 0
+        # Each stage's samples per step and own checkpoint. Before its first save, only the job's state has them.
+        self._plan: list[tuple[int, Any]] = json.loads(autosave.votes.order.inherited.plan or "[]")
+        self._scale = Fraction(1)  # by which the previous stage's global batch differed from the script's
+
+    def run(self, trainer: Any, frame: FrameType, own_start: Any, train: Callable[[Any], Any]) -> Any:
+        """Call `train` with the checkpoint from which the next stage continues, and return its result."""
+        autosave, stage, args = self._autosave, self._stage, trainer.args
+        self._stage += 1
+        record, own_samples = autosave.newest(stage), trainer.get_total_train_batch_size(args)
+        facts = None if record is None else Facts(**json.loads(record.facts))
+        if stage == len(self._plan):
+            if own_start is True and facts is None:
+                own_start = get_last_checkpoint(args.output_dir) or True
+            own_start = own_start if own_start in (None, False, True) else str(own_start)
+            self._plan.append((int(own_samples * self._scale) if facts is None else facts.samples, own_start))
+        samples, own_start = self._plan[stage]
+        self._scale = Fraction(samples, own_samples)
+        accumulation = self._accumulation(trainer, samples, facts)
+        with replaced(args, gradient_accumulation_steps=accumulation):
+            loop = SavedLoop(autosave, trainer, frame, stage, self._earlier_steps)
+            try:
+                return (
+                    loop.run(train, own_start)
+                    if record is None or facts is None
+                    else loop.resume(train, record.name, facts)
+                )
+            finally:
+                self._earlier_steps += trainer.state.global_step
+
+    def _accumulation(self, trainer: Any, samples: int, facts: Facts | None) -> int:
+        """Return the micro-batches per rank that keep the global batch, or park so that the job takes other hosts."""
+        autosave, ranks, own = self._autosave, self._autosave.ranks, trainer.args.gradient_accumulation_steps
+        micro_batches = ranks * own * self._scale
+        sizes = [size for size in range(1, int(micro_batches) + 1) if micro_batches % size == 0]
+        if _needs_same_size(trainer):
+            sizes = [size for size in sizes if size * own == micro_batches and (facts is None or size == facts.ranks)]
+        if not sizes:
+            autosave.refuse(f"these batch settings cannot continue with {samples} samples per step; change them back")
+        autosave.votes.send(sizes=tuple(sizes), plan=json.dumps(self._plan))
+        if ranks not in sizes:
+            autosave.votes.park()
+        if (accumulation := int(micro_batches / ranks)) != own:
+            autosave.warn(
+                f"with a world size of {ranks}, gradient_accumulation_steps is {accumulation} instead of {own} during "
+                f"train(), so that a step keeps its {samples} samples"
+            )
+        return accumulation
+
+
+def _needs_same_size(trainer: Any) -> bool:
+    """Return whether more than accumulation depends on the number of ranks, as GRPO's groups of generations do."""
+    return (
+        type(trainer)._prepare_inputs is not Trainer._prepare_inputs
+        or getattr(trainer.accelerator, "parallelism_config", None) is not None
+        or trainer.accelerator.split_batches
+        or getattr(trainer.args, "train_sampling_strategy", "random") not in ("random", "sequential")
+    )
+
+
+def _objections(trainer: Any, trial: Any) -> Iterator[str]:
+    try:
+        check_version(transformers.__version__)
+    except ConfigurationError as error:
+        yield str(error)
+    if trainer.is_deepspeed_enabled:
+        yield "DeepSpeed's checkpoints cannot be checked; use FSDP2"
+    if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version != 2:
+        yield "FSDP1's checkpoints cannot be checked; use FSDP2"
+    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+        yield "the Trainer cannot resume a model that was loaded with a DistributedConfig; use its fsdp setting"
+    if trial is not None:
+        yield "a restarted hyperparameter search draws other trials; start a job for each trial"
+    for name in ("auto_find_batch_size", "ignore_data_skip"):
+        if getattr(trainer.args, name):
+            yield f"with {name} a resume trains on other samples; switch it off"

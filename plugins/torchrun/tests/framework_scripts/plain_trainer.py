@@ -1,0 +1,151 @@
+"""A script that calls `trainer.train()` and never resumes. Its arguments name features that make a resume hard."""
+
+import copy
+import itertools
+import json
+import os
+import sys
+from pathlib import Path
+
+import disturbances
+import torch
+import torch.distributed as dist
+import transformers
+from accelerate import state as accelerate_state
+
+FEATURES = {*sys.argv[1:]}
+TOKENS = torch.randint(2, 64, (48, 6), generator=torch.Generator().manual_seed(1))
+TOKENS[:, 0] = torch.arange(48)
+ROWS = [{"input_ids": row, "labels": row} for row in TOKENS]
+SETTINGS = {
+    "fsdp": {"fsdp": True, "fsdp_config": {"state_dict_type": "FULL_STATE_DICT"}},
+    "shards": {"fsdp_config": {"state_dict_type": "SHARDED_STATE_DICT"}},
+    "stream": {"accelerator_config": {"dispatch_batches": False}},
+    "workers": {"dataloader_num_workers": 1},
+    "only-model": {"save_only_model": True, "save_total_limit": 1},
+    "early": {"eval_strategy": "steps", "eval_steps": 1, "eval_on_start": True, "metric_for_best_model": "loss"},
+    "long": {"max_steps": 40},
+    "no-skip": {"ignore_data_skip": True},
+    "grpo": {"num_generations": 2, "max_completion_length": 3, "num_iterations": 2, "bf16": False, "beta": 0.1},
+    "reference": {"sync_ref_model": True, "ref_model_sync_steps": 2},
+}
+
+
+class Disturb(transformers.TrainerCallback):
+    def __init__(self, earlier_steps):
+        self.earlier_steps = earlier_steps
+
+    def on_step_end(self, args, state, control, **_):
+        disturbances.after_step(self.earlier_steps + state.global_step)
+
+
+class Anchor(transformers.TrainerCallback):
+    """Pulls the weights towards those with which training began, and towards their own moving average."""
+
+    def on_train_begin(self, args, state, control, model, **_):
+        self.first = {name: one.detach().clone() for name, one in model.named_parameters()}
+        self.mean = copy.deepcopy(self.first)
+
+    @torch.no_grad()
+    def on_optimizer_step(self, args, state, control, model, **_):
+        for name, one in model.named_parameters():
+            one.lerp_(self.first[name], 0.05).lerp_(self.mean[name].lerp_(one, 0.2), 0.05)
+
+
+class Subclass(transformers.Trainer):
+    passes, unseen = 0, itertools.count()
+
+    def compute_loss(self, model, inputs, *args, **options):
+        result = super().compute_loss(model, inputs, *args, **options)
+        if not model.training:
+            return result
+        self.passes += 1
+        return result * (1 + self.passes * ("counter" in FEATURES) + next(self.unseen) * ("hidden" in FEATURES))
+
+    def _load_optimizer_and_scheduler(self, checkpoint):
+        if "forgetful" not in FEATURES:
+            super()._load_optimizer_and_scheduler(checkpoint)
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(ROWS[:28])
+
+
+def collate(rows):
+    batch = transformers.default_data_collator(rows)
+    if "masks" in FEATURES:
+        batch["input_ids"] = batch["input_ids"].masked_fill(torch.rand(batch["labels"].shape) < 0.3, 0)
+    return batch
+
+
+def allow_fsdp_on_cpus():
+    plain = accelerate_state.AcceleratorState.__init__
+
+    def initialize(self, *args, **options):
+        plain(self, *args, **options)
+        if (plugin := options.get("fsdp_plugin")) is not None:
+            self.fsdp_plugin, self.distributed_type = plugin, accelerate_state.DistributedType.FSDP
+            accelerate_state.PartialState().distributed_type = self.distributed_type
+
+    accelerate_state.AcceleratorState.__init__ = initialize
+
+
+def make_model():
+    sizes = {"vocab_size": 64, "hidden_size": 8, "intermediate_size": 10, "num_hidden_layers": 1}
+    sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2, "attention_dropout": 0.1 * ("dropout" in FEATURES)}
+    config = (transformers.MixtralConfig if "experts" in FEATURES else transformers.LlamaConfig)(**sizes)
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained("base")
+    dist.barrier()
+    model = transformers.AutoModelForCausalLM.from_pretrained("base")
+    if "lora" not in FEATURES:
+        return model
+    import peft
+
+    return peft.get_peft_model(model, peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM"))
+
+
+def make_trainer(model, stage):
+    settings = {"per_device_train_batch_size": 2, "gradient_accumulation_steps": 2, "max_steps": 12, "save_steps": 5}
+    settings |= {"learning_rate": 0.01, "logging_steps": 4, "use_cpu": True, "disable_tqdm": True, "report_to": "none"}
+    for feature in filter(FEATURES.__contains__, SETTINGS):
+        settings |= SETTINGS[feature]
+    callbacks = [Disturb(12 * stage), *[Anchor()] * ("anchor" in FEATURES)]
+    callbacks += [transformers.EarlyStoppingCallback(9, 100.0)] * ("early" in FEATURES)
+    if "grpo" not in FEATURES:
+        args, data = transformers.TrainingArguments("output", **settings), Stream() if "stream" in FEATURES else ROWS
+        return Subclass(model, args, collate, data, ROWS[:4], callbacks=callbacks)
+    import datasets
+    import tokenizers
+    import trl
+
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(word): word for word in range(64)}, "0"))
+    return trl.GRPOTrainer(
+        model,
+        lambda completion_ids, **_: [float(ids[0]) for ids in completion_ids],
+        trl.GRPOConfig("output", **settings),
+        datasets.Dataset.from_dict({"prompt": [*map(str, range(2, 50))]}),
+        processing_class=transformers.PreTrainedTokenizerFast(tokenizer_object=words, pad_token="0", eos_token="1"),
+        callbacks=callbacks,
+    )
+
+
+def main():
+    dist.init_process_group("gloo")
+    allow_fsdp_on_cpus()
+    transformers.set_seed(5)
+    model = make_model()
+    for stage in range(2 if "stages" in FEATURES else 1):
+        trainer = make_trainer(model, stage)
+        trainer.train()
+    tensors = model.state_dict().values()
+    assert all(hasattr(one, "full_tensor") == ("fsdp" in FEATURES) for one in tensors)
+    weights = torch.cat([(one.full_tensor() if "fsdp" in FEATURES else one).flatten() for one in tensors]).tolist()
+    log = [[value for name, value in row.items() if name.endswith("loss")] for row in trainer.state.log_history]
+    if dist.get_rank() == 0:
+        Path("result.json").write_text(json.dumps({"weights": weights, "log": log}))
+    dist.barrier()
+    os._exit(0)  # on a busy machine, freeing a gloo process group can deadlock with its threads
+
+
+main()

@@ -1,0 +1,53 @@
+"""Real jobs whose scripts save for orch. `framework_scripts/disturbances.py` explains their files and variables."""
+
+import os
+from pathlib import Path
+
+from tests.support.frameworks import result_in
+from torchrun_jobs import THEIRS, Command, run
+
+HERE = Path(__file__).parent
+TRAINER, LOOP = (str(HERE / "framework_scripts" / name) for name in ("plain_trainer.py", "saving_loop.py"))
+ON_REQUEST = ("--autosave-every=3600", "--grace=120", "--step-timeout=off")
+AUTOSAVE = ("--autosave=saves", *ON_REQUEST)
+
+
+def variables_for(*words):
+    """Return the environment in which a script's libraries are imported once for all its ranks."""
+    modules = (
+        ["torch._dynamo"] if LOOP in words else ["transformers.trainer", "transformers.models.llama.modeling_llama"]
+    )
+    modules += ["trl.trainer.grpo_trainer"] * ("grpo" in words)
+    paths = [os.environ.get("TRANSFORMERS"), str(HERE / "preload"), str(HERE / "framework_scripts")]
+    variables = {"PRELOAD": " ".join(modules), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    return variables | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+
+
+def undisturbed(folder, *words):
+    """Return the result of a script on two ranks of PyTorch's own torchrun."""
+    flags = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--start-method=fork", "--run-path"
+    code, output = run(THEIRS, folder, *flags, *words, **variables_for(*words))
+    assert code == 0, output[-4000:]
+    return result_in(folder)
+
+
+def steps_in(folder):
+    """Return the numbers of all steps that were computed, in their order."""
+    return [*map(int, (folder / "steps").read_text().split())] if (folder / "steps").exists() else []
+
+
+class SavedJob(Command):
+    """A command whose script advances only as far as the test allows."""
+
+    def allow(self, step):
+        (self.folder / "limit").write_text(str(step))
+
+    def run_to(self, step):
+        self.allow(step)
+        self.until(lambda: step in steps_in(self.folder))
+
+    def step_until(self, truth):
+        """Allow one step after the other until `truth()` holds, for a request whose arrival cannot be seen."""
+        while not truth():
+            self.allow(step := max(steps_in(self.folder)) + 1)
+            self.until(lambda: truth() or step in steps_in(self.folder))

@@ -1,0 +1,149 @@
+"""Real jobs on one host that are saved before planned ends, compared with undisturbed ones under torchrun."""
+
+import json
+import os
+import signal
+
+import pytest
+
+from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, steps_in, undisturbed, variables_for
+from tests.support.frameworks import result_in
+from tests.support.small_disk import fill, make_room, small_disk
+from torchrun_jobs import DDP, OURS, PATIENCE_S, Here, ask, events, run, summary
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
+THOROUGH = pytest.mark.thorough
+NOTICES = "notice:1:5 notice:0:6"  # the second one at the end of an epoch
+
+
+def train(folder, *words, faults="", ranks=2, code=0):
+    ended, output = run(OURS, folder, f"--nproc-per-node={ranks}", *words, FAULTS=faults, **variables_for(*words))
+    assert ended == code, output[-5000:]
+    return output
+
+
+def files_in(folder):
+    return sorted(path.relative_to(folder) for path in folder.rglob("*"))
+
+
+@pytest.mark.proves("autosave")
+@pytest.mark.parametrize(
+    "features",
+    [
+        "dropout anchor counter early workers only-model experts",
+        "grpo fsdp reference",
+        pytest.param("dropout stream", marks=THOROUGH),
+        pytest.param("dropout lora fsdp shards", marks=THOROUGH),
+    ],
+)
+def test_notices_repeat_no_step_and_change_no_result(tmp_path, features):
+    wanted = undisturbed(tmp_path / "plain", TRAINER, *features.split())
+    train(tmp_path, *AUTOSAVE, TRAINER, *features.split(), faults=NOTICES)
+    assert result_in(tmp_path) == wanted
+    assert steps_in(tmp_path) == steps_in(tmp_path / "plain")
+    assert files_in(tmp_path / "output") == files_in(tmp_path / "plain/output")
+    assert [(one["step"], one["repeated_steps"]) for one in summary(tmp_path)["recoveries"]] == [(5, 0), (6, 0)]
+    assert summary(tmp_path)["warnings"] == []
+    assert len([*tmp_path.glob("saves/*-step-*")]) == 2
+
+
+def test_crashes_in_a_save_and_in_a_second_training_lose_one_interval_each(tmp_path):
+    script = TRAINER, "dropout", "stages", "stream"
+    (tmp_path / "trap").write_text("SIGKILL 0 1 -step-000000003-1/.orch-record")
+    train(tmp_path, *AUTOSAVE, "--autosave-every=0", *script, faults="kill:0:18")
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
+    assert steps_in(tmp_path) == sorted([*range(1, 25), 3, 18])
+    assert (summary(tmp_path)["steps"], summary(tmp_path)["lost_steps"]) == (24, 2)
+
+
+def test_a_terminated_job_continues_on_more_ranks_with_the_same_global_batch(tmp_path):
+    words = *AUTOSAVE, TRAINER, "fsdp", "shards", "anchor"
+    with SavedJob(Here(), tmp_path, os.environ | variables_for(TRAINER)) as job:
+        job.allow(0)
+        job.begin("--nproc-per-node=2", *words)
+        job.run_to(3)
+        os.kill(job.pid, signal.SIGTERM)
+        job.until(lambda: "the job ends (interrupted)" in job.output())
+        job.allow(99)
+        assert job.end() == 130, job.output()
+        assert "saved: step 3" in job.output()
+        assert json.loads(job.orch("status", "--json"))["checkpoint"]["step"] == 3
+    assert not (tmp_path / "result.json").exists()
+    assert "must be one of 1, 2, 4" in train(tmp_path, *words, ranks=3, code=2)
+    assert "gradient_accumulation_steps is 1 instead of 2" in train(tmp_path, *words, ranks=4)
+    wanted = undisturbed(tmp_path / "plain", *words[len(AUTOSAVE) :])
+    assert result_in(tmp_path)["weights"] == pytest.approx(wanted["weights"], abs=1e-5)
+    assert steps_in(tmp_path) == [*range(1, 13)]
+
+
+@pytest.mark.parametrize(
+    ("feature", "text"), [("hidden", "the next loss was"), pytest.param("masks", "batches", marks=THOROUGH)]
+)
+def test_state_that_nobody_saves_gives_a_warning(tmp_path, feature, text):
+    output = train(tmp_path, *AUTOSAVE, TRAINER, feature, faults="notice:1:5")
+    (warning,) = summary(tmp_path)["warnings"]
+    assert text in warning
+    assert warning in output
+
+
+def test_a_wrong_resume_ends_the_job_and_so_does_another_command_with_its_folder(tmp_path):
+    output = train(tmp_path, *AUTOSAVE, TRAINER, "forgetful", faults="notice:1:5", code=2)
+    assert "tensors differ from those that were saved" in output
+    assert (steps_in(tmp_path), len(events(tmp_path, "view"))) == ([1, 2, 3, 4, 5], 2)
+    assert "has the saves of `plain_trainer.py forgetful`" in train(tmp_path, *AUTOSAVE, TRAINER, code=2)
+
+
+@pytest.mark.parametrize(
+    ("script", "text"), [((DDP,), "should_save()"), pytest.param((TRAINER, "no-skip"), "data_skip", marks=THOROUGH)]
+)
+def test_a_script_that_cannot_be_saved_is_refused_before_its_first_step(tmp_path, script, text):
+    code, output = run(OURS, tmp_path, *AUTOSAVE, *script, GLOO_SOCKET_IFNAME="lo")
+    assert (code, summary(tmp_path)["steps"], len(events(tmp_path, "view"))) == (2, 0, 1), output
+    assert text in summary(tmp_path)["failure"]["message"]
+
+
+@pytest.mark.parametrize("features", ["fsdp", pytest.param("fsdp shards", marks=THOROUGH)])
+def test_a_full_disk_and_a_late_save_are_reported_and_leave_the_previous_save(tmp_path, features):
+    script = TRAINER, *features.split()
+    with small_disk(tmp_path / "saves") as disk, SavedJob(Here(), tmp_path, os.environ | variables_for(TRAINER)) as job:
+        job.allow(0)
+        job.begin("--nproc-per-node=2", *AUTOSAVE, "--autosave-every=0", "--grace=4", *script)
+        job.run_to(3)
+        (disk / "room").write_bytes(bytes(16_384))  # so that the save fails in the middle
+        fill(disk)
+        (disk / "room").unlink()
+        job.run_to(5)
+        job.wait_for(lambda status: "checkpoint-failed" in [one["kind"] for one in status["problems"]])
+        make_room(disk)
+        (tmp_path / "trap").write_text("SIGSTOP 0 1 orch-record")
+        job.orch("stop")
+        job.until(lambda: "the job ends (stopped)" in job.output())
+        job.allow(99)
+        assert job.end() == 1, job.output()
+        assert [one["text"].partition(":")[0] for one in events(tmp_path, "checkpoint-failed")] == [
+            "a save has failed, and earlier ones are kept",
+            "the script has ended with 3 unsaved steps",
+        ]
+        (tmp_path / "trap").unlink(missing_ok=True)
+        train(tmp_path, *AUTOSAVE, *script)
+        assert len([*disk.glob("*-step-*")]) == 2
+    assert steps_in(tmp_path) == [*range(1, 6), *range(3, 13)]
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
+
+
+def test_a_hand_written_loop_saves_at_a_notice_and_on_request_and_the_dashboard_shows_it(tmp_path):
+    with SavedJob(Here(), tmp_path, os.environ | variables_for(LOOP) | {"FAULTS": "notice:1:3"}) as job:
+        job.allow(0)
+        job.begin("--nproc-per-node=2", *ON_REQUEST, "--dashboard", "--dashboard-port=0", LOOP, "100")
+        job.run_to(6)
+        job.wait_for(lambda status: status["step"] == 6)
+        job.orch("checkpoint", "now")
+        job.step_until(lambda: len(events(tmp_path, "checkpoint")) == 2)
+        saved = sorted(int(path.name) for path in tmp_path.glob("own/*"))
+        assert [one["step"] for one in json.loads(job.orch("history", "--json"))["checkpoints"]] == saved
+        job.until(lambda: sorted(one["step"] for one in ask(job, "checkpoints")["checkpoints"]) == saved)
+        job.allow(999)
+        assert job.end() == 0, job.output()
+    assert (saved[0], steps_in(tmp_path)) == (3, [*range(1, 101)])
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", LOOP, "100")
+    assert not (tmp_path / "plain/own").exists()
