@@ -20,8 +20,8 @@ from unittest.mock import patch
 
 from orch_core.contracts.ids import Step, ViewNumber, WorkerId
 from orch_runtime.checkpoints import concurrent_requests, manifests
-from orch_runtime.cli.output.display import StatusFormatter
-from orch_runtime.cli.output.status_text import render
+from orch_runtime.frontend.output.display import StatusFormatter
+from orch_runtime.frontend.output.status_text import render
 from orch_runtime.protocol.checkpoint.part_writers import Writers
 
 ROOT = Path(__file__).parents[1]

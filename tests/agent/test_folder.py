@@ -319,7 +319,7 @@ def test_a_reserved_port_is_nobody_elses(tmp_path):
 
 
 def test_a_made_up_name_is_a_folder_name_whatever_the_script_is_called():
-    from orch_runtime.cli.options.run_checks import JOB_NAME
+    from orch_runtime.frontend.options.run_checks import JOB_NAME
 
     for script in ("train.py", "a b/my träin.py", "package.module", "-x.py", "", "ü.py", "x" * 300):
         assert JOB_NAME.fullmatch(folders.made_up_name(script)), script

@@ -12,8 +12,8 @@ from orch_runtime.agent import folder_upkeep, saved_states
 from orch_runtime.agent.folder import claim_part, read_description
 from orch_runtime.agent.folder_upkeep import LOOK_S, FolderUpkeep, tidy
 from orch_runtime.agent.previous_runs import archive_last_run
-from orch_runtime.cli.output.log_tail import LogTail
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
+from orch_runtime.frontend.output.log_tail import LogTail
 from orch_runtime.local import bounded_log
 from orch_runtime.local.bounded_log import BoundedLog
 from orch_runtime.local.crash_note import NoteWriter

@@ -14,7 +14,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import CodeVersion, JobSpec
 from orch_runtime.checkpoints import doubts, exports, manifests, runs, starts, tensor_pool
 from orch_runtime.cli import old_checkpoints
-from orch_runtime.cli.resume.find_checkpoints import StoredRuns, first
+from orch_runtime.frontend.resume.find_checkpoints import StoredRuns, first
 from orch_runtime.protocol.checkpoint import ancestry
 from orch_runtime.protocol.checkpoint.names import name_of, run_id
 from orch_runtime.protocol.checkpoint.retention import Rule

@@ -16,8 +16,8 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder as folders
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli import old_checkpoints
-from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.resume import auto_resume
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.resume import auto_resume
 from orch_testing.checkpoint import write_empty
 from tests.support.run_options import parse_run
 

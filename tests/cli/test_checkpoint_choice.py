@@ -8,8 +8,8 @@ import pytest
 from orch_checkpoint_local.store import LocalStore
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.resume.checkpoint_choice import choose, listed
-from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_runtime.frontend.resume.checkpoint_choice import choose, listed
+from orch_runtime.frontend.resume.find_checkpoints import find_in
 from orch_testing.checkpoint import MemoryStore, write_empty
 
 FIRST, SECOND = 1_000.0, 2_000.0  # start times of runs

@@ -10,9 +10,9 @@ from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.checkpoints import doubts, manifests
-from orch_runtime.cli.resume import auto_resume, missing_marks
-from orch_runtime.cli.resume.checkpoint_choice import choose, listed
-from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_runtime.frontend.resume import auto_resume, missing_marks
+from orch_runtime.frontend.resume.checkpoint_choice import choose, listed
+from orch_runtime.frontend.resume.find_checkpoints import find_in
 from orch_runtime.protocol.checkpoint.records import Start
 from orch_runtime.protocol.checkpoint.retention import Rule
 from orch_runtime.worker.checkpoint.cleanup import CheckpointCleanup

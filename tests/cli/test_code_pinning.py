@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.job import JobSpec
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli import code_pinning
+from orch_runtime.frontend import code_pinning
 from orch_runtime.local import code_archive, code_versions
 
 SPEC = JobSpec("job", script="train.py", checkpoint="checkpoints")

@@ -16,8 +16,8 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.commands import run
-from orch_runtime.cli.options.shared import location_of
-from orch_runtime.cli.resume.find_checkpoints import _parted, find_in, store_in
+from orch_runtime.frontend.options.shared import location_of
+from orch_runtime.frontend.resume.find_checkpoints import _parted, find_in, store_in
 from orch_testing.checkpoint import write_empty
 from tests.support.run_options import parse_run
 

@@ -3,7 +3,7 @@
 import pytest
 
 from orch_core.contracts.cluster_state import Failure
-from orch_runtime.cli.options import flags_after_script
+from orch_runtime.frontend.options import flags_after_script
 from tests.support.run_options import parse_run
 
 

@@ -13,7 +13,7 @@ from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import saved_states
-from orch_runtime.cli.output import resume_command
+from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.crash_note import NoteWriter
 from tests.support.run_options import parse_run
 

@@ -15,11 +15,11 @@ from orch_core.contracts import codec
 from orch_core.contracts.job import CodeVersion
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import scaled_workers
-from orch_runtime.cli.options import option_words, recorded_options, run_checks
-from orch_runtime.cli.options.kept_options import UNKNOWN
-from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.output import job_history, resume_command
 from orch_runtime.cluster.submit import launch
+from orch_runtime.frontend.options import option_words, recorded_options, run_checks
+from orch_runtime.frontend.options.kept_options import UNKNOWN
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.output import job_history, resume_command
 from orch_runtime.local import code_versions
 from orch_testing.checkpoint import write_empty
 from tests.support.run_options import parse_run

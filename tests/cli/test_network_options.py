@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orch_runtime.cli.options.network_options import check_addresses
+from orch_runtime.frontend.options.network_options import check_addresses
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 GUESSED = "the token can be guessed, so it cannot protect connections to other hosts: give --token-file the name of"

@@ -9,8 +9,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.checkpoints import manifests, starts
 from orch_runtime.cli import old_checkpoints
 from orch_runtime.cli.commands import run as run_command
-from orch_runtime.cli.output import resume_command
-from orch_runtime.cli.resume.find_checkpoints import store_of
+from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.resume.find_checkpoints import store_of
 from orch_runtime.protocol.checkpoint.names import run_id
 from orch_runtime.protocol.checkpoint.records import Start
 from orch_runtime.protocol.checkpoint.retention import Rule

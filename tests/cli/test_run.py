@@ -7,7 +7,7 @@ import pytest
 
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder as folders
-from orch_runtime.cli.job_dashboard import sending_to
+from orch_runtime.frontend.job_dashboard import sending_to
 
 
 def shell(*args, cwd, **env):
@@ -94,7 +94,7 @@ def test_stop_of_a_job_that_is_over_says_so(orch, tmp_path, monkeypatch):
 def test_the_agent_and_its_command_never_load_torch(tmp_path):
     modules = ", ".join(
         f"orch_runtime.{name}"
-        for name in ("agent.agent", "cli.commands.run", "cli.output.display", "cli.commands.status")
+        for name in ("agent.agent", "cli.commands.run", "frontend.output.display", "cli.commands.status")
     )
     program = f"import sys, {modules}\nsys.exit('torch' in sys.modules or 'numpy' in sys.modules)"
     told = subprocess.run([sys.executable, "-c", program], check=False)

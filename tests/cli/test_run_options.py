@@ -12,9 +12,9 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.options import Option
 from orch_core.plugins import Plugins
-from orch_runtime.cli.options import run_checks, run_options
-from orch_runtime.cli.options.run_options import RunOptions, split_run
-from orch_runtime.cli.resume.find_checkpoints import Resumed
+from orch_runtime.frontend.options import run_checks, run_options
+from orch_runtime.frontend.options.run_options import RunOptions, split_run
+from orch_runtime.frontend.resume.find_checkpoints import Resumed
 from tests.support.run_options import parse_run
 
 

@@ -10,7 +10,7 @@ from orch_core.contracts.code_update import CodeUpdate, UpdateStage
 from orch_core.contracts.job import CodeVersion
 from orch_runtime.agent import folder as folders
 from orch_runtime.cli import update_progress
-from orch_runtime.cli.output import resume_command
+from orch_runtime.frontend.output import resume_command
 from orch_runtime.local import code_versions
 from orch_runtime.rpc import client, folder_transfer
 

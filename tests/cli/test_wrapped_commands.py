@@ -10,8 +10,8 @@ import pytest
 from orch_core.contracts.wrapper import Unwrapped, Wrapper
 from orch_core.plugins import Plugins
 from orch_runtime.agent.spawn.environment import worker_environment
-from orch_runtime.cli.options import wrapped_commands
-from orch_runtime.cli.output import resume_command
+from orch_runtime.frontend.options import wrapped_commands
+from orch_runtime.frontend.output import resume_command
 from tests.support.run_options import parse_run
 
 

@@ -6,8 +6,8 @@ from contextlib import AsyncExitStack
 from orch_core.contracts import codec
 from orch_core.contracts.stack_messages import Frame, HostStacks, ProcessStacks
 from orch_core.contracts.status import Progress
-from orch_runtime.cli.output import stack_report
 from orch_runtime.coordinator import stack_relay
+from orch_runtime.frontend.output import stack_report
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.stack_transfer import fetch_stacks, send_stacks
 from orch_testing.polling import await_until

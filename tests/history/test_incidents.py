@@ -6,7 +6,7 @@ import pytest
 
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.job import ClusterSpec, JobSpec
-from orch_runtime.cli.output import job_health
+from orch_runtime.frontend.output import job_health
 from orch_runtime.history import story
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.job import History

@@ -8,7 +8,7 @@ import pytest
 from orch_core.contracts.job import NEWEST, JobSpec
 from orch_core.contracts.status import Note
 from orch_runtime.agent import folder as folders
-from orch_runtime.cli.output import job_history
+from orch_runtime.frontend.output import job_history
 from orch_runtime.history import story
 from orch_runtime.local.crash_note import NoteWriter
 

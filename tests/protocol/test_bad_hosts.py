@@ -11,8 +11,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.job import ClusterSpec, JobFile, JobSpec
 from orch_core.contracts.status import AgentStatus, Offer, Progress
-from orch_runtime.cli.output.status_text import render
 from orch_runtime.coordinator.status_document import status_json
+from orch_runtime.frontend.output.status_text import render
 from orch_runtime.protocol.agent.device_pool import DevicePool
 from orch_runtime.protocol.leader import bad_hosts, slot_assignment
 from orch_runtime.protocol.leader.bad_hosts import MEMORY_S, MISSED_S, Capacity, Verdict

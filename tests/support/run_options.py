@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from orch_runtime.cli.options.run_options import RunCommand, RunOptions
+from orch_runtime.frontend.options.run_options import RunCommand, RunOptions
 
 
 def parse_run(argv: Sequence[str]) -> RunOptions:

@@ -34,7 +34,7 @@ IMPORTED = (
     *(
         "orch_runtime.agent.agent",
         "orch_runtime.cli.commands.run",
-        "orch_runtime.cli.output.display",
+        "orch_runtime.frontend.output.display",
         "orch_runtime.coordinator.main",
     ),
     *("orch_consensus_raft", "orch_sync_allreduce", "orch_checkpoint_local"),

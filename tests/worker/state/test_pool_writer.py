@@ -16,8 +16,8 @@ from orch_core.cli.main import main
 from orch_core.contracts.errors import MalformedMessage
 from orch_runtime.checkpoints import manifests, tensor_pool, tensors
 from orch_runtime.checkpoints.tensor_pool import POOL, REFERENCES
-from orch_runtime.cli.resume import auto_resume
-from orch_runtime.cli.resume.find_checkpoints import find_in
+from orch_runtime.frontend.resume import auto_resume
+from orch_runtime.frontend.resume.find_checkpoints import find_in
 from orch_runtime.protocol.checkpoint.part_writers import alone
 from orch_runtime.protocol.keep_best import Metric
 from orch_runtime.worker.checkpoint import copy_memory, part_writer, pool_writer, writer

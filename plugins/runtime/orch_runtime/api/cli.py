@@ -1,10 +1,10 @@
 """The options, checks and startup code that a mode's command shares with `orch run`."""
 
 from orch_runtime.cli.commands import run
-from orch_runtime.cli.options import launcher_options
-from orch_runtime.cli.options.network_options import TOKEN, token, token_options
-from orch_runtime.cli.options.run_checks import JOB_NAME, MOST_WORKERS, refuse, script_to_run, sync_options
-from orch_runtime.cli.options.run_flags import declared, is_default
-from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
-from orch_runtime.cli.options.wrapped_commands import unwrap
+from orch_runtime.frontend.options import launcher_options
+from orch_runtime.frontend.options.network_options import TOKEN, token, token_options
+from orch_runtime.frontend.options.run_checks import JOB_NAME, MOST_WORKERS, refuse, script_to_run, sync_options
+from orch_runtime.frontend.options.run_flags import declared, is_default
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN
+from orch_runtime.frontend.options.wrapped_commands import unwrap

@@ -3,7 +3,7 @@
 from orch_runtime.agent import folder
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.job_client import collect
-from orch_runtime.cli.output import job_history, job_outcome
+from orch_runtime.frontend.output import job_history, job_outcome
 from orch_runtime.history import wording
 from orch_runtime.history.job import History
 from orch_runtime.history.wording import lasted

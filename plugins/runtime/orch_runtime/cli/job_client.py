@@ -41,7 +41,7 @@ def running(job: str | None) -> Path:
 
 def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     """Send a command to the leader of the job in the folder `path`, and return the job's name once it is committed."""
-    from orch_runtime.cli.output import resume_command
+    from orch_runtime.frontend.output import resume_command
     from orch_runtime.rpc import client
 
     if folder.is_unattended(path):

@@ -20,9 +20,9 @@ from orch_runtime.agent.previous_runs import EVENTS
 from orch_runtime.agent.report import leaderless_report
 from orch_runtime.checkpoints import manifests, runs
 from orch_runtime.cli import job_client
-from orch_runtime.cli.output import job_health, job_history, job_outcome
-from orch_runtime.cli.resume.find_checkpoints import locations, store_of
 from orch_runtime.coordinator.status_document import EVENTS_SHOWN, RECENT_EVENTS, status_json
+from orch_runtime.frontend.output import job_health, job_history, job_outcome
+from orch_runtime.frontend.resume.find_checkpoints import locations, store_of
 from orch_runtime.history import story
 from orch_runtime.history.job import History
 

@@ -18,10 +18,10 @@ from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobSpec
 from orch_runtime.agent import folder
 from orch_runtime.checkpoints import doubts, manifests, runs, starts, tensor_pool
-from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.output.read_progress import sized
-from orch_runtime.cli.resume import find_checkpoints
-from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.output.read_progress import sized
+from orch_runtime.frontend.resume import find_checkpoints
+from orch_runtime.frontend.resume.find_checkpoints import Resumed, StoredRuns
 from orch_runtime.protocol.checkpoint.ancestry import Run
 from orch_runtime.protocol.checkpoint.names import run_id
 from orch_runtime.protocol.checkpoint.records import Trust

@@ -24,13 +24,13 @@ from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobSpec
 from orch_core.filesystem import write_atomically
 from orch_core.network.certificate_authority import identity
-from orch_runtime.cli.job_dashboard import OTLP, SIGNALS, DashboardInfo, sending_to
-from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
 from orch_runtime.cluster.dashboard_duty import DashboardDuty
 from orch_runtime.cluster.launcher_factory import RECEIVER
 from orch_runtime.cluster.relay import HOST as RELAY_HOST
 from orch_runtime.cluster.relay import Relay
 from orch_runtime.cluster.submit_host_state import Submission
+from orch_runtime.frontend.job_dashboard import OTLP, SIGNALS, DashboardInfo, sending_to
+from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
 
 FILES = {"CERTIFICATE": "authority.pem", "CLIENT_KEY": "key.pem", "CLIENT_CERTIFICATE": "certificate.pem"}
 EXPOSED = "the dashboard plugin asks for the job's token without encryption, so others may read it: upgrade the plugin"

@@ -21,11 +21,11 @@ from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.previous_runs import DESCRIPTION, SUMMARY
 from orch_runtime.agent.report import curve_keeper, leaderless_report
 from orch_runtime.agent.report.reporter import write_summary
-from orch_runtime.cli.options.shared import DashboardOptions
-from orch_runtime.cli.output.job_history import with_counts
 from orch_runtime.cluster import launcher_factory
 from orch_runtime.cluster.output.remote_logs import RemoteLogs
 from orch_runtime.coordinator.status_document import unheard
+from orch_runtime.frontend.options.shared import DashboardOptions
+from orch_runtime.frontend.output.job_history import with_counts
 from orch_runtime.protocol.job_summary import summarize
 
 FILE = "submission.json"

@@ -23,8 +23,8 @@ from orch_core.contracts.ids import SlotId
 from orch_core.contracts.launch import MACHINE
 from orch_core.contracts.status import Offer
 from orch_core.network.hosts import own_address, read_list
-from orch_runtime.cli.options.network_options import option, token, token_options
-from orch_runtime.cli.options.run_checks import at_least, default_workers, seconds
+from orch_runtime.frontend.options.network_options import option, token, token_options
+from orch_runtime.frontend.options.run_checks import at_least, default_workers, seconds
 
 LOOPBACK = "127.0.0.1"
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
+from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN
 
 
 @click.group("alerts")

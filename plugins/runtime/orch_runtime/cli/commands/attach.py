@@ -6,9 +6,9 @@ import click
 
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.agent import folder
-from orch_runtime.cli.options.shared import shown_job_option
-from orch_runtime.cli.output import job_outcome, resume_command
 from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
+from orch_runtime.frontend.options.shared import shown_job_option
+from orch_runtime.frontend.output import job_outcome, resume_command
 
 
 @click.command("attach")

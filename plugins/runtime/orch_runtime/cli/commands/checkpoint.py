@@ -17,11 +17,11 @@ from orch_runtime.agent import folder
 from orch_runtime.checkpoints import doubts, exports, manifests, runs, starts, tensor_pool, tensors
 from orch_runtime.checkpoints.tensors import Stored
 from orch_runtime.cli.job_client import running, send_command
-from orch_runtime.cli.options.shared import job_option, json_option, location_of, location_option
-from orch_runtime.cli.output.read_progress import read_progress, sized
-from orch_runtime.cli.resume import missing_marks
-from orch_runtime.cli.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
-from orch_runtime.cli.resume.find_checkpoints import locations, store_in, store_of
+from orch_runtime.frontend.options.shared import job_option, json_option, location_of, location_option
+from orch_runtime.frontend.output.read_progress import read_progress, sized
+from orch_runtime.frontend.resume import missing_marks
+from orch_runtime.frontend.resume.checkpoint_choice import NONE_YET, choose, is_unique, listed
+from orch_runtime.frontend.resume.find_checkpoints import locations, store_in, store_of
 from orch_runtime.protocol.checkpoint.records import Trust
 
 Exporter = Callable[[CheckpointStore, Mapping[str, Any], Path, Callable[[int], None]], Mapping[str, str] | None]

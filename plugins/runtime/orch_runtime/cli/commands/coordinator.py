@@ -19,10 +19,10 @@ from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
-from orch_runtime.cli.options import launcher_options
-from orch_runtime.cli.options.network_options import check_addresses, option, token, token_options
-from orch_runtime.cli.options.run_options import RunCommand
-from orch_runtime.cli.output import resume_command
+from orch_runtime.frontend.options import launcher_options
+from orch_runtime.frontend.options.network_options import check_addresses, option, token, token_options
+from orch_runtime.frontend.options.run_options import RunCommand
+from orch_runtime.frontend.output import resume_command
 
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import ClusterState
@@ -131,9 +131,9 @@ def _serve(job: JobFile, me: CoordinatorId) -> int:
     from orch_runtime.agent.folder import held, home
     from orch_runtime.agent.previous_runs import DESCRIPTION, OUTCOME
     from orch_runtime.agent.report.reporter import write_summary
-    from orch_runtime.cli import code_pinning
     from orch_runtime.coordinator.main import run_replica
     from orch_runtime.coordinator.status_document import unheard
+    from orch_runtime.frontend import code_pinning
     from orch_runtime.local.bounded_log import BoundedLog
     from orch_runtime.local.priority import raise_priority
     from orch_runtime.local.resource_limits import prepare_host

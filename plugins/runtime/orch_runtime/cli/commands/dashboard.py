@@ -7,9 +7,9 @@ import click
 
 from orch_core import plugins
 from orch_runtime.agent import folder
-from orch_runtime.cli.options import run_checks
-from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, shown_job_option
-from orch_runtime.cli.output import job_outcome
+from orch_runtime.frontend.options import run_checks
+from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, shown_job_option
+from orch_runtime.frontend.output import job_outcome
 
 
 @click.command("dashboard")

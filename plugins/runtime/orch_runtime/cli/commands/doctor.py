@@ -9,8 +9,8 @@ import click
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.cli.doctor import device_checks, host_checks
 from orch_runtime.cli.doctor.finding import Level
-from orch_runtime.cli.options import run_checks
-from orch_runtime.cli.options.shared import json_option
+from orch_runtime.frontend.options import run_checks
+from orch_runtime.frontend.options.shared import json_option
 
 TIMEOUT_S = 30.0  # starting the driver takes several seconds on hosts with many GPUs
 

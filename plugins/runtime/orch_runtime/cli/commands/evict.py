@@ -3,7 +3,7 @@
 import click
 
 from orch_runtime.cli.job_client import coordinators, current_incarnation, running, send_command
-from orch_runtime.cli.options.shared import job_option
+from orch_runtime.frontend.options.shared import job_option
 
 
 @click.command("evict")

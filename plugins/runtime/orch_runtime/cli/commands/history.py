@@ -7,7 +7,7 @@ import click
 
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_status import StatusReader
-from orch_runtime.cli.options.shared import json_option, shown_job_option
+from orch_runtime.frontend.options.shared import json_option, shown_job_option
 from orch_runtime.history import story
 
 
@@ -23,7 +23,7 @@ def command(as_json: bool, job: str | None) -> None:
     if as_json:
         click.echo(json.dumps({"version": 1, "job": status["job"], **history.json()}, allow_nan=False))
         return
-    from orch_runtime.cli.output.status_text import render_history  # Rich is slow to import
+    from orch_runtime.frontend.output.status_text import render_history  # Rich is slow to import
 
     entries = [asdict(one) for one in story.entries(history, summarizes=False)]
     click.echo(render_history(status | {"story": entries}), nl=False)

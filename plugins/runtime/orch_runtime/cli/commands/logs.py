@@ -11,8 +11,8 @@ import click
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import collect
-from orch_runtime.cli.options.shared import shown_job_option
-from orch_runtime.cli.output.log_tail import LogTail, worker_logs
+from orch_runtime.frontend.options.shared import shown_job_option
+from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
 
 FOLLOW_S = 0.2
 COLLECT_S = 3.0  # between two requests to a launcher backend
@@ -60,7 +60,7 @@ def _collect(path: Path) -> None:
 def _about(path: Path, job: str | None) -> list[str]:
     """Return the notes to print after the logs: how the job ended, or which other jobs are running too."""
     if not folder.is_living(path) and not folder.is_unfinished(path):
-        from orch_runtime.cli.output import job_outcome
+        from orch_runtime.frontend.output import job_outcome
 
         return job_outcome.describe(path)
     others = [folder.job_of(one) for one in folder.living(path.parent)] if job is None else []

@@ -9,8 +9,8 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
-from orch_runtime.cli.output import resume_command
-from orch_runtime.cli.resume import find_checkpoints, missing_marks
+from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.resume import find_checkpoints, missing_marks
 
 
 @click.command("resume")

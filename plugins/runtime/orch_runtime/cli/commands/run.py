@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 
 from orch_core import failpoints, plugins
 from orch_core.contracts.errors import ConfigurationError, Unreachable
-from orch_runtime.cli.agent_runner import log_to, run_agent
-from orch_runtime.cli.job_dashboard import show_dashboard
-from orch_runtime.cli.options.run_checks import enough_gpus, visible_processes
-from orch_runtime.cli.options.run_options import RunCommand, RunOptions
+from orch_runtime.frontend.agent_runner import log_to, run_agent
+from orch_runtime.frontend.job_dashboard import show_dashboard
+from orch_runtime.frontend.options.run_checks import enough_gpus, visible_processes
+from orch_runtime.frontend.options.run_options import RunCommand, RunOptions
 
 if TYPE_CHECKING:
     from orch_runtime.agent.folder import JobFolder
@@ -30,7 +30,7 @@ def execute(options: RunOptions) -> int:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
     failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
     if not options.asked.mode:
-        from orch_runtime.cli.options.recorded_options import for_checkpoints
+        from orch_runtime.frontend.options.recorded_options import for_checkpoints
 
         start_options = for_checkpoints((*options.implied, *options.typed))
         options = replace(options, asked=replace(options.asked, start_options=start_options))
@@ -38,10 +38,11 @@ def execute(options: RunOptions) -> int:
         from orch_runtime.cluster.submit import launch
 
         return launch.execute(options, options.on)
-    from orch_runtime.cli import code_pinning, old_checkpoints
-    from orch_runtime.cli.options import flags_after_script
-    from orch_runtime.cli.output import resume_command
-    from orch_runtime.cli.resume.find_checkpoints import store_of
+    from orch_runtime.cli import old_checkpoints
+    from orch_runtime.frontend import code_pinning
+    from orch_runtime.frontend.options import flags_after_script
+    from orch_runtime.frontend.output import resume_command
+    from orch_runtime.frontend.resume.find_checkpoints import store_of
     from orch_runtime.local import resource_limits
     from orch_runtime.local.malloc_arenas import use_one_arena
 

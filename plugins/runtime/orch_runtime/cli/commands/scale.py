@@ -5,8 +5,8 @@ import re
 import click
 
 from orch_runtime.cli.job_client import running, send_command
-from orch_runtime.cli.options.run_checks import refuse
-from orch_runtime.cli.options.shared import job_option
+from orch_runtime.frontend.options.run_checks import refuse
+from orch_runtime.frontend.options.shared import job_option
 
 
 class Scale(click.Command):

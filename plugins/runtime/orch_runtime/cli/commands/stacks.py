@@ -19,9 +19,9 @@ from orch_core.contracts.stack_messages import ProcessStacks, Unknown
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.spawn.orphan_guardian import MARKER
 from orch_runtime.cli import job_client
-from orch_runtime.cli.options.shared import job_option, json_option
-from orch_runtime.cli.output import stack_report
 from orch_runtime.coordinator.status_document import unheard
+from orch_runtime.frontend.options.shared import job_option, json_option
+from orch_runtime.frontend.output import stack_report
 from orch_runtime.local import proc, stack_dumps, stack_frames
 
 

@@ -8,9 +8,9 @@ import click
 
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_status import StatusJson, StatusReader
-from orch_runtime.cli.options.shared import json_option, shown_job_option
-from orch_runtime.cli.output import job_history
 from orch_runtime.coordinator.status_document import FINAL
+from orch_runtime.frontend.options.shared import json_option, shown_job_option
+from orch_runtime.frontend.output import job_history
 
 WATCH_S = 1.0
 NOTHING_RUNS, NO_PROGRESS = 2, 3  # exit codes
@@ -55,7 +55,7 @@ def command(
             if as_json:
                 click.echo(json.dumps(status, allow_nan=False))
             else:
-                from orch_runtime.cli.output.status_text import render  # Rich is slow to import
+                from orch_runtime.frontend.output.status_text import render  # Rich is slow to import
 
                 text = render(status, host, everything=everything)
                 if watch:

@@ -10,7 +10,7 @@ import click
 from orch_core.contracts.errors import Unreachable
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import inspect, running, send_command
-from orch_runtime.cli.options.shared import job_option
+from orch_runtime.frontend.options.shared import job_option
 
 
 @click.command("stop")

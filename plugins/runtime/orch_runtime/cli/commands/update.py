@@ -23,8 +23,8 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import CodeVersion, JobFile
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import inspect, running, send_command
-from orch_runtime.cli.options.shared import job_option
 from orch_runtime.cli.update_progress import await_outcome
+from orch_runtime.frontend.options.shared import job_option
 from orch_runtime.local import code_versions
 from orch_runtime.local.code_archive import CodeArchive
 
@@ -88,8 +88,8 @@ def command(job: str | None, timeout_s: float, script_args: tuple[str, ...] | No
 
 def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
     """Store, check and upload the present code, and describe the change. Raises ConfigurationError."""
-    from orch_runtime.cli.options import wrapped_commands
-    from orch_runtime.cli.resume.find_checkpoints import last_arguments
+    from orch_runtime.frontend.options import wrapped_commands
+    from orch_runtime.frontend.resume.find_checkpoints import last_arguments
     from orch_runtime.protocol.leader.code_updates import why_never
     from orch_runtime.rpc.folder_transfer import upload_code
 

@@ -13,7 +13,7 @@ from collections.abc import Generator, Iterator, Sequence
 from typing import IO, Any
 
 from orch_runtime.cli.doctor.finding import Finding, Level, size
-from orch_runtime.cli.options import run_checks
+from orch_runtime.frontend.options import run_checks
 
 IMPORT_S = 120.0  # PyTorch may be on a slow network file system
 RESET = "reset it (nvidia-smi --gpu-reset) or reboot, and read the kernel's messages: dmesg | grep -i xid"

@@ -21,10 +21,6 @@ from orch_core.contracts.status import AgentStatus, Offer
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
 from orch_runtime.agent.report.reporter import first_sequence
-from orch_runtime.cli.agent_runner import log_to, run_agent
-from orch_runtime.cli.options.network_options import check_addresses
-from orch_runtime.cli.options.run_checks import default_workers, enough_gpus, visible_processes
-from orch_runtime.cli.output import resume_command
 from orch_runtime.cluster import launcher_factory, quorum_watch, sent_folder
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import follow_dashboard
@@ -32,6 +28,10 @@ from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.outage_confirmations import outage_confirmations
 from orch_runtime.cluster.join.queued_agent import JobIsOver, SharedFolder
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
+from orch_runtime.frontend.agent_runner import log_to, run_agent
+from orch_runtime.frontend.options.network_options import check_addresses
+from orch_runtime.frontend.options.run_checks import default_workers, enough_gpus, visible_processes
+from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.agent.quorum_recovery import keeps_hosts

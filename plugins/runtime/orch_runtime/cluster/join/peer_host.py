@@ -28,13 +28,6 @@ from orch_core.network import links
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder, saved_states
 from orch_runtime.agent.agent import Part
-from orch_runtime.cli import code_pinning
-from orch_runtime.cli.agent_runner import log_to, run_agent
-from orch_runtime.cli.job_dashboard import show_dashboard
-from orch_runtime.cli.options.network_options import check_addresses
-from orch_runtime.cli.options.run_checks import visible_processes
-from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.output import resume_command
 from orch_runtime.cluster.cluster_agent import Duties
 from orch_runtime.cluster.dashboard_telemetry import send_to_dashboard
 from orch_runtime.cluster.join import endpoint_claim
@@ -45,6 +38,13 @@ from orch_runtime.cluster.join.joined_agent import JoinedAgent
 from orch_runtime.cluster.join.returning_agent import EarlierAgent
 from orch_runtime.cluster.launcher_factory import RECEIVER
 from orch_runtime.coordinator.status_document import FINAL
+from orch_runtime.frontend import code_pinning
+from orch_runtime.frontend.agent_runner import log_to, run_agent
+from orch_runtime.frontend.job_dashboard import show_dashboard
+from orch_runtime.frontend.options.network_options import check_addresses
+from orch_runtime.frontend.options.run_checks import visible_processes
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.rpc import client

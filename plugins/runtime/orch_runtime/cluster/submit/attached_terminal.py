@@ -22,11 +22,11 @@ from orch_runtime.agent import folder
 from orch_runtime.agent.folder_upkeep import DASHBOARD
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.report.reporter import Reporter
-from orch_runtime.cli.agent_runner import closing_text
-from orch_runtime.cli.output import job_outcome
-from orch_runtime.cli.output.display import Display
-from orch_runtime.cli.output.log_tail import LogTail, worker_logs
 from orch_runtime.cluster.submit_host_state import MESSAGES
+from orch_runtime.frontend.agent_runner import closing_text
+from orch_runtime.frontend.output import job_outcome
+from orch_runtime.frontend.output.display import Display
+from orch_runtime.frontend.output.log_tail import LogTail, worker_logs
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.job_summary import exit_code
 

@@ -21,14 +21,14 @@ from orch_core.contracts.launch import GroupLauncher, Launcher
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder
 from orch_runtime.agent.folder import JobFolder
-from orch_runtime.cli import code_pinning
-from orch_runtime.cli.options.launcher_options import On
-from orch_runtime.cli.options.network_options import warn
-from orch_runtime.cli.options.run_checks import visible_processes
-from orch_runtime.cli.options.run_options import RunOptions, earlier_submission
-from orch_runtime.cli.output import resume_command
 from orch_runtime.cluster import launcher_factory, sent_folder
 from orch_runtime.cluster.submit import attached_terminal, submit_host_daemon
+from orch_runtime.frontend import code_pinning
+from orch_runtime.frontend.options.launcher_options import On
+from orch_runtime.frontend.options.network_options import warn
+from orch_runtime.frontend.options.run_checks import visible_processes
+from orch_runtime.frontend.options.run_options import RunOptions, earlier_submission
+from orch_runtime.frontend.output import resume_command
 from orch_runtime.local.resource_limits import prepare_host
 from orch_runtime.protocol.agent.fleet_size import needed_agents
 

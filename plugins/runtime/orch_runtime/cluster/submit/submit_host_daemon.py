@@ -24,12 +24,12 @@ from orch_core.contracts.launch import MACHINE
 from orch_core.network.hosts import own_address
 from orch_runtime.agent import folder, saved_states, start_reserve
 from orch_runtime.agent.folder import JobFolder
-from orch_runtime.cli.agent_runner import log_to, supervise
-from orch_runtime.cli.job_dashboard import ENDPOINT, show_dashboard
-from orch_runtime.cli.options.run_options import RunOptions
-from orch_runtime.cli.options.shared import DashboardOptions
 from orch_runtime.cluster import launcher_factory, submit_host_state
 from orch_runtime.cluster.submit_host_state import MESSAGES, Submission
+from orch_runtime.frontend.agent_runner import log_to, supervise
+from orch_runtime.frontend.job_dashboard import ENDPOINT, show_dashboard
+from orch_runtime.frontend.options.run_options import RunOptions
+from orch_runtime.frontend.options.shared import DashboardOptions
 from orch_runtime.local.malloc_arenas import use_one_arena
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 

@@ -2,7 +2,7 @@
 
 If the store refuses the mark (:mod:`orch_runtime.checkpoints.doubts`), as a full disk does, the worker deletes the
 manifests of those checkpoints instead, unless a mark covers them already. Either way the user gets a warning, and a
-resume that finds the job's folder writes the mark (:mod:`orch_runtime.cli.resume.missing_marks`).
+resume that finds the job's folder writes the mark (:mod:`orch_runtime.frontend.resume.missing_marks`).
 """
 
 import logging

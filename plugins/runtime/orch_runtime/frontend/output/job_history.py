@@ -20,7 +20,7 @@ from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import DESCRIPTION, EVENTS, PREVIOUS, REMOTE_EVENTS, run_folders
 from orch_runtime.agent.report import leaderless_report
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.output import job_outcome
+from orch_runtime.frontend.output import job_outcome
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.job import History
 from orch_runtime.history.run import Run

@@ -14,8 +14,8 @@ from tenacity import RetryCallState, Retrying, retry_if_exception_type, stop_aft
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.agent import folder
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.resume import find_checkpoints, missing_marks
-from orch_runtime.cli.resume.find_checkpoints import Resumed, StoredRuns
+from orch_runtime.frontend.resume import find_checkpoints, missing_marks
+from orch_runtime.frontend.resume.find_checkpoints import Resumed, StoredRuns
 
 BACK_S = 300.0  # how long to wait for a store; after a power cut the network may return later than this host
 AGAIN_S = 5.0  # between two attempts

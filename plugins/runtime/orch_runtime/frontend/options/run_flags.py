@@ -2,7 +2,7 @@
 
 An option that is declared with `_stored` takes its default from a field of :class:`JobSpec` and is stored in it. A new
 option therefore needs a field and an entry here. Values that depend on other options are computed in
-:mod:`orch_runtime.cli.options.run_options`.
+:mod:`orch_runtime.frontend.options.run_options`.
 """
 
 from collections.abc import Callable
@@ -14,9 +14,9 @@ import click
 from orch_core.contracts.guard import DEFAULT_GUARD, parse_steps
 from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
-from orch_runtime.cli.options import run_checks as checks
-from orch_runtime.cli.options.launcher_options import on_options
-from orch_runtime.cli.options.shared import DASHBOARD_HOST, DASHBOARD_PORT
+from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options.launcher_options import on_options
+from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PORT
 
 DEFAULTS = JobSpec(JobName(""))
 COORDINATORS = 3

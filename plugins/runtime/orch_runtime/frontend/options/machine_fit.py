@@ -7,8 +7,8 @@ from orch_core import cgroups, plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import StartOptions
 from orch_core.network import links
-from orch_runtime.cli.options import run_checks
-from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN
+from orch_runtime.frontend.options import run_checks
+from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN
 from orch_runtime.local import network_interfaces, resource_limits
 
 PROGRAM = re.compile(r"[\w./-]+(?=\s|$)")  # the first word of a shell command, if it needs no expansion

@@ -7,7 +7,7 @@ from functools import cache
 
 import click
 
-from orch_runtime.cli.options.run_flags import declared
+from orch_runtime.frontend.options.run_flags import declared
 
 Options = dict[str, tuple[str, ...]]  # "--workers": ("3",). A flag has no value, and only repeatable options several
 

@@ -15,9 +15,9 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.agent import scaled_workers
 from orch_runtime.agent.folder import job_of, read_description
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.options import recorded_options
-from orch_runtime.cli.options.run_options import RunOptions, script_words, split_own
-from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.frontend.options import recorded_options
+from orch_runtime.frontend.options.run_options import RunOptions, script_words, split_own
+from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.local import code_versions
 
 RESUME = "--resume"

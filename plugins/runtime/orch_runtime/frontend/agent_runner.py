@@ -63,7 +63,7 @@ def run_agent(
         is_launched: Whether a launcher collects this process's output.
     """
     from orch_runtime.agent.agent import WHOLE_JOB, Agent
-    from orch_runtime.cli.output.display import Display
+    from orch_runtime.frontend.output.display import Display
     from orch_runtime.local import peer_memory
 
     part = part or WHOLE_JOB
@@ -106,7 +106,7 @@ def supervise(
     Returns None, without saving a summary, if the submitting host's agent exits while the job continues.
     """
     from orch_runtime.agent.report.reporter import write_summary
-    from orch_runtime.cli.output.job_history import with_counts
+    from orch_runtime.frontend.output.job_history import with_counts
 
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
@@ -131,8 +131,8 @@ def closing_text(
     """Return the text that ends a job's output: its summary, its failure, and `advice` or how to resume it."""
     from orch_core.contracts import codec
     from orch_core.contracts.ids import process_name
-    from orch_runtime.cli.output import job_outcome
-    from orch_runtime.cli.output.display import failure_text, summary_text
+    from orch_runtime.frontend.output import job_outcome
+    from orch_runtime.frontend.output.display import failure_text, summary_text
 
     text, failure = summary_text(summary, path, width), summary.failure
     if failure is not None:

@@ -18,7 +18,7 @@ from orch_core.contracts.job import JobSpec
 from orch_core.contracts.wrapper import Unwrapped, Wrapper
 from orch_core.extras import EXTRAS
 from orch_runtime import torchrun_hint
-from orch_runtime.cli.options.run_checks import MOST_WORKERS, refuse, reshardings
+from orch_runtime.frontend.options.run_checks import MOST_WORKERS, refuse, reshardings
 
 KIND = "wrapper"
 TORCHRUN = ("torchrun", "torch.distributed.run")

@@ -8,10 +8,10 @@ import shlex
 from collections.abc import Sequence
 
 from orch_core.contracts.guard import DEFAULT_GUARD
-from orch_runtime.cli.options.machine_fit import misfit
-from orch_runtime.cli.options.option_words import KEYED, Options, as_words, shown, without
-from orch_runtime.cli.options.recorded_options import RecordedOptions
-from orch_runtime.cli.options.run_flags import DEFAULTS
+from orch_runtime.frontend.options.machine_fit import misfit
+from orch_runtime.frontend.options.option_words import KEYED, Options, as_words, shown, without
+from orch_runtime.frontend.options.recorded_options import RecordedOptions
+from orch_runtime.frontend.options.run_flags import DEFAULTS
 
 DEPENDENTS = {
     "--sync": ("--sync-opt",),

@@ -22,12 +22,12 @@ from orch_core.contracts.wrapper import Unwrapped, Wrapper
 from orch_core.extras import install_command
 from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
-from orch_runtime.cli.options import option_words, wrapped_commands
-from orch_runtime.cli.options import run_checks as checks
-from orch_runtime.cli.options.launcher_options import On
-from orch_runtime.cli.options.launcher_options import read as read_on
-from orch_runtime.cli.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
-from orch_runtime.cli.options.shared import (
+from orch_runtime.frontend.options import option_words, wrapped_commands
+from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options.launcher_options import On
+from orch_runtime.frontend.options.launcher_options import read as read_on
+from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
+from orch_runtime.frontend.options.shared import (
     DASHBOARD_HOST,
     DASHBOARD_PLUGIN,
     DASHBOARD_PORT,
@@ -36,8 +36,8 @@ from orch_runtime.cli.options.shared import (
 )
 
 if TYPE_CHECKING:
-    from orch_runtime.cli.options.kept_options import KeptOptions
-    from orch_runtime.cli.resume.find_checkpoints import Resumed
+    from orch_runtime.frontend.options.kept_options import KeptOptions
+    from orch_runtime.frontend.resume.find_checkpoints import Resumed
 
 _SEVERAL = "for several hosts use --on ssh:HOST,HOST, --on slurm, --on kubernetes or --on ray"
 _LEAVE_OUT = "leave it out"
@@ -246,7 +246,7 @@ def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, i
 
     With `--auto-resume` (`is_auto`), other arguments mean another job.
     """
-    from orch_runtime.cli.resume.find_checkpoints import is_of
+    from orch_runtime.frontend.resume.find_checkpoints import is_of
 
     for path in newest_first(home()):
         if job in (None, path.name) and "@" not in path.name:  # JOB@HOST is an agent's folder
@@ -283,8 +283,8 @@ def _wrapped_batches(spec: JobSpec) -> list[str]:
 
 def _other_arguments(params: Mapping[str, Any], asked: JobSpec, resumed: "Resumed | None") -> str:
     """Return a sentence about how the script's arguments differ from those of the resumed job, or ""."""
-    from orch_runtime.cli.options import recorded_options
-    from orch_runtime.cli.resume.find_checkpoints import last_arguments
+    from orch_runtime.frontend.options import recorded_options
+    from orch_runtime.frontend.resume.find_checkpoints import last_arguments
 
     if resumed is not None:
         run = recorded_options.run_of(resumed, home())
@@ -301,8 +301,8 @@ def _kept_options(
     ctx: click.Context, split: Split, script: str, resumed: "Resumed | None", given: option_words.Options
 ) -> "KeptOptions":
     """Choose the options to take over from the job that `resumed` names, or else from the one that `--on` resumes."""
-    from orch_runtime.cli.options import recorded_options
-    from orch_runtime.cli.options.kept_options import UNKNOWN, KeptOptions
+    from orch_runtime.frontend.options import recorded_options
+    from orch_runtime.frontend.options.kept_options import UNKNOWN, KeptOptions
 
     params, program = ctx.params, script_words(script, split.args, module=split.module, wrapper=split.wrapper)
     kept = KeptOptions(given, [*params["without"], *["--dashboard"] * params["no_dashboard"]])
@@ -459,7 +459,7 @@ def _resumed(
         checks.refuse(f"--checkpoint off with {ways[0]}: leave one out, because a resumed job needs a checkpoint")
     if not location:
         checks.refuse(f"{ways[0]} needs checkpoints: give --checkpoint, or run {install_command('checkpoint-local')}")
-    from orch_runtime.cli.resume import auto_resume, find_checkpoints, missing_marks
+    from orch_runtime.frontend.resume import auto_resume, find_checkpoints, missing_marks
 
     where = location if given["checkpoint"] else None
     if given["auto_resume"]:

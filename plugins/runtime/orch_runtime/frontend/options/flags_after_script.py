@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.cluster_state import Failure
-from orch_runtime.cli.options.run_options import RunCommand, RunOptions, script_words
-from orch_runtime.cli.options.wrapped_commands import is_console_script
+from orch_runtime.frontend.options.run_options import RunCommand, RunOptions, script_words
+from orch_runtime.frontend.options.wrapped_commands import is_console_script
 
 REFUSED = 2  # how argparse and click exit on an unknown option
 

@@ -19,8 +19,8 @@ from orch_core.contracts.job import JobFile, JobStatus
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.output import resume_command
-from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.run import KILLED
 from orch_runtime.history.wording import lasted

@@ -28,8 +28,8 @@ from orch_core.filesystem import is_full
 from orch_core.host_summary import slot_ranges
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.spawn.log_pump import clean
-from orch_runtime.cli.output import large_job_messages
-from orch_runtime.cli.output.lost_speed import LostSpeedNotice
+from orch_runtime.frontend.output import large_job_messages
+from orch_runtime.frontend.output.lost_speed import LostSpeedNotice
 from orch_runtime.history.story import totals
 from orch_runtime.history.wording import counted, lasted
 from orch_runtime.local.priority import lower_priority

@@ -14,7 +14,7 @@ from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, run_folders
 from orch_runtime.checkpoints import doubts, manifests
-from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.protocol.checkpoint.names import run_id
 
 KIND = "difference"

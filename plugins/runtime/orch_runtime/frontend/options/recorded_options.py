@@ -22,10 +22,10 @@ from orch_core.contracts.job import JobFile, JobStatus, StartOptions
 from orch_runtime.agent import folder, scaled_workers
 from orch_runtime.agent.previous_runs import SUMMARY, run_folders
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.options import option_words, run_checks
-from orch_runtime.cli.options.option_words import SECRET, Options, without
-from orch_runtime.cli.options.run_flags import COORDINATORS, DEFAULTS
-from orch_runtime.cli.resume.find_checkpoints import Resumed, last_arguments
+from orch_runtime.frontend.options import option_words, run_checks
+from orch_runtime.frontend.options.option_words import SECRET, Options, without
+from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS
+from orch_runtime.frontend.resume.find_checkpoints import Resumed, last_arguments
 from orch_runtime.protocol.checkpoint.names import run_id
 
 NEVER_KEPT = (

@@ -20,9 +20,9 @@ from orch_core.contracts.ids import LARGE_JOB
 from orch_core.contracts.summary import HistoryCounts
 from orch_core.host_summary import HostSummary, summarize_hosts
 from orch_runtime.agent.spawn.log_pump import clean
-from orch_runtime.cli.output.display import means_text
-from orch_runtime.cli.output.job_outcome import End, because
 from orch_runtime.coordinator.status_document import FINAL
+from orch_runtime.frontend.output.display import means_text
+from orch_runtime.frontend.output.job_outcome import End, because
 from orch_runtime.history import story
 from orch_runtime.history.wording import counted, lasted
 

@@ -19,7 +19,7 @@ from orch_core.contracts.job import JobFile, JobSpec
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, PREVIOUS, run_folders
 from orch_runtime.checkpoints import manifests, runs
-from orch_runtime.cli.resume.checkpoint_choice import is_unique
+from orch_runtime.frontend.resume.checkpoint_choice import is_unique
 from orch_runtime.local import code_versions
 from orch_runtime.protocol.checkpoint.ancestry import Run, Runs
 from orch_runtime.protocol.checkpoint.records import Recipe, Start, Trust

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from orch_core import plugins
-from orch_runtime.cli.options import run_checks as checks
+from orch_runtime.frontend.options import run_checks as checks
 
 # The options that require --on.
 NEEDED = ("on_options", "per_host", "spare_hosts", "send_folder", "host", "insecure", "detach", "dry_run")

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from orch_core import plugins
-from orch_runtime.cli.options.shared import DASHBOARD_PLUGIN, DashboardOptions
+from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN, DashboardOptions
 
 if TYPE_CHECKING:
     from orch_core.contracts.exporter import Dashboard

@@ -8,7 +8,7 @@ from pathlib import Path
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import CodeVersion, JobSpec
 from orch_runtime.checkpoints import manifests
-from orch_runtime.cli.resume import find_checkpoints
+from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.local import code_archive, code_versions
 from orch_runtime.local.code_archive import CodeArchive
 from orch_runtime.protocol.checkpoint.names import run_id
