@@ -53,6 +53,7 @@ class RankState(ScriptState):
     def __init__(self, objects: RankObjects, rank: int, gather: Callable[[Any], list[Any]]) -> None:
         super().__init__(objects)
         self._rank, self._gather = rank, gather
+        self._collected: tuple[dict[Path, _Stored], dict[Path, int]] = {}, {}
 
     def begin_since(self, before: dict[Path, Any]) -> None:
         """Begin, and always save the values that have changed since `before`, a result of `RankObjects.fingerprints`.
@@ -64,13 +65,17 @@ class RankState(ScriptState):
             if entry.kind is Kind.VALUE and self._initial[path][0] != before.get(path):
                 self._initial[path] = None, id(entry.value)
 
-    def write(self, folder: FilePath) -> None:
-        """Write this rank's file. All ranks must call this."""
+    def collect(self) -> None:
+        """Find the changes for :meth:`write`. This needs no other rank, so it may fail on one alone."""
         entries, own = self._objects.table(complete=True).entries, {}
         for path, (operation, value) in self.state_dict()["changes"].items():
             packer, offsets = Packer(), entries[path].detail if isinstance(value, Tensor) else None
             own[path] = _Stored(operation, packer.pack(value, ""), packer.tensors, offsets)
-        digests = {path: stored.digest for path, stored in own.items()}
+        self._collected = own, {path: stored.digest for path, stored in own.items()}
+
+    def write(self, folder: FilePath) -> None:
+        """Write this rank's file. All ranks must call this."""
+        (own, digests), self._collected = self._collected, ({}, {})
         first = self._gather({} if self._rank else digests)[0]
         content = {
             path: None

@@ -32,7 +32,7 @@ def files_in(folder):
     [
         "dropout anchor counter early workers only-model experts",
         "grpo fsdp reference",
-        pytest.param("dropout stream", marks=THOROUGH),
+        pytest.param("dropout stream schedule adafactor", marks=THOROUGH),
         pytest.param("dropout lora fsdp shards", marks=THOROUGH),
     ],
 )
@@ -84,6 +84,12 @@ def test_state_that_nobody_saves_gives_a_warning(tmp_path, feature, text):
     (warning,) = summary(tmp_path)["warnings"]
     assert text in warning
     assert warning in output
+
+
+@THOROUGH
+def test_a_script_that_skips_a_finished_fold_does_not_get_its_weights_for_the_next_one(tmp_path):
+    output = train(tmp_path, *AUTOSAVE, TRAINER, "stages", "folds", faults="kill:0:14", code=2)
+    assert "has finished before with another data set" in output
 
 
 def test_a_wrong_resume_ends_the_job_and_so_does_another_command_with_its_folder(tmp_path):

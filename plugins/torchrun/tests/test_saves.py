@@ -108,3 +108,12 @@ def test_without_autosave_another_number_of_ranks_gives_a_warning():
     job.command("scale", workers="2")
     finish(job)
     assert ["from 4 to 2, so the script may skip or repeat samples" in one for one in job.cluster.warnings] == [True]
+
+
+def test_a_loop_that_completes_its_script_within_the_grace_period_has_no_unsaved_steps():
+    job = saving("a")
+    job.agents["a"].is_leaving = True
+    for rank in range(2):
+        job.exit(rank, 0)
+    job.run(lambda: job.generation.is_over)
+    assert not job.events("checkpoint-failed")

@@ -18,7 +18,6 @@ from orch_integration_transformers.autosave.trainer_files import replaced
 from orch_torchrun.api import Autosave
 
 FINISHED = sys.maxsize  # the epoch of the save after the last step, so that a resume enters no epoch
-COMPARED = ("learning_rate", "lr_scheduler_type", "max_steps", "num_train_epochs", "optim", "seed", "weight_decay")
 FOR_LOGS = {("", "trainer", name) for name in ("_tr_loss", "current_flos")}  # each rank has its own
 
 
@@ -33,19 +32,21 @@ class Facts:
     samples: int  # of a step, on all ranks
     settings: dict[str, str]
     checksums: dict[str, int]
+    trainable: list[bool]  # of the model's parameters, because a callback may freeze some
 
 
 class SavedLoop:
     """One call of `Trainer.train`. `earlier_steps` were made by the script's earlier stages."""
 
     _state: RankState
-    _log: list[Any]  # the Trainer's, as it was loaded
+    _log: list[Any]  # this and `_groups`: as they were loaded, before a resume repeats callbacks and `eval_on_start`
+    _groups: list[dict[str, Any]]
 
     def __init__(self, autosave: Autosave, trainer: Any, frame: FrameType, stage: int, earlier_steps: int) -> None:
         self._autosave, self._votes, self._trainer, self._frame = autosave, autosave.votes, trainer, frame
         self._stage, self._earlier_steps = stage, earlier_steps
         self._before = trainer_files.script_objects(trainer, frame).fingerprints()
-        self._settings = {name: str(getattr(trainer.args, name)) for name in COMPARED}
+        self._settings = autosave.votes.gather(trainer_files.settings(trainer))[0]
         self._resumed: Facts | None = None  # until the script's state is restored
         self._unchecked = ""  # the save whose next batches and loss are awaited
         self._saved_step = self._epoch = self._epoch_began_at = self._batches = 0
@@ -55,11 +56,16 @@ class SavedLoop:
         self._resumed, self._unchecked = facts, name
         if changed := ", ".join(one for one, value in facts.settings.items() if self._settings.get(one) != value):
             if facts.epoch == FINISHED:
-                self._autosave.refuse(f"{name} has finished with another {changed}; choose another folder")
-            self._autosave.warn(f"{name} was saved with another {changed}; its optimizer keeps the old settings")
-        if facts.epoch == FINISHED and self._autosave.rank == 0:
-            print(f"orch: this training has finished before, so train() only loads {name}", file=sys.stderr)
-        return self.run(train, str(trainer_files.checkpoint_in(self._autosave.path / name, facts.step)))
+                self._autosave.refuse(
+                    f"call {self._stage + 1} of train() has finished before with another {changed}; choose another "
+                    "folder, or make the same calls in every run of the script"
+                )
+            self._autosave.warn(f"the script continues from {name}, which was saved with another {changed}")
+        if facts.epoch == FINISHED and self._votes.order.generation == 1:
+            self._autosave.warn(f"an earlier job has finished this training, so train() only loads {name}")
+        load = functools.partial(trainer_files.load_uncast, self._trainer._load_optimizer_and_scheduler)
+        with replaced(self._trainer, _load_optimizer_and_scheduler=load):
+            return self.run(train, str(trainer_files.checkpoint_in(self._autosave.path / name, facts.step)))
 
     def run(self, train: Callable[[Any], Any], start: Any) -> Any:
         """Return `train(start)`, during which the Trainer's methods are wrapped in those below."""
@@ -91,10 +97,10 @@ class SavedLoop:
 
     def _begin(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
         trainer, votes = self._trainer, self._votes
+        self._log, self._groups = [*trainer.state.log_history], [*map(dict, trainer.optimizer.param_groups)]
         control, self._saved_step = plain(*args, **options), trainer.state.global_step
         self._state = RankState(trainer_files.script_objects(trainer, self._frame), self._autosave.rank, votes.gather)
         self._state.begin_since(self._before)
-        self._log = [*trainer.state.log_history]
         votes.send(first_step=votes.report.first_step if votes.steps else self._earlier_steps + self._saved_step)
         return control
 
@@ -142,8 +148,10 @@ class SavedLoop:
     def _save(self) -> None:
         trainer, autosave, step = self._trainer, self._autosave, self._trainer.state.global_step
         samples, sums = trainer.get_total_train_batch_size(trainer.args), trainer_files.checksums(trainer, autosave)
-        facts = Facts(step, self._epoch, step - self._epoch_began_at, autosave.ranks, samples, self._settings, sums)
-        writers = functools.partial(trainer_files.write, trainer), self._state.write
+        position = step, self._epoch, step - self._epoch_began_at
+        trainable = [parameter.requires_grad for parameter in trainer.model.parameters()]
+        facts = Facts(*position, autosave.ranks, samples, self._settings, sums, trainable)
+        writers = functools.partial(trainer_files.write, trainer), lambda _: self._state.collect(), self._state.write
         with Generators.now():
             self._unchecked = autosave.save(
                 self._stage, self._earlier_steps + step, json.dumps(asdict(facts)), *writers
@@ -162,7 +170,11 @@ class SavedLoop:
                 f"{trainer_files.described(trainer, wrong[0])}; if that folder is damaged, move it away, and otherwise "
                 "make the Trainer's subclass save and load them"
             )
-        trainer.state.log_history[:] = self._log  # without a second `eval_on_start`
+        trainer.state.log_history[:] = self._log
+        for group, loaded in zip(trainer.optimizer.param_groups, self._groups, strict=False):
+            group.update(loaded)
+        for parameter, is_trainable in zip(trainer.model.parameters(), facts.trainable, strict=True):
+            parameter.requires_grad_(is_trainable)
         is_resized, losses = facts.ranks != autosave.ranks, list[str]()
         differing = self._state.read(folder, facts.ranks, trainer.args.device, is_resized=is_resized)
         self._state.report_losses(losses.append)

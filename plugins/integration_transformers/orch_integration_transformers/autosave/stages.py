@@ -77,6 +77,10 @@ class Stages:
         sizes = [size for size in range(1, int(micro_batches) + 1) if micro_batches % size == 0]
         if _needs_same_size(trainer):
             sizes = [size for size in sizes if size * own == micro_batches and (facts is None or size == facts.ranks)]
+        # Each restart passes through all stages, and would otherwise grow for one only to shrink for the next.
+        sizes = sorted(
+            {*sizes}.intersection(autosave.votes.report.sizes or autosave.votes.order.inherited.sizes or sizes)
+        )
         if not sizes:
             autosave.refuse(f"these batch settings cannot continue with {samples} samples per step; change them back")
         autosave.votes.send(sizes=tuple(sizes), plan=json.dumps(self._plan))

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from types import FrameType
@@ -11,8 +12,9 @@ from typing import Any
 import torch
 from transformers import PreTrainedModel
 from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import has_length
 
-from orch_adapters import RankObjects, checksum_share, scopes_of
+from orch_adapters import RankObjects, checksum_share, sample_checksum, scopes_of
 from orch_torchrun.api import Autosave
 
 #: Attributes that the Trainer restores, or that hold no state. `_last_loaded_step` describes vLLM's process.
@@ -21,6 +23,8 @@ DATA = ("train_dataset", "eval_dataset", "_eval_dataloaders", "_signature_column
 #: With these arguments a save is complete, is not pushed, and neither rotates other checkpoints nor becomes the best.
 WHILE_SAVING: dict[str, Any] = {"save_only_model": False, "save_on_each_node": False, "push_to_hub": False}
 WHILE_SAVING |= {"save_total_limit": None, "save_strategy": "no"}
+COMPARED = ("learning_rate", "lr_scheduler_type", "max_steps", "num_train_epochs", "optim", "seed", "weight_decay")
+TIMESTAMP = re.compile(r"(\d[-_:.T/ ]?){6,}")
 BUFFER_BYTES = 1 << 20  # larger buffers of the model, such as quantized weights, are left to the Trainer
 
 
@@ -75,13 +79,39 @@ def write(trainer: Any, folder: Path) -> None:
         (checkpoint_in(folder, trainer.state.global_step) / "trainer_state.json").stat()
 
 
+def load_uncast(load: Callable[[str], None], checkpoint: str) -> None:
+    """Load an optimizer's state with its own dtypes. torch would round Adafactor's to those of bfloat16 weights."""
+    plain = torch.optim.Optimizer._process_value_according_to_param_policy
+
+    def place(parameter: torch.Tensor, value: torch.Tensor, *args: Any, **options: Any) -> torch.Tensor:
+        cast = plain(parameter, value, *args, **options)
+        return cast if cast.dtype == value.dtype else value.to(cast.device)
+
+    with replaced(torch.optim.Optimizer, _process_value_according_to_param_policy=staticmethod(place)):
+        load(checkpoint)
+
+
+def settings(trainer: Any) -> dict[str, str]:
+    """Return what tells one training from another, such as two folds. It runs none of the data set's transforms."""
+    data = trainer.train_dataset
+    length = len(data) if has_length(data) else 0
+    if length and hasattr(data, "with_format"):
+        rows = data.with_format(None)[[0, length // 2, length - 1]]
+    else:
+        rows = data.indices if isinstance(data, torch.utils.data.Subset) else data if type(data) is list else None
+    return {name: str(getattr(trainer.args, name)) for name in COMPARED} | {
+        "output_dir": TIMESTAMP.sub("", str(trainer.args.output_dir)),
+        "data set": f"{length} {sample_checksum(rows, 0)}",
+    }
+
+
 def checksums(trainer: Any, autosave: Autosave) -> dict[str, int]:
     """Return the checksums of the optimizer's parameters and state, by "INDEX KEY". All ranks must call this."""
     shares = {
         f"{index} {key}": checksum_share(tensor, autosave.rank)
         for index, parameter in enumerate(_optimized(trainer))
         for key, tensor in {"values": parameter, **trainer.optimizer.state.get(parameter, {})}.items()
-        if torch.is_tensor(tensor) and parameter.requires_grad
+        if torch.is_tensor(tensor) and (parameter.requires_grad or parameter in trainer.optimizer.state)
     }
     names = autosave.votes.gather([] if autosave.rank else [*shares])[0]
     return dict(zip(names, autosave.votes.reduce([shares.get(name, 0) for name in names], "SUM"), strict=True))

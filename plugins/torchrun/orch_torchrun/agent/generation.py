@@ -87,6 +87,11 @@ class LocalGeneration:
         is_able = any(rank.can_save for rank in self.ranks.values())
         return is_able and not (has_failed or self.saves.is_parked or self.group.is_ending)
 
+    @property
+    def has_unsaved_steps(self) -> bool:
+        """Whether a running rank has made steps since the last save."""
+        return any(report.exit is None and report.steps > self.saves.steps for report in self.reports)
+
     def set_counter(self, index: int, value: int) -> None:
         """Write one of the step counters of all ranks."""
         for rank in self.ranks.values():

@@ -213,7 +213,13 @@ class LocalRanks:
             self._saves_until = self._saves_until or (situation.until or now + grace_s) - min(REPORTING_S, grace_s / 4)
             if now < self._saves_until:
                 return self._saves_until
-            self._host.supervisor.announce(f"the script's {grace_s:g} s for a step and a save are over")
+        if self._saves_until is not None and not self._local.group.is_ending and self._local.has_unsaved_steps:
+            message = (
+                f"the script's last steps are not saved: {self._local.saves.error or 'it is ended before its save'}"
+            )
+            self._host.supervisor.announce(message)
+            if situation.intent is Intent.END and now < situation.until:  # a stop, and no leader reports that
+                self._host.supervisor.failed(Failure(WorkerId("agent"), "checkpoint", message), own=True)
         return self._local.end(now, grace_s, self._signal)
 
     def _handle_signals(self) -> None:

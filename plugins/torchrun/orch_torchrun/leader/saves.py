@@ -55,7 +55,9 @@ def report_unsaved(draft: Draft) -> None:
     unsaved = max((rank.steps for rank in draft.ranks()), default=0) - saves.steps
     if ending is None or ending.cause.is_failure or not (saves.can_save or saves.error) or unsaved <= 0:
         return
-    why = f"a step and a save did not fit into {draft.cluster.job.grace_s:g} s, so raise --shutdown-timeout"
+    if all(rank.exit is not None and rank.exit.code == 0 and not rank.exit.was_asked for rank in draft.ranks()):
+        return  # the script has completed within the grace period
+    why = f"a step, any evaluation and a save did not fit into {draft.cluster.job.grace_s:g} s, so raise --shutdown-timeout"
     if any(rank.exit is not None and rank.exit.is_own_failure for rank in draft.ranks()):
         why = "a rank has failed"
     text = f"the script has ended with {unsaved} unsaved step{'s' * (unsaved > 1)}: {saves.error or why}"

@@ -44,7 +44,7 @@ class Autosave:
 
     def check_first_step(self) -> None:
         """End the job if the script trains in a loop that no adapter saves."""
-        if not self.votes.report.can_save:
+        if not (self.votes.report.can_save or self._newest):
             self.refuse(
                 "this script does not train in the loop of transformers' Trainer; leave out --autosave, and call "
                 "should_save() and saved() of orch_torchrun.saving in the script's own loop"

@@ -144,7 +144,8 @@ class SaveVotes:
         if self.order.world_size == 1:
             return values
         devices = [pair.partition(":")[0] for pair in dist.get_backend_config().split(",")]
-        tensor = torch.tensor(values, dtype=torch.int64, device="cpu" if "cpu" in devices else devices[0])
+        device = "cpu" if "cpu" in devices else getattr(dist.group.WORLD, "bound_device_id", None) or devices[0]
+        tensor = torch.tensor(values, dtype=torch.int64, device=device)
         dist.all_reduce(tensor, getattr(dist.ReduceOp, operation))
         return tensor.tolist()
 

@@ -24,6 +24,7 @@ SETTINGS = {
     "workers": {"dataloader_num_workers": 1},
     "only-model": {"save_only_model": True, "save_total_limit": 1},
     "early": {"eval_strategy": "steps", "eval_steps": 1, "eval_on_start": True, "metric_for_best_model": "loss"},
+    "adafactor": {"optim": "adafactor"},
     "long": {"max_steps": 40},
     "no-skip": {"ignore_data_skip": True},
     "grpo": {"num_generations": 2, "max_completion_length": 3, "num_iterations": 2, "bf16": False, "beta": 0.1},
@@ -50,6 +51,15 @@ class Anchor(transformers.TrainerCallback):
     def on_optimizer_step(self, args, state, control, model, **_):
         for name, one in model.named_parameters():
             one.lerp_(self.first[name], 0.05).lerp_(self.mean[name].lerp_(one, 0.2), 0.05)
+
+
+class Schedule(transformers.TrainerCallback):
+    def on_epoch_begin(self, args, state, control, optimizer, **_):
+        optimizer.param_groups[0]["weight_decay"] += 1.0
+
+    def on_step_end(self, args, state, control, model, **_):
+        if state.global_step == 3:
+            model.lm_head.requires_grad_(False)
 
 
 class Subclass(transformers.Trainer):
@@ -97,7 +107,9 @@ def make_model():
     config = (transformers.MixtralConfig if "experts" in FEATURES else transformers.LlamaConfig)(**sizes)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained("base")
     dist.barrier()
-    model = transformers.AutoModelForCausalLM.from_pretrained("base")
+    model = transformers.AutoModelForCausalLM.from_pretrained(
+        "base", dtype=torch.bfloat16 if "adafactor" in FEATURES else None
+    )
     if "lora" not in FEATURES:
         return model
     import peft
@@ -110,7 +122,7 @@ def make_trainer(model, stage):
     settings |= {"learning_rate": 0.01, "logging_steps": 4, "use_cpu": True, "disable_tqdm": True, "report_to": "none"}
     for feature in filter(FEATURES.__contains__, SETTINGS):
         settings |= SETTINGS[feature]
-    callbacks = [Disturb(12 * stage), *[Anchor()] * ("anchor" in FEATURES)]
+    callbacks = [Disturb(12 * stage), *[Anchor()] * ("anchor" in FEATURES), *[Schedule()] * ("schedule" in FEATURES)]
     callbacks += [transformers.EarlyStoppingCallback(9, 100.0)] * ("early" in FEATURES)
     if "grpo" not in FEATURES:
         args, data = transformers.TrainingArguments("output", **settings), Stream() if "stream" in FEATURES else ROWS
@@ -136,8 +148,12 @@ def main():
     transformers.set_seed(5)
     model = make_model()
     for stage in range(2 if "stages" in FEATURES else 1):
+        if "folds" in FEATURES and os.path.exists(f"fold-{stage}"):
+            continue
+        del ROWS[: stage * ("folds" in FEATURES)]
         trainer = make_trainer(model, stage)
         trainer.train()
+        Path(f"fold-{stage}").touch()
     tensors = model.state_dict().values()
     assert all(hasattr(one, "full_tensor") == ("fsdp" in FEATURES) for one in tensors)
     weights = torch.cat([(one.full_tensor() if "fsdp" in FEATURES else one).flatten() for one in tensors]).tolist()
