@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import BatchSampler, RandomSampler
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.training import Generators, split_by_rank
+from orch_runtime.api.training import Generators, as_rank_zero
 
 MOST = 1_000_000  # batches of a sampler without a length, which may be endless
 _FOLLOW_FROM_EPOCH = ("SeedableRandomSampler", "DistributedSampler", "SequentialSampler")
@@ -95,7 +95,7 @@ class EpochOrder:
         outside = Generators.now()
         self._generators.put_back()
         try:
-            with split_by_rank.as_zero():
+            with as_rank_zero():
                 yield
         finally:
             self._generators = Generators.now()

@@ -27,7 +27,16 @@ from orch_adapters.outcomes import Outcome, Piece
 from orch_adapters.script_variables import SCALARS, Variables, package_of, scope_name, scopes_of, script_frames
 from orch_adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import ConfigurationError, LoopError
-from orch_runtime.api.training import Iteration, IterationStage, LoaderLoop, frame_variables, loop_body
+from orch_runtime.api.training import (
+    ITEMS,
+    Body,
+    Done,
+    Iteration,
+    IterationStage,
+    LoaderLoop,
+    local_variables,
+    named_variables,
+)
 
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
@@ -81,7 +90,7 @@ class CustomLoop(LoaderLoop):
         training.objects.scopes |= scopes_of(frame)
         training.state.begin_loop()
         try:
-            self._body = found = loop_body.Body.of(self, frame)
+            self._body = found = Body.of(self, frame)
         except LoopError as error:
             reason = str(error).replace("run.loader()", "the data loader").partition("): ")[0] + ")"
             if training.ranks:
@@ -94,9 +103,9 @@ class CustomLoop(LoaderLoop):
             self._steps.history.irregular |= not self._joins_within
             return
         training.site = f"{self._name} {zlib.crc32(ast.dump(found.loop).encode()):08x}"
-        scope, targets = scope_name(found.frame), loop_body._stored([found.loop.target])
-        assigned = loop_body._stored(found._first_part) - loop_body._handed_on(found.loop)
-        self._temporaries = targets | {name for name in assigned if not training.state.existed((scope, name))}
+        scope = scope_name(found.frame)
+        assigned = {name for name in found.assigned_anew if not training.state.existed((scope, name))}
+        self._temporaries = found.targets | assigned
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
 
     @property
@@ -150,16 +159,13 @@ class CustomLoop(LoaderLoop):
         if frame is not None:
             callers = script_frames(frame)
             is_loop = [
-                loop_body.ITEMS in frame_variables.seen(one, [loop_body.ITEMS])
-                if is_replay
-                else one is self._body.frame
-                for one in callers
+                ITEMS in named_variables(one, [ITEMS]) if is_replay else one is self._body.frame for one in callers
             ]
             if is_replay and self._body.frame.f_code.co_name == "<module>":
                 is_loop = [one.f_code.co_name == "<module>" for one in callers]
             *helpers, loop = callers[: is_loop.index(True) + 1]
             if is_replay and loop.f_code.co_name != "<module>":
-                scopes = {scope_name(self._body.frame): frame_variables.variables(loop)}
+                scopes = {scope_name(self._body.frame): local_variables(loop)}
             places = dict(self._read_later(loop, helpers))
         if not is_replay:
             self._places = places
@@ -176,7 +182,7 @@ class CustomLoop(LoaderLoop):
         yield from _places("", loop, [access for access in accesses if access[0] in self._temporaries])
         known = {id(entry.value) for entry in self._before.table.entries.values()} if helpers else set()
         for frame in helpers:
-            own = frame_variables.variables(frame)
+            own = local_variables(frame)
             others = {
                 name for name, value in own.items() if callable(value) or id(value) in known or _is_context(value)
             }
@@ -291,7 +297,7 @@ class CustomLoop(LoaderLoop):
         self._before, self._loss, self._deferred = Snapshot(self._training.objects), None, {}
         self._stage, self._observed = IterationStage.AGAIN, Outcome()
         try:
-            with suppress(loop_body.Done):
+            with suppress(Done):
                 self._body.run(piece.inputs, {})
         finally:
             if self._loss is None:  # the script has skipped the batch, or has failed
@@ -322,7 +328,7 @@ def _places(where: str, frame: FrameType, accesses: Sequence[variable_liveness.A
 
     A mutable mapping yields one triple for each item. `where` is appended to each name.
     """
-    known = frame_variables.seen(frame, {access[0] for access in accesses}) if accesses else {}
+    known = named_variables(frame, {access[0] for access in accesses}) if accesses else {}
     is_module = frame.f_code.co_name == "<module>"
     local = {*frame.f_code.co_varnames, *frame.f_code.co_cellvars}
     for name, *keys in sorted(accesses, key=str):

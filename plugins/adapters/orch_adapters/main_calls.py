@@ -22,7 +22,7 @@ import torch
 from orch_adapters.object_changes import can_send
 from orch_adapters.script_variables import script_frames
 from orch_core.filesystem import is_full, write_atomically
-from orch_runtime.api.training import bytes_of, current, decode, encode, frame_variables
+from orch_runtime.api.training import bytes_of, calling_frames, current, decode, encode, named_variables
 
 T = TypeVar("T")
 
@@ -93,12 +93,12 @@ def _place(frame: FrameType) -> str:
     name covers the lines of all callers, and their arguments that are strings, such as the name of a data set.
     """
     outermost, callers = script_frames(frame)[-1:], []
-    for caller in frame_variables.callers(frame):
+    for caller in calling_frames(frame):
         if caller.f_globals is globals():
             continue
         code = caller.f_code
         names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]
-        texts = [value for value in frame_variables.seen(caller, names).values() if isinstance(value, str)]
+        texts = [value for value in named_variables(caller, names).values() if isinstance(value, str)]
         callers.append((code.co_qualname, caller.f_lineno, texts))
         if caller in outermost:
             break

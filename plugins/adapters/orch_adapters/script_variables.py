@@ -39,7 +39,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from orch_runtime.api.training import frame_variables, is_installed_file
+from orch_runtime.api.training import assign_variables, calling_frames, is_installed_file, local_variables
 
 #: A scope's name, then attribute or variable names (str) and keys of items (a tuple of one key).
 Path: TypeAlias = tuple[Any, ...]
@@ -141,12 +141,12 @@ class Variables:
         self.frame = frame
 
     def items(self) -> Iterable[tuple[str, Any]]:
-        return frame_variables.variables(self.frame).items()
+        return local_variables(self.frame).items()
 
     def __setitem__(self, name: str, value: Any) -> None:
         code = self.frame.f_code
         if name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):  # a resumed script may have lost it
-            frame_variables.assign(self.frame, {name: value})
+            assign_variables(self.frame, {name: value})
 
 
 class ScriptObjects:
@@ -412,7 +412,7 @@ def scope_name(frame: FrameType) -> str:
 def script_frames(frame: FrameType | None) -> list[FrameType]:
     """Return the frames of the script's own code, from `frame` outwards."""
     main = vars(sys.modules["__main__"])  # the worker's entry module has had that name, too
-    named = ((one, one.f_globals.get("__name__", "")) for one in frame_variables.callers(frame))
+    named = ((one, one.f_globals.get("__name__", "")) for one in calling_frames(frame))
     return [one for one, name in named if (one.f_globals is main if name == "__main__" else is_own_module(name))]
 
 

@@ -23,9 +23,10 @@ from orch_runtime.api.training import (
     OtherRounding,
     Prepared,
     Session,
-    accelerator,
+    device_generator_state,
     has_used_compile,
     seed_all,
+    set_device_generator_state,
 )
 
 SKETCHED = 256  # roughly how many elements of each tensor are compared
@@ -106,14 +107,14 @@ class TrialPasses:
 
     def has_samples(self, selection: Selection, step_pass: StepPass) -> bool:
         """Return whether a pass of the step has had the inputs of `selection`, which random augmentation prevents."""
-        generators, on_device = Generators.now(), accelerator.generator_state()
+        generators, on_device = Generators.now(), device_generator_state()
         try:
             with sandbox(self._session):
                 pairs = zip(step_pass.inputs, self._pieces(selection), strict=True)
                 return all(is_equal(_plain(inputs), _plain(piece.inputs)) for inputs, piece in pairs)
         finally:
             generators.put_back()
-            accelerator.set_generator_state(on_device)
+            set_device_generator_state(on_device)
 
     def _pieces(self, selection: Selection) -> list[Piece]:
         return [self._make_piece([self._batches[number][at] for at in own], number) for number, own in selection]

@@ -23,12 +23,12 @@ from torch.utils.data import ChainDataset
 from orch_runtime.api.training import (
     Generators,
     WorkerInfo,
+    as_rank_zero,
     bytes_of,
     decode,
     encode,
     seed_of,
     seed_sample,
-    split_by_rank,
     swap_worker_info,
 )
 from orch_streams import lane_dependence, library_workarounds
@@ -99,7 +99,7 @@ class IsolatedStream:
     @contextmanager
     def surroundings(self) -> Iterator[None]:
         """Install this lane's worker info and generator states for the duration of the context."""
-        with _SURROUNDINGS, split_by_rank.as_zero():
+        with _SURROUNDINGS, as_rank_zero():
             generators, info = Generators.now(), swap_worker_info(self._info)
             if self._generators is None:
                 seed_sample(seed_of("lane", self._seed))

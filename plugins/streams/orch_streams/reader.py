@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from torch.utils.data import default_collate
 
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.training import Generators, Lane, Mark, sample_checksum, seed_of, seed_sample, split_by_rank
+from orch_runtime.api.training import Generators, Lane, Mark, as_rank_zero, sample_checksum, seed_of, seed_sample
 from orch_streams.isolated_stream import IsolatedStream, Stream
 from orch_streams.stream_assignment import Report
 
@@ -188,7 +188,7 @@ def collate(stream: Stream, samples: list[Any], lane: int, start: int) -> Any:
         return default_collate(samples)
     with Generators.now():
         seed_sample(seed_of("collate", stream.seed, lane, start))
-        with split_by_rank.as_zero():
+        with as_rank_zero():
             return stream.collate([_own(sample) for sample in samples])
 
 

@@ -4,7 +4,16 @@ import socket
 from collections.abc import Iterable
 from functools import partial
 
-from orch_runtime.api.training import Lane, Mark, Progress, loader_process
+from orch_runtime.api.training import (
+    Lane,
+    LoaderFailure,
+    Mark,
+    Progress,
+    parent_requests,
+    reply_to_parent,
+    start_loader_process,
+    stop_loader_processes,
+)
 from orch_streams.isolated_stream import Stream
 from orch_streams.reader import Answer, Reader, Request
 
@@ -64,24 +73,24 @@ class _LocalReader(Reader):
 
 class _ProcessReader:
     def __init__(self, stream: Stream, number: int, lane: Lane) -> None:
-        self._process = loader_process.start(number, partial(_serve, stream, number, lane))
+        self._process = start_loader_process(number, partial(_serve, stream, number, lane))
         self._process.doing = f"read a lane of {stream.name}"
 
     def ask(self, lane: Lane, request: Request, then: Request | None) -> None:
         self._process.send((lane._replace(mark=Mark()), request, then))
 
     def take(self) -> Answer:
-        answer: Answer | loader_process.Failed = self._process.receive()
-        if isinstance(answer, loader_process.Failed):
+        answer: Answer | LoaderFailure = self._process.receive()
+        if isinstance(answer, LoaderFailure):
             answer.reraise()
         return answer
 
     def close(self) -> None:
-        loader_process.stop([self._process])
+        stop_loader_processes([self._process])
 
 
 def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None:
-    requests = loader_process.requests(sock)
+    requests = parent_requests(sock)
     is_asked = False
     try:
         reader, ready = Reader(stream, number, lane), dict[Request, Answer]()
@@ -89,9 +98,9 @@ def _serve(stream: Stream, number: int, lane: Lane, sock: socket.socket) -> None
             is_asked = True
             reader.move_to(lane)
             answer = ready.get(request) or reader.answer(request)
-            loader_process.reply(sock, answer, number)
+            reply_to_parent(sock, answer, number)
             is_asked = False
             ready = {then: reader.answer(then)} if then and then.moves_to <= answer.report.seen else {}
     except Exception as error:  # noqa: BLE001 - it is raised again in the parent
         if is_asked or next(requests, None):
-            loader_process.reply(sock, loader_process.Failed(error, number), number)
+            reply_to_parent(sock, LoaderFailure(error, number), number)

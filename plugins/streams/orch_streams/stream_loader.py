@@ -27,12 +27,12 @@ from orch_runtime.api.training import (
     Progress,
     ShardSamples,
     StepDriver,
+    as_rank_zero,
     batches_in,
     check_batch,
+    current_local_ranks,
     cut,
-    local_ranks,
     seed_of,
-    split_by_rank,
 )
 from orch_streams import lane_dependence, library_workarounds, repeatability_checks, stream_assignment
 from orch_streams.isolated_stream import Stream
@@ -115,13 +115,13 @@ class StreamLoader(Loader):
         self._is_compared = False  # this worker has sent the checksum of the stream's first samples
 
     def __len__(self) -> int:
-        with split_by_rank.as_zero():
+        with as_rank_zero():
             return batches_in(len(self.dataset), self._batching.size, drop_last=self._batching.drop_last)
 
     @property
     def length(self) -> int:
         try:
-            with split_by_rank.as_zero():
+            with as_rank_zero():
                 return len(self.dataset)
         except (TypeError, NotImplementedError):
             return 0
@@ -369,7 +369,7 @@ class StreamLoader(Loader):
         return self._readers
 
     def _note(self, answer: Answer) -> Any:
-        if len({*local_ranks.current().gather("reading a stream", (answer.report.seen, answer.report.checksum))}) > 1:
+        if len({*current_local_ranks().gather("reading a stream", (answer.report.seen, answer.report.checksum))}) > 1:
             raise ConfigurationError(OTHER_ON_RANKS.format(name=self._stream.name))
         self._steps.work.found.append(msgspec.json.encode(answer.report).decode())
         if answer.strayed:

@@ -35,7 +35,7 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from orch_runtime.api.dataplane import gloo, local_ranks
+from orch_runtime.api.dataplane import RANK_VARIABLE, gloo
 from orch_testing import fake_host, fake_products
 
 NAME = "fake"
@@ -134,7 +134,7 @@ class Module:
         if self._number is None:
             if not (visible := self._visible()):
                 raise RuntimeError("No fake devices are available")
-            is_first = local_ranks.RANK_VARIABLE in os.environ and self.VISIBLE_DEVICES in os.environ  # see `show_only`
+            is_first = RANK_VARIABLE in os.environ and self.VISIBLE_DEVICES in os.environ  # see `show_only`
             self._number = visible[0 if is_first else int(os.environ.get("ORCH_SLOT", "0")) % len(visible)]
         return self._number
 

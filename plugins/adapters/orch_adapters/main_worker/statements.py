@@ -30,7 +30,13 @@ from orch_adapters.script_state import ScriptState
 from orch_adapters.script_variables import Kind, Path, ScriptObjects, scope_name, shown
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import OrchError
-from orch_runtime.api.training import Generators, Session, accelerator, frame_variables
+from orch_runtime.api.training import (
+    Generators,
+    Session,
+    device_generator_state,
+    named_variables,
+    set_device_generator_state,
+)
 
 MOST = 64  # statements between two steps
 JOURNALED = (bool, int, float, str, type(None))
@@ -147,7 +153,7 @@ class MainStatements:
         if self._session.is_main:
             _after(frame, site, functools.partial(self._complete, duty))
         else:
-            variables = frame_variables.seen(frame, _variables_of(site))
+            variables = named_variables(frame, _variables_of(site))
             self._keep(duty, site, frame.f_globals["__name__"], scope_name(frame), variables)
 
     def _observed(self, site: Site, hook: Callable[..., Any]) -> Callable[..., Any]:
@@ -344,7 +350,7 @@ class MainStatements:
         now, prepared = Snapshot(self._objects), self._session.prepared
         with ExitStack() as undo, Generators.now(), self.in_epoch(due["epoch"]):
             undo.enter_context(without_checkpoints_after(self._journal.written_at))
-            undo.callback(accelerator.set_generator_state, accelerator.generator_state())
+            undo.callback(set_device_generator_state, device_generator_state())
             for module in (module for model in prepared.models for module in model.modules()):
                 undo.callback(setattr, module, "training", module.training)
             undo.callback(now.restore, due["earlier"])

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from orch_core.contracts import codec
 from orch_core.contracts.device_messages import Device
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.replay import device_selection
+from orch_runtime.api.replay import in_child, list_devices, show_only
 
 BUSY_SHARE = 0.1  # of a GPU's memory. A driver or a desktop uses less
 QUERY = ("nvidia-smi", "--query-gpu=uuid,memory.used,memory.total", "--format=csv,noheader,nounits")
@@ -23,13 +23,13 @@ def show_one(kind: str, wanted: int | None, *, job_is_running: bool, forks: bool
     """Hide all devices but the one that :func:`choose` returns. With `forks`, the driver does not start here."""
 
     def listed() -> bytes:
-        return codec.encode(device_selection.list_devices(kind, os.environ))
+        return codec.encode(list_devices(kind, os.environ))
 
-    if (found := device_selection.in_child(listed) if forks else listed()) is None:
+    if (found := in_child(listed) if forks else listed()) is None:
         raise ConfigurationError("the driver has failed while the devices were listed: run orch doctor")
     if devices := codec.decode(tuple[Device, ...], found):
         device = choose(devices, wanted, job_is_running=job_is_running)
-        if not device_selection.show_only(kind, device, os.environ, by_uuid=False) and device != devices[0]:
+        if not show_only(kind, device, os.environ, by_uuid=False) and device != devices[0]:
             raise ConfigurationError(f"orch cannot hide {kind} devices: show only one yourself, and give --device 0")
 
 

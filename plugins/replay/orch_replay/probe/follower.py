@@ -15,7 +15,7 @@ from orch_replay.probe import device_choice, sample_order
 from orch_replay.probe.debugger import Debugger
 from orch_replay.probe.inspector import Inspector
 from orch_replay.probe.state_comparison import StateComparison
-from orch_runtime.api.replay import OpenBatch, ReplaySession, Save, accelerator
+from orch_runtime.api.replay import OpenBatch, ReplaySession, Save, accelerator_kind
 
 
 class Follower:
@@ -36,7 +36,7 @@ class Follower:
         self._is_last_step_over = False  # an exchange in its post-backward code offers the state too early
 
     def select_device(self, *, forks: bool = False) -> None:
-        if (kind := accelerator.kind()) is None or kind == self._kind:
+        if (kind := accelerator_kind()) is None or kind == self._kind:
             return
         orders, self._kind = self._orders, kind
         try:

@@ -9,5 +9,5 @@ from orch_runtime.dataplane.tensors.model_buffers import BufferLayout
 from orch_runtime.dataplane.wire.link_ends import Link
 from orch_runtime.dataplane.wire.peer_group import PeerGroup
 from orch_runtime.dataplane.wire.tcp_framing import Kind
-from orch_runtime.local import local_ranks
+from orch_runtime.local.local_ranks import RANK_VARIABLE
 from orch_runtime.local.peer_memory import Window, reach

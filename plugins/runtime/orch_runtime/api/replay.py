@@ -1,6 +1,7 @@
 """The interface for `orch replay` in a script's process: a session that repeats past steps, and observed passes."""
 
-from orch_runtime.worker import accelerator, device_selection
+from orch_runtime.worker.accelerator import kind as accelerator_kind
+from orch_runtime.worker.device_selection import in_child, list_devices, show_only
 from orch_runtime.worker.internals.backward_patch import Losses, wrap_backward
 from orch_runtime.worker.replay.rehearsed_passes import OpenBatch, RehearsedPasses
 from orch_runtime.worker.replay.replay_session import ReplaySession, Save

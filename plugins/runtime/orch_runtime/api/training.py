@@ -1,20 +1,30 @@
 """The loops, loaders and state of a worker, for framework adapters and other kinds of loaders."""
 
 from orch_runtime.dataplane.wire.tcp_framing import bytes_of
-from orch_runtime.local import local_ranks
+from orch_runtime.local.local_ranks import current as current_local_ranks
 from orch_runtime.local.own_code import is_installed_file, is_orch_module
 from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
-from orch_runtime.worker import accelerator
-from orch_runtime.worker.data import loader_process
+from orch_runtime.worker.accelerator import generator_state as device_generator_state
+from orch_runtime.worker.accelerator import set_generator_state as set_device_generator_state
 from orch_runtime.worker.data.checksums import sample_checksum
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader, data_checksum, moved
+from orch_runtime.worker.data.loader_process import Failed as LoaderFailure
+from orch_runtime.worker.data.loader_process import reply as reply_to_parent
+from orch_runtime.worker.data.loader_process import requests as parent_requests
+from orch_runtime.worker.data.loader_process import start as start_loader_process
+from orch_runtime.worker.data.loader_process import stop as stop_loader_processes
 from orch_runtime.worker.data.samples import FEW, NO_SHARD, ShardSamples
 from orch_runtime.worker.data.sampling import ReadingOrder, checksum
 from orch_runtime.worker.diagnostics.other_rounding import PRODUCTS, OtherRounding
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
-from orch_runtime.worker.internals import frame_variables, loop_body, split_by_rank
+from orch_runtime.worker.internals.frame_variables import assign as assign_variables
+from orch_runtime.worker.internals.frame_variables import callers as calling_frames
 from orch_runtime.worker.internals.frame_variables import readers
+from orch_runtime.worker.internals.frame_variables import seen as named_variables
+from orch_runtime.worker.internals.frame_variables import variables as local_variables
+from orch_runtime.worker.internals.loop_body import ITEMS, Body, Done
+from orch_runtime.worker.internals.split_by_rank import as_zero as as_rank_zero
 from orch_runtime.worker.internals.torch_private import has_used_compile
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 from orch_runtime.worker.loops.batch_loop import Batch

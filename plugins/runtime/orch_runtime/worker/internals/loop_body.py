@@ -74,6 +74,16 @@ class Body:
         """The local variables of the function that contains the loop, not those of a replay."""
         return frame_variables.variables(self.frame)
 
+    @property
+    def targets(self) -> set[str]:
+        """The variables that the `for` statement assigns."""
+        return _stored([self.loop.target])
+
+    @property
+    def assigned_anew(self) -> set[str]:
+        """The variables that the replayed statements assign, and whose earlier values no iteration reads."""
+        return _stored(self._first_part) - _handed_on(self.loop)
+
     def begin(self, values: Mapping[str, Any]) -> None:
         """Start an iteration: assign `values` to the loop's variables, and save the state that a replay starts from."""
         if values:
@@ -96,7 +106,7 @@ class Body:
     @cached_property
     def _handed_on(self) -> set[str]:
         """The variables whose values may carry over from one iteration to the next."""
-        return _handed_on(self.loop) | self._changed_inside - _stored([self.loop.target])
+        return _handed_on(self.loop) | self._changed_inside - self.targets
 
     @cached_property
     def _needed(self) -> set[str]:
@@ -107,7 +117,7 @@ class Body:
     def _named(self) -> set[tuple[str, ...]]:
         """The dotted names in the replayed statements, such as `a.b.c`, except those that start at a loop variable."""
         paths = {path for statement in self._first_part for node in ast.walk(statement) if (path := _path(node))}
-        return {path for path in paths if path[0] not in _stored([self.loop.target])}
+        return {path for path in paths if path[0] not in self.targets}
 
     @cached_property
     def _reached(self) -> ReachableObjects:
