@@ -18,7 +18,7 @@ import click
 from orch_check import sandbox
 from orch_check.probe import disable_experiment_trackers
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.host import proc
+from orch_runtime.api.host import marked_processes
 
 MARKER = "ORCH_SANDBOX"  # holds the folder of a run, and marks all of its processes
 POLL_S = 0.05
@@ -157,7 +157,7 @@ def _kill_marked(marker: str) -> None:
 
     Killing a process group would not do: workers have their own sessions, and so may the script's subprocesses.
     """
-    while pids := proc.marked(marker):
+    while pids := marked_processes(marker):
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)

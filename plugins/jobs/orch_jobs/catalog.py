@@ -12,7 +12,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.curves.file_format import FOLDER
 from orch_jobs import job
 from orch_jobs.job import Job
-from orch_runtime.api.jobs import collect, folder, job_outcome
+from orch_runtime.api.jobs import LOGS, collect, job_of, jobs_home, newest_first, read_description, read_summary
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -61,14 +61,14 @@ class Catalog:
     """The jobs in the folder `home`, for repeated use: an ended job is read again only if its files have changed."""
 
     def __init__(self, home: Home = None) -> None:
-        self.home = folder.home() if home is None else Path(home).absolute()
+        self.home = jobs_home() if home is None else Path(home).absolute()
         self._known: dict[str, tuple[object, Job]] = {}
 
     def folders(self) -> dict[str, list[Path]]:
         """Return the folders of each job, the newest job first. The first folder describes the job best."""
         found: defaultdict[str, list[Path]] = defaultdict(list)
-        for path in folder.newest_first(self.home):
-            found[folder.job_of(path)].append(path)
+        for path in newest_first(self.home):
+            found[job_of(path)].append(path)
         return {name: sorted(paths, key=_rank) if paths[1:] else paths for name, paths in found.items()}
 
     def jobs(self, only: str | None = None, track: Callable[[Sequence[str]], Iterable[str]] = iter) -> list[Job]:
@@ -87,8 +87,8 @@ class Catalog:
 def _rank(path: Path) -> tuple[float, bool, bool, bool]:
     """Sort a job's folders: the newest run's first, and of those the submitting host's, then an agent's that stayed."""
     with suppress(ConfigurationError):
-        has_left = bool((job_outcome.read_summary(path) or {"left": True}).get("left"))
-        return -folder.read_description(path).started_at, "@" in path.name, not (path / folder.LOGS).is_dir(), has_left
+        has_left = bool((read_summary(path) or {"left": True}).get("left"))
+        return -read_description(path).started_at, "@" in path.name, not (path / LOGS).is_dir(), has_left
     return 0.0, True, True, True
 
 

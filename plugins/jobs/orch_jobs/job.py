@@ -15,7 +15,17 @@ from orch_core.curves import reader
 from orch_core.curves.reader import Curve, Curves
 from orch_jobs import settings
 from orch_jobs.curve_table import EVALUATED, Table, columns
-from orch_runtime.api.jobs import History, folder, job_history, job_outcome, wording
+from orch_runtime.api.jobs import (
+    History,
+    HistoryReader,
+    incident_title,
+    is_living,
+    is_unfinished,
+    job_of,
+    read_description,
+    read_outcome,
+    read_summary,
+)
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -87,17 +97,17 @@ def read(path: Path, parts: Sequence[Path] = ()) -> Job:
     try:
         return _read(path, tuple(parts))
     except (ConfigurationError, OSError, ValueError, LookupError, TypeError) as error:
-        return Job(folder.job_of(path), path, UNREADABLE, error=str(error))
+        return Job(job_of(path), path, UNREADABLE, error=str(error))
 
 
 def _read(path: Path, parts: tuple[Path, ...]) -> Job:
-    described, summary = folder.read_description(path), job_outcome.read_summary(path)
+    described, summary = read_description(path), read_summary(path)
     recorded = read_curves(path, parts)
-    end = job_outcome.outcome(path, summary)
+    end = read_outcome(path, summary)
     state = end.how
     if summary is None or summary.get("left"):
-        state = RUNNING if any(map(folder.is_living, (path, *parts))) else DETACHED if described.on else state
-    files = job_history.HistoryReader(path)
+        state = RUNNING if any(map(is_living, (path, *parts))) else DETACHED if described.on else state
+    files = HistoryReader(path)
     history = files.running() if state in (RUNNING, DETACHED) else files.ended(summary)
     steps = end.step or 0
     if summary is None:
@@ -106,7 +116,7 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
     marks += [Mark("resume", one.step, one.time, f"resumed from step {one.step}") for one in recorded.resumes]
     metrics = {name: _metric(name, curve, described.spec.keep_best) for name, curve in columns(recorded).items()}
     return Job(
-        folder.job_of(path),
+        job_of(path),
         path,
         state,
         steps,
@@ -123,10 +133,10 @@ def _read(path: Path, parts: tuple[Path, ...]) -> Job:
 
 def read_curves(path: Path, parts: Sequence[Path] = ()) -> Curves:
     """Return the curves of the job in the folder `path`, completed from its other hosts. Raises ConfigurationError."""
-    described = folder.read_description(path)
+    described = read_description(path)
     asked = described.spec.resume
-    if parts and described.on and (folder.is_living(path) or not folder.is_unfinished(path)):
-        sent, summary = reader.read([path], described.started_at, asked=asked), job_outcome.read_summary(path)
+    if parts and described.on and (is_living(path) or not is_unfinished(path)):
+        sent, summary = reader.read([path], described.started_at, asked=asked), read_summary(path)
         gapless = {len(curve.step) for curve in sent.steps.values() if len(curve.step) == curve.step[-1] + 1}
         if gapless and (summary is None or summary.get("steps") in gapless):
             return sent  # complete, so the copy of each host need not be read
@@ -138,7 +148,7 @@ def _marks(history: History) -> Iterator[Mark]:
     names_hosts = history.names_hosts
     for run in history.runs:
         for one in run.failures:
-            yield Mark("failure", one.step or 0, one.at, wording.title(one, names_hosts=names_hosts))
+            yield Mark("failure", one.step or 0, one.at, incident_title(one, names_hosts=names_hosts))
         for kind in ("spike", "non-finite", "skipped"):
             events = [event for event in run.events if event.kind == kind][-BAD_STEPS_MARKED:]
             yield from (Mark(kind, event.step or 0, event.at, event.text) for event in events)

@@ -19,7 +19,29 @@ from orch_core.curves import reader
 from orch_core.curves.file_format import run_id
 from orch_core.curves.reader import Curves, Resume
 from orch_replay.messages import StoredState
-from orch_runtime.api.jobs import code_versions, folder, job_history, job_outcome, manifests
+from orch_runtime.api.jobs import (
+    age_of,
+    code_history,
+    continued_runs,
+    folder_to_show,
+    found_checkpoints,
+    global_step_of,
+    is_continued,
+    is_living,
+    is_unfinished,
+    job_of,
+    jobs_home,
+    newest_first,
+    origins_of,
+    read_description,
+    read_history,
+    read_manifest,
+    read_summary,
+    run_of,
+    skipped_steps_of,
+    step_of,
+    submitting_folder,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,10 +76,10 @@ class JobRecord:
 
 def read(job: str | None) -> JobRecord:
     """Read the record of the job with this name, or of the newest job. Raises ConfigurationError."""
-    path = folder.submitting_folder(folder.to_show(folder.home(), job))
-    described = folder.read_description(path)
+    path = submitting_folder(folder_to_show(jobs_home(), job))
+    described = read_description(path)
     _check_supported(described.spec)
-    parts = [one for one in folder.newest_first(path.parent) if one != path and folder.job_of(one) == described.job]
+    parts = [one for one in newest_first(path.parent) if one != path and job_of(one) == described.job]
     curves = reader.read([path, *parts], described.started_at, asked=described.spec.resume, with_norms=True)
     programs = _programs(path, described)
     stored = _stored(
@@ -66,22 +88,22 @@ def read(job: str | None) -> JobRecord:
     run = run_id(described.started_at)
     origins = _origins(run, described.spec, stored, curves.resumes)
     line = on_the_line(stored, run, origins, curves.resumes)
-    summary = job_outcome.read_summary(path) or {}
+    summary = read_summary(path) or {}
     newest = line[max(line)].manifest if line else None
     cuts = _shard_counts(described.spec, newest, origins, str(summary.get("cuts", "")))
-    skipped = summary.get("skipped_steps") or ("" if newest is None else manifests.skipped_steps(newest))
+    skipped = summary.get("skipped_steps") or ("" if newest is None else skipped_steps_of(newest))
     stretches = [_as_trained(one, cuts, skipped) for one in stretches_of(programs, origins, run)]
     done = [summary.get("steps") or 0, *line, *(int(curve.step[-1]) + 1 for curve in curves.steps.values())]
     return JobRecord(
         described.job,
         path,
         max(done),
-        any(map(folder.is_living, (path, *parts))) or folder.is_unfinished(path),
+        any(map(is_living, (path, *parts))) or is_unfinished(path),
         summary.get("status") == "finished",
         stretches,
         line,
         curves,
-        {event.step or 0 for event in job_history.read(path).runs[-1].events if event.kind == "skipped"},
+        {event.step or 0 for event in read_history(path).runs[-1].events if event.kind == "skipped"},
         _doubts(path, newest, summary),
     )
 
@@ -101,11 +123,11 @@ def _check_supported(spec: JobSpec) -> None:
 
 def _programs(path: Path, described: JobFile) -> list[Stretch]:
     """Return the programs of all known runs, oldest first. Jobs of earlier releases have only their job files."""
-    history = code_versions.history(path)
+    history = code_history(path)
     pinned = [
         Stretch(one.code.since, replace(one.spec, code=one.code), one.started_at, one.directory) for one in history
     ]
-    files = [*map(folder.read_description, job_history.continued(path)), described]
+    files = [*map(read_description, continued_runs(path)), described]
     unpinned = [one for one in files if all(one.started_at != program.started_at for program in pinned)]
     return [*(Stretch(0, one.spec, one.started_at, one.directory) for one in unpinned), *pinned]
 
@@ -115,10 +137,10 @@ def _stored(urls: Iterable[str]) -> list[Checkpoint]:
     for url in sorted(urls):
         try:
             store = plugins.installed().make_checkpoint_store(url)
-            for name in manifests.found(store):
+            for name in found_checkpoints(store):
                 with suppress(KeyError, MalformedMessage):  # deleted meanwhile, or damaged
-                    manifest = manifests.read(store, name)
-                    found.append(Checkpoint(StoredState(url, name, manifests.global_step(manifest)), manifest))
+                    manifest = read_manifest(store, name)
+                    found.append(Checkpoint(StoredState(url, name, global_step_of(manifest)), manifest))
         except OSError as error:
             raise ConfigurationError(f"the checkpoints in {url} cannot be read: {error}") from error
     return found
@@ -126,12 +148,12 @@ def _stored(urls: Iterable[str]) -> list[Checkpoint]:
 
 def _origins(run: str, spec: JobSpec, stored: Sequence[Checkpoint], resumes: Sequence[Resume]) -> tuple[str, ...]:
     """Return the checkpoints from which the run and its predecessors were resumed, oldest first."""
-    if own := [one for one in stored if manifests.run_of(one.state.name) == run]:
-        return manifests.origins(own[-1].manifest)
+    if own := [one for one in stored if run_of(one.state.name) == run]:
+        return origins_of(own[-1].manifest)
     read = [one.checkpoint for one in resumes]  # this run has no checkpoint yet
-    asked = [name for name in spec.resume if manifests.step_of(name) is not None]
+    asked = [name for name in spec.resume if step_of(name) is not None]
     last = next((name for name in reversed(read) if name in asked or not asked), asked[-1] if asked else "")
-    earlier = next((manifests.origins(one.manifest) for one in stored if one.state.name == last), ())
+    earlier = next((origins_of(one.manifest) for one in stored if one.state.name == last), ())
     return (*earlier, last) if last else ()
 
 
@@ -140,10 +162,10 @@ def on_the_line(
 ) -> dict[int, Checkpoint]:
     """Return, by step, the checkpoints of `run` and of what it continues, except those before which a run went back."""
     found: dict[int, Checkpoint] = {}
-    for one in sorted(stored, key=lambda one: manifests.age_of(one.state.name)):
+    for one in sorted(stored, key=lambda one: age_of(one.state.name)):
         name, step = one.state.name, one.state.step
         is_discarded = any(back.step < step and back.time > one.manifest["written_at"] for back in resumes)
-        is_related = manifests.run_of(name) == run or manifests.is_continued(name, origins)
+        is_related = run_of(name) == run or is_continued(name, origins)
         if name in origins or (is_related and not is_discarded):
             found = {earlier: kept for earlier, kept in found.items() if earlier < step} | {step: one}
     return found
@@ -152,8 +174,8 @@ def on_the_line(
 def stretches_of(programs: Sequence[Stretch], origins: Sequence[str], run: str) -> list[Stretch]:
     """Return which of the `programs` has trained which steps, for a run with the checkpoints `origins`."""
     found: list[Stretch] = []
-    firsts = [0, *(manifests.step_of(name) or 0 for name in origins)]
-    for owner, first in zip([*map(manifests.run_of, origins), run], firsts, strict=True):
+    firsts = [0, *(step_of(name) or 0 for name in origins)]
+    for owner, first in zip([*map(run_of, origins), run], firsts, strict=True):
         own = [one for one in programs if run_id(one.started_at) == owner]
         for program in [Stretch(0, None), *(replace(one, first=0) for one in own[:1]), *own[1:]]:
             since = max(first, program.first)
@@ -167,9 +189,9 @@ def _shard_counts(spec: JobSpec, newest: Mapping[str, Any] | None, origins: Sequ
         return parse_reshardings(summary)
     if newest is None:
         return ((0, spec.shards), *spec.cuts)
-    known, last = [(step, shards) for step, shards in newest["header"]["cuts"]], manifests.global_step(newest)
+    known, last = [(step, shards) for step, shards in newest["header"]["cuts"]], global_step_of(newest)
     planned = next((shards for step, shards in reversed(spec.cuts) if step <= last), spec.shards)
-    if origins and manifests.step_of(origins[-1]) == last and spec.fixed_shards and planned != known[-1][1]:
+    if origins and step_of(origins[-1]) == last and spec.fixed_shards and planned != known[-1][1]:
         known.append((last + 1, planned))  # a resumed job changes its count after its first step
     return tuple(dict([*known, *(cut for cut in spec.cuts if cut[0] > last)]).items())
 
@@ -186,7 +208,7 @@ def _doubts(path: Path, newest: Mapping[str, Any] | None, summary: Mapping[str, 
     if inexact := summary.get("inexact") or (newest and newest["header"].get("inexact")):
         found.append(f"the job is not bit-exact, because {inexact}")
     recorded_until = 0.0 if newest is None else newest["written_at"]
-    changes = [event.at for event in job_history.read(path).events("recut", "scale")]
+    changes = [event.at for event in read_history(path).events("recut", "scale")]
     if "@" not in summary.get("cuts", "") and any(at > recorded_until for at in changes):
         found.append("the number of shards may have changed after the newest checkpoint, which is not recorded yet")
     return found

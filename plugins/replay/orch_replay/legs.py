@@ -7,7 +7,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
 from orch_replay.job_record import JobRecord
 from orch_replay.messages import StoredState
-from orch_runtime.api.jobs import manifests
+from orch_runtime.api.jobs import is_beginning
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +28,7 @@ class Leg:
 
 def starts(record: JobRecord) -> list[int]:
     """Return the steps at which a replay can begin, in ascending order."""
-    return sorted({0, *(step for step, one in record.checkpoints.items() if manifests.is_beginning(one.manifest))})
+    return sorted({0, *(step for step, one in record.checkpoints.items() if is_beginning(one.manifest))})
 
 
 def earliest_start(record: JobRecord) -> int:

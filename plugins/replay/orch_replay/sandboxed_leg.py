@@ -14,8 +14,8 @@ from orch_check.api import SHARED, Sandbox, last_output
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
 from orch_replay.messages import Ended, Message, Orders
-from orch_runtime.api.agent import FOREIGN_VARIABLES, orphan_guardian, worker_environment
-from orch_runtime.api.jobs import code_versions
+from orch_runtime.api.agent import FOREIGN_VARIABLES, WORKER_MARKER, worker_environment
+from orch_runtime.api.jobs import code_variables
 
 POLL_S = 0.2
 
@@ -60,9 +60,9 @@ class LegProcess:
         spec, inherited = orders.spec, self.sandbox.environment(folder)
         shared = {name: value for name, value in inherited.items() if name not in FOREIGN_VARIABLES}
         variables = worker_environment(shared, spec, WorkerId("w0.1"))
-        del variables[orphan_guardian.WORKER_MARKER]
+        del variables[WORKER_MARKER]
         variables |= {"ORCH_JOB": spec.name, "RANK": "0", "LOCAL_RANK": "0", "PYTHONUTF8": "1"}
-        return variables | code_versions.variables(self.job_folder, spec.code)
+        return variables | code_variables(self.job_folder, spec.code)
 
 
 def _receive(messages: Connection, process: "subprocess.Popen[bytes]") -> Message:

@@ -22,7 +22,7 @@ import pytest
 from orch_core.contracts.checkpoint import CheckpointStore
 from orch_core.contracts.cluster_state import Training
 from orch_core.contracts.cursor import Cursor
-from orch_runtime.api.jobs import manifests
+from orch_runtime.api.jobs import MANIFEST, MANIFEST_FORMAT, name_of
 
 WRITERS = 8
 RACES = 20
@@ -86,11 +86,11 @@ def write_empty(
     Returns:
         The name of the checkpoint.
     """
-    name = manifests.name_of(started_at, step, view)
+    name = name_of(started_at, step, view)
     part = {"key": f"{name}/part-0-of-1.safetensors", "bytes": 0, "crc32": 0}
     training = astuple(Training(epochs=3, samples=20, batch_size=10))
     manifest = {
-        "format": manifests.FORMAT,
+        "format": MANIFEST_FORMAT,
         "step": step,
         "job": "job",
         "seed": 7,
@@ -100,7 +100,7 @@ def write_empty(
         "parts": [part],
     }
     store.put(f"{name}/part-0-of-1.safetensors", b"")
-    store.put(f"{name}/{manifests.MANIFEST}", json.dumps(manifest | facts).encode())
+    store.put(f"{name}/{MANIFEST}", json.dumps(manifest | facts).encode())
     return name
 
 

@@ -30,8 +30,8 @@ from typing import Any, Self, TypeVar
 
 from orch_core.contracts.errors import OrchError
 from orch_core.contracts.job import DEFAULT_SHARDS
-from orch_runtime.api.connections import client
-from orch_runtime.api.host import proc
+from orch_runtime.api.connections import Inspector
+from orch_runtime.api.host import marked_processes, stat_fields
 from orch_testing.die_with_parent import end_with_parent
 from orch_testing.polling import Hung as Hung
 from orch_testing.polling import wait_until
@@ -113,7 +113,7 @@ class LiveJob:
             *(*given, str(script), *args),
         ]
         self.process: subprocess.Popen[bytes] | None = None
-        self.inspector: client.Inspector | None = None
+        self.inspector: Inspector | None = None
         self.began = 0.0
         self._killed: set[int] = set()  # on a busy machine, a process looks alive for a while after SIGKILL
 
@@ -162,7 +162,7 @@ class LiveJob:
             job = self.job_file()
             if job is None or self.process is None or job["agent_pid"] != self.process.pid:
                 return None  # no job.json yet, or only one that an earlier job left in this folder
-            self.inspector = client.Inspector([c["address"] for c in job["coordinators"]], job["token"])
+            self.inspector = Inspector([c["address"] for c in job["coordinators"]], job["token"])
         try:
             return self.inspector.inspect(timeout_s)
         except OrchError:
@@ -351,7 +351,7 @@ class LiveJob:
 
 def marked(marker: str) -> list[int]:
     """Return the pids of all other live processes whose environment has MARKER set to `marker`."""
-    return proc.marked(f"{MARKER}={marker}")
+    return marked_processes(f"{MARKER}={marker}")
 
 
 def workers_of(marker: str) -> list[int]:
@@ -463,7 +463,7 @@ def _signal(pid: int, sig: int) -> None:
 
 def _parent(pid: int) -> int | None:
     try:
-        return int(proc.fields(Path(f"/proc/{pid}/stat").read_bytes())[1])
+        return int(stat_fields(Path(f"/proc/{pid}/stat").read_bytes())[1])
     except OSError:
         return None
 

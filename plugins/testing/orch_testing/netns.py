@@ -36,7 +36,7 @@ from itertools import permutations
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from orch_runtime.api.host import syscalls
+from orch_runtime.api.host import checked_syscall, pidfd_open, pidfd_send_signal
 from orch_testing.die_with_parent import end_with_parent
 
 _CLONE_NEWNET = 0x40000000
@@ -71,7 +71,7 @@ def enter(path: str) -> None:
     """Move the calling thread into the network namespace at `path`. Raises OSError."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        syscalls.checked(_libc.setns(descriptor, _CLONE_NEWNET))
+        checked_syscall(_libc.setns(descriptor, _CLONE_NEWNET))
     finally:
         os.close(descriptor)
 
@@ -199,7 +199,7 @@ class _Namespace:
     """An anonymous network namespace, kept alive by a descriptor. The constructor raises OSError on failure."""
 
     def __init__(self) -> None:
-        self._descriptor = _in_thread(lambda: syscalls.checked(_libc.unshare(_CLONE_NEWNET)), _this)
+        self._descriptor = _in_thread(lambda: checked_syscall(_libc.unshare(_CLONE_NEWNET)), _this)
         self._closed = False
 
     @property
@@ -207,7 +207,7 @@ class _Namespace:
         return f"/proc/{os.getpid()}/fd/{self._descriptor}"
 
     def call(self, function: Callable[[], T]) -> T:
-        return _in_thread(lambda: syscalls.checked(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
+        return _in_thread(lambda: checked_syscall(_libc.setns(self._descriptor, _CLONE_NEWNET)), function)
 
     def pids(self) -> list[int]:
         own = os.fstat(self._descriptor).st_ino
@@ -314,12 +314,12 @@ def _inode(process: Path) -> int | None:
 def _kill(pid: int) -> None:
     """Kill a process and wait until it is dead. Raises TimeoutError if it survives."""
     try:
-        descriptor = syscalls.pidfd_open(pid)
+        descriptor = pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
         with suppress(ProcessLookupError):
-            syscalls.pidfd_send_signal(descriptor, signal.SIGKILL)
+            pidfd_send_signal(descriptor, signal.SIGKILL)
         if not select.select([descriptor], [], [], _END_S)[0]:
             raise TimeoutError(f"process {pid} is still there {_END_S:.0f} s after SIGKILL")
     finally:

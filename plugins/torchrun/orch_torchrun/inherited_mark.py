@@ -13,7 +13,7 @@ import secrets
 from pathlib import Path
 from typing import NamedTuple
 
-from orch_runtime.api.host import proc
+from orch_runtime.api.host import STAT_STATE, stat_fields
 
 RLIMIT_LOCKS = 10  # Python has no name for it
 THREADS = 17  # the field of /proc/PID/stat, counted from the state
@@ -63,7 +63,7 @@ def find(mark: int, group: int) -> dict[int, Found]:
 def _describe(pid: int) -> Found:
     """Return a process's name and group. Raises OSError if it has exited."""
     stat = Path(f"/proc/{pid}/stat").read_bytes()
-    fields = proc.fields(stat)
-    if not fields or (fields[proc.STATE] in b"ZX" and int(fields[THREADS]) <= 1):
+    fields = stat_fields(stat)
+    if not fields or (fields[STAT_STATE] in b"ZX" and int(fields[THREADS]) <= 1):
         raise ProcessLookupError(pid)
     return Found(stat.partition(b"(")[2].rpartition(b")")[0].decode(errors="replace"), os.getpgid(pid))

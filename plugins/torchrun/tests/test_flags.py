@@ -18,7 +18,7 @@ def parse(tmp_path, monkeypatch):
     monkeypatch.setenv("ORCH_TOKEN", "secret")
     monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
     (tmp_path / "train.py").touch()
-    monkeypatch.setattr(module.run, "execute", lambda options: (options, None))
+    monkeypatch.setattr(module, "execute_run", lambda options: (options, None))
     monkeypatch.setattr(rendezvous, "execute", lambda options, at, *_, founds, **__: (options, (at, founds)))
     return lambda line: module.command.main(shlex.split(line), standalone_mode=False)
 

@@ -1,4 +1,5 @@
 """The code that runs a script inside a process of a mode."""
 
-from orch_runtime.worker import script_loader
-from orch_runtime.worker.internals import import_hooks, pinned_imports
+from orch_runtime.worker.internals.import_hooks import ImportHooks
+from orch_runtime.worker.internals.pinned_imports import end_setup
+from orch_runtime.worker.script_loader import program as script_program

@@ -7,8 +7,8 @@ from pathlib import Path
 from orch_core.contracts import codec
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobSpec
-from orch_runtime.api.agent import COLD_START, World, orphan_guardian
-from orch_runtime.api.host import script_location
+from orch_runtime.api.agent import COLD_START, WORKER_MARKER, World
+from orch_runtime.api.host import module_folder, script_path
 from orch_torchrun import preloading
 from orch_torchrun.process.orders import VARIABLE, Order
 from orch_torchrun.settings import settings_of
@@ -56,7 +56,7 @@ def of_rank(
 
 def with_order(variables: Mapping[str, str], name: str, order: Order) -> dict[str, str]:
     """Return an environment that gives a process its instructions, and by which its descendants are found."""
-    return {**variables, orphan_guardian.WORKER_MARKER: name, VARIABLE: codec.encode(order).decode()}
+    return {**variables, WORKER_MARKER: name, VARIABLE: codec.encode(order).decode()}
 
 
 def label(spec: JobSpec) -> tuple[str, ...]:
@@ -70,7 +70,7 @@ def arguments(spec: JobSpec, base: Mapping[str, str], local_rank: int) -> tuple[
     if settings_of(spec).no_python:
         return (spec.script, *rest), True
     if python := base.get("PYTHON_EXEC"):
-        script = ("-m", spec.script) if spec.module else (script_location.script_path(spec.script),)
+        script = ("-m", spec.script) if spec.module else (script_path(spec.script),)
         return (python, "-u", *script, *rest), True
     return (*(["-m"] if spec.module else []), spec.script, *rest), False
 
@@ -82,9 +82,9 @@ def why_cold(spec: JobSpec, base: Mapping[str, str]) -> str:
     if settings_of(spec).no_python:
         return ""
     if not spec.module:
-        path = Path(script_location.script_path(spec.script))
+        path = Path(script_path(spec.script))
         return preloading.why_not(path, path.resolve().parent)
-    folder = Path(script_location.module_folder())
+    folder = Path(module_folder())
     stem = folder.joinpath(*spec.script.split("."))
     return preloading.why_not(stem / "__main__.py" if stem.is_dir() else stem.with_suffix(".py"), folder)
 

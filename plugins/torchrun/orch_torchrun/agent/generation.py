@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import WorkerId
-from orch_runtime.api.agent import Child, ForkClient, Host, Journals, ProcessGroup, code_versions
+from orch_runtime.api.agent import Child, ForkClient, Host, Journals, ProcessGroup, code_variables
 from orch_runtime.api.rules import Process
 from orch_torchrun.agent import environment
 from orch_torchrun.agent.descendants import Descendants
@@ -140,7 +140,7 @@ class LocalGeneration:
                 inherited=generation.inherited,
             )
             if not order.executes:  # another program would pass them on to jobs that it starts
-                variables |= code_versions.variables(self._host.folder.path, spec.code, spec)
+                variables |= code_variables(self._host.folder.path, spec.code, spec)
             variables = environment.with_order(variables, rank.worker, Order(rank=order))
             self.group.start(rank.worker, (*environment.PROCESS, *environment.label(spec)), variables, output)
 

@@ -18,12 +18,12 @@ from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_runtime.api.agent import (
     FORK_SERVER,
     NAME,
+    WORKER_MARKER,
     ForkClient,
     Host,
     Journals,
     Situation,
-    orphan_guardian,
-    recovery_spans,
+    export_recovery,
 )
 from orch_runtime.api.rules import STALE_S, WINDOW_S, Intent, Process
 from orch_torchrun import step_counters as counters
@@ -167,7 +167,7 @@ class LocalRanks:
                 str(control),
                 *environment.label(host.job.spec),
             ),
-            {**self._variables, orphan_guardian.WORKER_MARKER: FORK_SERVER},
+            {**self._variables, WORKER_MARKER: FORK_SERVER},
             host.supervisor.changed,
             PATIENCE,
         )
@@ -239,7 +239,7 @@ class LocalRanks:
         for recovery in [one for one in cluster_state.recoveries if one.view == self._seen]:
             for report in local.reports:
                 end_ns = int((report.first_step_at or time.time()) * 1e9)
-                recovery_spans.export(recovery, job.job, job.started_at, end_ns, leads=report.rank == 0)
+                export_recovery(recovery, job.job, job.started_at, end_ns, leads=report.rank == 0)
 
     def _report(self) -> HostReport:
         local, is_busy = self._local, self.busy

@@ -10,7 +10,20 @@ import re
 from pathlib import Path
 
 from orch_runtime.api.agent import Child
-from orch_runtime.api.host import proc, stack_dumps, stack_frames
+from orch_runtime.api.host import (
+    DUMP_ANSWER_S,
+    STAT_CPU_TIMES,
+    STAT_EXIT_STATUS,
+    DumpRequest,
+    dump_frames,
+    is_ending,
+    keep_dump,
+    process_state,
+    process_threads,
+    script_frame,
+    stack_location,
+    stat_fields,
+)
 from orch_torchrun.reports import Stack
 
 BUSY_CPU = 0.05  # of one core; gloo's threads and the telemetry exporter use less while they wait
@@ -34,7 +47,7 @@ class StallProbe:
         self.stack: Stack | None = None
         self._since_probe_s = 0.0
         self._used: tuple[float, int] | None = None  # CPU seconds and bytes at the previous probe
-        self._request: stack_dumps.DumpRequest | None = None
+        self._request: DumpRequest | None = None
 
     def advance(self, passed_s: float, *, has_stepped: bool) -> None:
         """Let `passed_s` seconds pass, and examine the process if it has made no step for a while."""
@@ -54,7 +67,9 @@ class StallProbe:
     def _probe(self, passed_s: float) -> None:
         before, self._used = self._used, _used_by(self._child.pid)
         is_idle = (
-            before is not None and proc.state(self._child.pid) not in WORKING and _is_idle(before, self._used, passed_s)
+            before is not None
+            and process_state(self._child.pid) not in WORKING
+            and _is_idle(before, self._used, passed_s)
         )
         is_wanted = is_idle or (bool(self._timeout_s) and self.stalled_s >= (self._timeout_s or 0.0))
         if not is_wanted:
@@ -69,8 +84,8 @@ class StallProbe:
             return self.stack
         text = "" if self._request is None else self._request.text
         if (stack := _script_stack(text)) != self.stack:
-            stack_dumps.keep(self._folder, self._worker, text)
-        self._request = stack_dumps.DumpRequest(self._child.pid, stack_frames.ANSWER_S)
+            keep_dump(self._folder, self._worker, text)
+        self._request = DumpRequest(self._child.pid, DUMP_ANSWER_S)
         self._request.poll(self.stalled_s)
         return stack
 
@@ -78,14 +93,14 @@ class StallProbe:
 def is_dying(pid: int) -> bool:
     """Return whether a process has failed and is inside the kernel's exit, where a driver may hold it for ever."""
     with contextlib.suppress(OSError, IndexError):
-        return proc.is_ending(pid) and int(proc.fields(Path(f"/proc/{pid}/stat").read_bytes())[proc.EXIT_STATUS]) != 0
+        return is_ending(pid) and int(stat_fields(Path(f"/proc/{pid}/stat").read_bytes())[STAT_EXIT_STATUS]) != 0
     return False
 
 
 def _script_stack(text: str) -> Stack | None:
     """Return the main thread's stack in a dump, or None if it has no frames."""
     main = text.partition("\n\n")[0].partition("\n")[2]  # without the line that names the thread
-    if not (frames := stack_frames.frames(text)):
+    if not (frames := dump_frames(text)):
         return None
     file, line, function = frames[0].file, frames[0].line or 0, frames[0].function
     in_collective = (
@@ -95,8 +110,8 @@ def _script_stack(text: str) -> Stack | None:
     )
     # A new group may wait for DNS, and a large message on a slow link needs little CPU time.
     is_other_wait = file.endswith("subprocess.py") or "process_group" in function or function in ("send", "recv")
-    frame = stack_frames.location(frames) or "a line outside the script"
-    own = stack_frames.script_frame(frames)
+    frame = stack_location(frames) or "a line outside the script"
+    own = script_frame(frames)
     return Stack(frame, in_collective and not is_other_wait, main[:STACK_LIMIT], own.line or 0 if own else 0)
 
 
@@ -109,9 +124,9 @@ def _used_by(pid: int) -> tuple[float, int]:
     """Return the CPU seconds, and the bytes read and written, of a process and all its descendants."""
     cpu_s, moved = 0.0, 0
     with contextlib.suppress(OSError, ValueError):  # it has exited, or this kernel lacks a file
-        cpu_s = sum(map(int, proc.fields(Path(f"/proc/{pid}/stat").read_bytes())[proc.CPU_TIMES])) * TICK_S
+        cpu_s = sum(map(int, stat_fields(Path(f"/proc/{pid}/stat").read_bytes())[STAT_CPU_TIMES])) * TICK_S
         moved = sum(int(line.split()[1]) for line in Path(f"/proc/{pid}/io").read_text().splitlines()[:2])
-    for thread in proc.threads(pid):
+    for thread in process_threads(pid):
         with contextlib.suppress(OSError):
             for child in Path(f"/proc/{pid}/task/{thread}/children").read_text().split():
                 more = _used_by(int(child))

@@ -21,10 +21,10 @@ from orch_runtime.api.cli import (
     DASHBOARD_PLUGIN,
     JOB_NAME,
     RunOptions,
+    execute_run,
     is_default,
-    launcher_options,
+    read_launcher_options,
     refuse,
-    run,
     script_to_run,
     unwrap,
 )
@@ -71,7 +71,7 @@ class TorchrunCommand(click.Command):
         conf = flag_values.rendezvous_options(given["rdzv_conf"])
         settings = _settings(given, conf)
         if given["on"] or settings.max_hosts == 1:
-            return run.execute(_options(ctx, _without_rendezvous(given, settings)))
+            return execute_run(_options(ctx, _without_rendezvous(given, settings)))
         from orch_torchrun.cli import rendezvous
 
         is_static = _is_static(given)
@@ -171,7 +171,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     given, installed = ctx.params, plugins.installed()
     workers, grace_s = settings.max_hosts * settings.processes, given["grace_s"]
     for_launcher = {**given, "workers": workers, "resume_from": None, "per_host": given["on"] and settings.processes}
-    on = launcher_options.read(for_launcher, lambda name: is_default(ctx, name))
+    on = read_launcher_options(for_launcher, lambda name: is_default(ctx, name))
     found = _script(given["script"], module=given["module"], no_python=settings.no_python)
     if found.wrapper is not None and found.wrapper.processes not in (0, workers):
         hosts, count = found.wrapper.hosts, found.wrapper.processes

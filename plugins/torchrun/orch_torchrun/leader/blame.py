@@ -9,7 +9,16 @@ from collections import Counter
 
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.ids import AgentId
-from orch_runtime.api.rules import HostFailure, bad_hosts
+from orch_runtime.api.rules import (
+    HOST_MEMORY_S,
+    Capacity,
+    HostFailure,
+    Verdict,
+    judge_failure,
+    machine_of,
+    review_hosts,
+    set_aside,
+)
 from orch_torchrun.leader import placement, restart_limit
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.leader.first_failure import FirstFailure
@@ -17,7 +26,7 @@ from orch_torchrun.leader.first_failure import FirstFailure
 
 def review(draft: Draft) -> None:
     """Apply the results of health checks, and return a host to service if the job has no other."""
-    draft.cluster = bad_hosts.review(draft.cluster, draft.observed, _capacity(draft), draft.now, draft.wall)
+    draft.cluster = review_hosts(draft.cluster, draft.observed, _capacity(draft), draft.now, draft.wall)
 
 
 def is_excused(draft: Draft, first: FirstFailure | None, *, is_last: bool) -> bool:
@@ -34,7 +43,7 @@ def is_excused(draft: Draft, first: FirstFailure | None, *, is_last: bool) -> bo
     if first is None:
         return False
     failure, machine = first.failure, generation.member_of(first.failure.worker).machine
-    if machine in bad_hosts.set_aside(draft.cluster) and machine not in verdicts:
+    if machine in set_aside(draft.cluster) and machine not in verdicts:
         return True
     if (failure.kind == "hang" or first.is_follow_up) and any(verdicts.values()):
         return True  # the others have waited for the process that hangs in its driver
@@ -46,9 +55,9 @@ def is_excused(draft: Draft, first: FirstFailure | None, *, is_last: bool) -> bo
 
 def is_agent_excused(draft: Draft, agent: AgentId, failure: Failure) -> bool:
     """Return whether the job continues without the host of an agent that cannot start its store or its ranks."""
-    machine = bad_hosts.machine_of(draft.observed.agents[agent].status)
+    machine = machine_of(draft.observed.agents[agent].status)
     is_judged = any(host.machine == machine for host in draft.cluster.bad_hosts)
-    if machine in bad_hosts.set_aside(draft.cluster) or (is_judged and draft.is_silent(agent)):
+    if machine in set_aside(draft.cluster) or (is_judged and draft.is_silent(agent)):
         return True
     if agent not in draft.reports or draft.cluster.job.cluster is None:
         return False
@@ -62,24 +71,22 @@ def _was_excused_long_ago(draft: Draft, failure: HostFailure) -> bool:
     slot, and would set one more host aside each time that the job should end.
     """
     earlier = (one for host in draft.cluster.bad_hosts for one in host.evidence)
-    return any(one.signature == failure.signature and failure.at - one.at >= bad_hosts.MEMORY_S for one in earlier)
+    return any(one.signature == failure.signature and failure.at - one.at >= HOST_MEMORY_S for one in earlier)
 
 
 def _judge(draft: Draft, failure: HostFailure, *, is_last: bool = False) -> bool:
     """Record a failure, and return whether its host is set aside. The host's earlier failures then count no longer."""
-    judgement = bad_hosts.judge(draft.cluster, failure, _capacity(draft, failure.machine), is_last=is_last)
+    judgement = judge_failure(draft.cluster, failure, _capacity(draft, failure.machine), is_last=is_last)
     draft.cluster = judgement.cluster_state
-    if judgement.verdict is bad_hosts.Verdict.SET_ASIDE:
+    if judgement.verdict is Verdict.SET_ASIDE:
         restart_limit.refund(draft, [one.at for one in judgement.refunded])
-    return judgement.verdict is bad_hosts.Verdict.SET_ASIDE
+    return judgement.verdict is Verdict.SET_ASIDE
 
 
-def _capacity(draft: Draft, suspect: str = "") -> bad_hosts.Capacity:
+def _capacity(draft: Draft, suspect: str = "") -> Capacity:
     """Describe the hosts that could be members, in ranks. Spares count as they would without the `suspect`."""
     members = set() if draft.state.generation is None else {one.agent for one in draft.generation.members}
-    machines = {
-        agent: bad_hosts.machine_of(draft.observed.agents[agent].status) for agent in placement.available(draft)
-    }
+    machines = {agent: machine_of(draft.observed.agents[agent].status) for agent in placement.available(draft)}
     usable = {*placement.in_order(draft, [agent for agent, machine in machines.items() if machine != suspect])}
     load, free, each = Counter[str](), Counter[str](), draft.settings.processes
     for agent, machine in machines.items():
@@ -88,4 +95,4 @@ def _capacity(draft: Draft, suspect: str = "") -> bad_hosts.Capacity:
         elif agent in usable:
             free[machine] += each
     surplus = load.total() - draft.settings.min_hosts * each
-    return bad_hosts.Capacity(load, free, waiting=max(0, -surplus), slack=max(0, surplus))
+    return Capacity(load, free, waiting=max(0, -surplus), slack=max(0, surplus))

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.rules import next_cluster_state
+from orch_runtime.api.rules import apply_command
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import state_of
 
@@ -25,7 +25,7 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
     elif name == "scale" and not cluster_state.is_ending:
         new = _scale(cluster_state, args.get("workers", ""), wall)
     else:
-        return next_cluster_state.command(cluster_state, name, args, wall)
+        return apply_command(cluster_state, name, args, wall)
     return cluster_state if new is cluster_state else replace(new, revision=cluster_state.revision + 1)
 
 

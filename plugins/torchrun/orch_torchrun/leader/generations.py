@@ -26,7 +26,7 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
-from orch_runtime.api.rules import NextClusterState, Observed, dashboard_placement, fleet_placement
+from orch_runtime.api.rules import NextClusterState, Observed, place_dashboard, place_fleet
 from orch_torchrun.leader import (
     blame,
     commands,
@@ -65,7 +65,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         draft.change_cluster(places=progress.slots(draft))
     new, cluster = draft.result(), cluster_state.job.cluster
     if cluster is not None and cluster.backend:
-        new = dashboard_placement.choose(fleet_placement.choose(new, observed, now, wall), observed, now, wall)
+        new = place_dashboard(place_fleet(new, observed, now, wall), observed, now, wall)
     return NextClusterState(None if new == cluster_state else replace(new, revision=cluster_state.revision + 1))
 
 

@@ -14,7 +14,7 @@ from orch_core.contracts.address import joined
 from orch_core.contracts.cluster_state import Assignment, Cause, Failure, View, ViewMember
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
-from orch_runtime.api.rules import bad_hosts
+from orch_runtime.api.rules import machine_of, may_get_workers
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.state import Ending, Generation, Member
 
@@ -63,7 +63,7 @@ def available(draft: Draft) -> list[AgentId]:
     return [
         agent
         for agent, status in statuses.items()
-        if not (draft.is_silent(agent) or status.leaving) and bad_hosts.may_get_workers(draft.cluster, status)
+        if not (draft.is_silent(agent) or status.leaving) and may_get_workers(draft.cluster, status)
     ]
 
 
@@ -134,7 +134,7 @@ def _begin(draft: Draft, agents: Sequence[AgentId]) -> None:
         report, status = draft.reports[agent], draft.observed.agents[agent].status
         first_rank = members[-1].ranks.stop if members else 0
         member = Member(agent, report.boot, status.host, report.address, first_rank, report.processes)
-        members.append(replace(member, probe_port=report.probe_port, machine=bad_hosts.machine_of(status)))
+        members.append(replace(member, probe_port=report.probe_port, machine=machine_of(status)))
     ending = None if draft.state.generation is None else draft.generation.ending
     # An agent is ahead of the leader only if a single coordinator has lost its log.
     number = max(_newest_number(draft), *(report.generation for report in draft.reports.values())) + 1

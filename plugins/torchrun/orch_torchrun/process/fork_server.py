@@ -23,11 +23,11 @@ def enter() -> None:
     for name in MODULES:
         with contextlib.suppress(ImportError):
             importlib.import_module(name)
-    from orch_runtime.api.fork_server import forking
+    from orch_runtime.api.fork_server import serve_forks
     from orch_torchrun.process import main, step_hooks, store  # noqa: F401 - imported once for all processes
 
     _end_blas_threads()
-    forking.serve(control, agent)
+    serve_forks(control, agent)
     main.enter()
 
 

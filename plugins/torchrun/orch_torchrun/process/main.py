@@ -18,8 +18,8 @@ from pathlib import Path
 from orch_core import plugins
 from orch_core.contracts import codec
 from orch_core.contracts.job import JobFile
-from orch_runtime.api.host import script_location, stack_dumps
-from orch_runtime.api.process import import_hooks, script_loader
+from orch_runtime.api.host import SCRIPT_COPY_VARIABLE, script_path, serve_dumps
+from orch_runtime.api.process import ImportHooks, script_program
 from orch_torchrun import error_file, inherited_mark, preloading
 from orch_torchrun.process import save_votes
 from orch_torchrun.process.autosave import Autosave
@@ -49,14 +49,14 @@ def _run_rank(order: RankOrder) -> None:
     folder, worker = Path(os.environ["ORCH_JOB_FOLDER"]), os.environ["ORCH_WORKER"]
     job = codec.decode(JobFile, (folder / "job.json").read_bytes())
     with contextlib.suppress(OSError):  # its stacks are then reported as unknown
-        stack_dumps.serve(folder, worker)
+        serve_dumps(folder, worker)
     pid, path = os.getpid(), os.environ.get("TORCHELASTIC_ERROR_FILE", "")
     failed: list[Exception] = []
     atexit.register(_limit_shutdown, failed)  # the first one that is registered is the last one that runs
     with plugins.exporting_if_possible(job.spec, worker, "worker") as flush_telemetry:
         _install_hooks(order, job, flush_telemetry)
         try:
-            run = script_loader.program(list(order.arguments))
+            run = script_program(list(order.arguments))
             preloading.forget_shadowed(sys.path[0])
             run()
         except Exception as error:  # noqa: BLE001 - whatever the script raises ends here
@@ -82,7 +82,7 @@ def _limit_shutdown(failed: list[Exception]) -> None:
 
 def _install_hooks(order: RankOrder, job: JobFile, flush_telemetry: Callable[[], None]) -> None:
     """Prepare for saves, and install the step hooks once torch is imported, as it is if this process was forked."""
-    imports, folder, is_forked = import_hooks.ImportHooks(), settings_of(job.spec).autosave, "torch" in sys.modules
+    imports, folder, is_forked = ImportHooks(), settings_of(job.spec).autosave, "torch" in sys.modules
     checks: list[Callable[[], None]] = []
     if is_forked and order.is_first_local:
         checks.append(functools.partial(preloading.warn_of_late_variables, dict(os.environ)))
@@ -115,7 +115,7 @@ def _redirect(order: RankOrder) -> None:
 
 def _execute(command: list[str]) -> None:
     """Replace this process with another program, which gets the signal handling that `subprocess` would give it."""
-    if os.path.isfile(copy := script_location.script_path(command[0])) and script_location.VARIABLE in os.environ:
+    if os.path.isfile(copy := script_path(command[0])) and SCRIPT_COPY_VARIABLE in os.environ:
         command[0] = copy
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
@@ -128,7 +128,7 @@ def _execute(command: list[str]) -> None:
 
 def _drop_own_frames(error: Exception) -> None:
     frames = error.__traceback__
-    while frames is not None and frames.tb_frame.f_code.co_filename in (__file__, script_loader.__file__):
+    while frames is not None and frames.tb_frame.f_code.co_filename in (__file__, script_program.__code__.co_filename):
         frames = frames.tb_next
     error.__traceback__ = frames
 

@@ -18,9 +18,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from orch_runtime.api.host import attach
-from orch_runtime.api.host import step_journal as timing
-from orch_runtime.api.process import pinned_imports
+from orch_runtime.api.host import BACKWARD, BEGIN, FORWARD, JOURNAL_SIZE, OPTIMIZER, Journal, attach
+from orch_runtime.api.process import end_setup
 from orch_torchrun import step_counters as counters
 from orch_torchrun.process.orders import RankOrder
 from orch_torchrun.process.weight_samples import WeightSamples, optimizer_steps, trained
@@ -38,8 +37,8 @@ def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> None:
     with contextlib.suppress(OSError):
         journal = None
         if order.journal:
-            journal = timing.Journal()
-            journal.share(attach(order.journal, timing.SIZE))
+            journal = Journal()
+            journal.share(attach(order.journal, JOURNAL_SIZE))
             journal.open()
             journal.enter_view(order.generation, order.world_size)
         hooks = StepHooks(memoryview(attach(order.counters, counters.SIZE)).cast("d"), journal, order)
@@ -51,7 +50,7 @@ def install(order: RankOrder, checks: Sequence[Callable[[], None]]) -> None:
 class StepHooks:
     """The hooks that write to the step counters, and to the journal from which the agent exports telemetry."""
 
-    def __init__(self, shared: "memoryview[Any]", journal: timing.Journal | None, order: RankOrder) -> None:
+    def __init__(self, shared: "memoryview[Any]", journal: Journal | None, order: RankOrder) -> None:
         self._shared, self._journal, self._order = shared, journal, order
         self.checks: Sequence[Callable[[], None]] = ()  # see `install`
         self._steps = 0
@@ -67,7 +66,7 @@ class StepHooks:
         self._optimizer_ns = time.perf_counter_ns()
         if self._first is None and not _is_preparation():
             self._first = id(optimizer)
-            pinned_imports.end_setup()
+            end_setup()
             for check in self.checks:
                 check()
             with contextlib.suppress(Exception):  # an unusual optimizer or tensor must not fail the script
@@ -121,13 +120,13 @@ class StepHooks:
         shared[counters.STEPS] = self._steps
         self._ended_ns, self._gradient_ns = now_ns, 0
 
-    def _write_journal(self, journal: timing.Journal, step: int, now_ns: int) -> None:
-        journal.mark(timing.BEGIN, self._ended_ns, step)
-        journal.mark(timing.FORWARD, self._ended_ns)
+    def _write_journal(self, journal: Journal, step: int, now_ns: int) -> None:
+        journal.mark(BEGIN, self._ended_ns, step)
+        journal.mark(FORWARD, self._ended_ns)
         if self._gradient_ns:
-            journal.mark(timing.BACKWARD, self._gradient_ns)
+            journal.mark(BACKWARD, self._gradient_ns)
         if self._optimizer_ns > self._gradient_ns:  # otherwise a closure has run the passes inside the optimizer
-            journal.mark(timing.OPTIMIZER, self._optimizer_ns)
+            journal.mark(OPTIMIZER, self._optimizer_ns)
         journal.end(now_ns, step, self._order.rank == 0, None, 0, 0, self._shared[counters.PASS_S])
 
 
