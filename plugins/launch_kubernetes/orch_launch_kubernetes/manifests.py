@@ -44,6 +44,7 @@ OPTIONS = {  # all options except resources, which use their Kubernetes names
 }
 RESOURCES = ("cpu", "memory", "ephemeral-storage")  # and huge pages, and those with a slash: nvidia.com/gpu
 GPU = "/gpu"  # nvidia.com/gpu, amd.com/gpu
+APPARMOR = "container.apparmor.security.beta.kubernetes.io/"  # an annotation that ends with a container's name
 
 Manifest = dict[str, Any]
 
@@ -71,8 +72,7 @@ def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Ma
     """
     made: Manifest = {"apiVersion": "v1", "kind": "Pod", "spec": _spec(options)}
     if "template" in options:
-        template = f"--patch-file={options['template']}"
-        made = json.loads(kubectl.run("patch", "--local", "-f-", template, "--output=json", text=json.dumps(made)))
+        made = _with_template(made, options["template"], kubectl)
     if not _container(made).get("image"):
         raise ConfigurationError(
             "--on kubernetes needs an image that has orch and all that the script imports: --on-opt image=NAME"
@@ -93,9 +93,7 @@ def pod(options: Mapping[str, str], kubectl: Kubectl, agent: AgentCommand) -> Ma
 
 def gpus(pod: Manifest) -> int:
     """Return the number of GPUs that the agent's container has in the manifest `pod`."""
-    resources = _container(pod).get("resources", {})
-    asked = {**resources.get("requests", {}), **resources.get("limits", {})}
-    return max((int(count) for name, count in asked.items() if name.endswith(GPU) and str(count).isdigit()), default=0)
+    return _gpus(_container(pod))
 
 
 def job(
@@ -116,6 +114,7 @@ def job(
     container = _container(made)
     files = ["--token-file", f"{FOLDER}/{TOKEN}", "--join", f"{FOLDER}/{JOIN}"]  # the last --join counts
     argv = agent.argv(f"{name}-$(JOB_COMPLETION_INDEX)" if size > 1 else name, workers)
+    container.pop("args", None)  # a template's would be appended to the agent's command
     container["args" if pod.get(KEEPS_ENTRYPOINT) else "command"] = ["python3", *argv[1:], *files]
     variables = [_variable(variable, secret) for variable in agent.environment]
     machine = {"name": MACHINE, "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
@@ -155,6 +154,43 @@ def together(manifests: Sequence[Manifest], namespace: str | None) -> str:
 def selector(secret: str) -> str:
     """Return the kubectl option that selects all objects of the job whose Secret is named `secret`."""
     return "--selector=" + ",".join(f"{label}={value}" for label, value in _labels(secret).items())
+
+
+def _with_template(base: Manifest, file: str, kubectl: Kubectl) -> Manifest:
+    """Merge a template into `base`. Its only container, or else the one called CONTAINER, runs the agent."""
+
+    def merge(into: Manifest) -> str:
+        return kubectl.run("patch", "--local", "-f-", f"--patch-file={file}", "--output=json", text=json.dumps(into))
+
+    containers = json.loads(merge({**base, "spec": {"containers": []}}))["spec"].get("containers") or []
+    names, own = [one.get("name", "") for one in containers], _container(base)
+    if len(names) == 1:
+        own["name"] = names[0]  # kubectl merges containers by name
+    elif names and CONTAINER not in names and ("image" not in own or any(map(_gpus, containers))):
+        raise ConfigurationError(
+            f"{file} has the containers {', '.join(names)}: give the one that should train the name {CONTAINER}"
+        )
+    return _renamed(merge(base), own["name"])
+
+
+def _renamed(text: str, name: str) -> Manifest:
+    """Parse a pod in which the container `name` becomes CONTAINER, also where other fields refer to it."""
+
+    def follow(part: Manifest) -> Manifest:
+        if APPARMOR + name in part:
+            part[APPARMOR + CONTAINER] = part.pop(APPARMOR + name)
+        references = ("containerName", "kubectl.kubernetes.io/default-container")
+        return part | {key: CONTAINER for key in references if part.get(key) == name}
+
+    made: Manifest = json.loads(text, object_hook=follow)
+    next(one for one in made["spec"]["containers"] if one["name"] == name)["name"] = CONTAINER
+    return made
+
+
+def _gpus(container: Manifest) -> int:
+    resources = container.get("resources", {})
+    asked = {**resources.get("requests", {}), **resources.get("limits", {})}
+    return max((int(count) for name, count in asked.items() if name.endswith(GPU) and str(count).isdigit()), default=0)
 
 
 def _spec(options: Mapping[str, str]) -> Manifest:

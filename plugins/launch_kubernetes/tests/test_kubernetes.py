@@ -446,6 +446,33 @@ spec:
         orch_make_launcher("", options, command).preview(1, 2)
 
 
+@pytest.mark.skipif(shutil.which("kubectl") is None, reason="kubectl is not installed (conda-forge: kubernetes-client)")
+def test_the_only_container_of_a_template_runs_the_agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KUBECONFIG", str(tmp_path / "none"))
+    template = tmp_path / "pod.yaml"
+    template.write_text("""
+spec:
+  containers:
+  - name: pytorch
+    image: theirs
+    args: [train.py]
+    env: [{name: CORES, valueFrom: {resourceFieldRef: {containerName: pytorch, resource: limits.cpu}}}]
+    resources: {limits: {nvidia.com/gpu: 8}}
+""")
+    options = {"template": str(template), "memory": "8Gi"}
+    command = AgentCommand("job", "python", (), "/", tmp_path / "token", tmp_path)
+    kubernetes = orch_make_launcher("", options, command)
+    shown = kubernetes.preview(1, 8)
+    [container] = json.loads(shown)["items"][1]["spec"]["template"]["spec"]["containers"]
+    assert (container["name"], container["image"], container.get("args")) == ("orch", "theirs", None)
+    assert (kubernetes.room(16), container["resources"]["limits"]) == (8, {"nvidia.com/gpu": 8, "memory": "8Gi"})
+    assert "pytorch" not in shown
+
+    template.write_text(template.read_text() + "  - {name: proxy, image: envoy}")
+    with pytest.raises(ConfigurationError, match="pytorch, proxy: give the one that should train the name orch"):
+        orch_make_launcher("", {**options, "image": "mine"}, command).preview(1, 8)
+
+
 def test_a_pod_has_a_gpu_and_a_processor_for_each_process_of_its_workers(site: Site) -> None:
     site.command = replace(site.command, procs_per_worker=2)
     kubernetes = site.make(**{"nvidia.com/gpu": "4"})
