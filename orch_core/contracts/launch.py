@@ -122,6 +122,10 @@ class Launcher(ABC):
         """
         return ""
 
+    def resolved_target(self) -> str:
+        """Return the target for the job's later launchers if the given one names a local file, and otherwise ""."""
+        return ""
+
     def warnings(self) -> Sequence[str]:
         """Return what the user should know when a job is submitted, as sentences without a full stop."""
         return ()

@@ -35,7 +35,8 @@ logger = logging.getLogger(__name__)
 class Ssh(Launcher):
     """A launcher that starts at most one agent on each of the given hosts over ssh.
 
-    `submitter` is the submitting host's name for ssh, or NO_LOGIN. By default its address is used.
+    `submitter` is the submitting host's name for ssh, or NO_LOGIN. By default its address is used. `slots` has
+    the different numbers of processes that a host file allows its hosts.
     """
 
     def __init__(
@@ -45,9 +46,11 @@ class Ssh(Launcher):
         agent: AgentCommand,
         variables: Variables,
         submitter: str = "",
+        *,
+        slots: Collection[int] = (),
     ) -> None:
         if not hosts or len({*hosts}) < len(hosts):
-            raise ConfigurationError("--on ssh needs hosts, each of them once: --on ssh:h1,h2,h3")
+            raise ConfigurationError("--on ssh needs hosts, each of them once: --on ssh:h1,h2,h3, or --on ssh:@FILE")
         if agent.spares >= len(hosts):
             raise ConfigurationError(
                 f"--spare-hosts {agent.spares} leaves no host for the workers: list at least {agent.spares + 1} hosts "
@@ -57,6 +60,7 @@ class Ssh(Launcher):
             raise ConfigurationError("--on ssh needs the program ssh, which is not installed here")
         self._hosts, self._agent, self._variables, self._submitter = hosts, agent, variables, submitter
         self._ssh = ["ssh", "-T", *(f"-o{name}={value}" for name, value in {**OPTIONS, **options}.items())]
+        self._slots = slots
         self._changed = threading.Condition()
         self._watchers: dict[str, Watcher] = {}
         self._started_at = dict.fromkeys(hosts, 0.0)
@@ -64,7 +68,20 @@ class Ssh(Launcher):
         self._unlisted: set[str] = set()  # started since the last list; the caller must see even a start that fails
 
     def room(self, workers: int) -> int:
-        return -(-workers // (len(self._hosts) - self._agent.spares))
+        """Return the workers that fit into the smallest host's slots, or without slots an equal share."""
+        hosts = len(self._hosts) - self._agent.spares
+        if not self._slots:
+            return -(-workers // hosts)
+        room = min(self._slots) // self._agent.procs_per_worker
+        if room * hosts < workers:
+            raise ConfigurationError(
+                f"the host file has room for {room * hosts} of {workers} workers, because each host counts like the "
+                f"smallest (slots={min(self._slots)}): add hosts, lower --workers, or give --per-host"
+            )
+        return room
+
+    def resolved_target(self) -> str:
+        return ",".join(self._hosts)
 
     def attempts(self) -> int:
         """Return how many agent starts to attempt before giving up: one for each host."""

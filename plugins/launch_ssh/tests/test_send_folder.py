@@ -34,12 +34,14 @@ def test_first_and_later_hosts_run_the_version_with_which_the_job_started(tmp_pa
         }.items():
             (source / name).write_text(text)
         known = start_servers([hosts[name] for name in "bcd"], tmp_path)
-        words = [*ORCH, "run", "--job", JOB, "--on", f"ssh:{','.join(hosts[name].address for name in 'bcd')}"]
+        (tmp_path / "hostfile").write_text("".join(f"{hosts[name].address} slots=1\n" for name in "bcd"))
+        words = [*ORCH, "run", "--job", JOB, "--on", f"ssh:@{tmp_path / 'hostfile'}"]
         words += [word for name, value in known.items() for word in ("--on-opt", f"{name}={value}")]
-        words += ["--workers", "1", "--max-workers", "2", "--spare-hosts", "1", "--per-host", "1", "--send-folder"]
+        words += ["--workers", "1", "--max-workers", "2", "--spare-hosts", "1", "--send-folder"]
         run = shlex.join([*words, "--detach", "train.py", "100000"])
         output = job.run("unshare", "-m", "sh", "-c", f"mount --bind {source} {project} && cd {project} && exec {run}")
         assert f"sending {project} (3 files)" in output
+        (tmp_path / "hostfile").unlink()
 
         job.wait_for(lambda status: sum(bool(row["pid"]) for row in status["coordinators"]) == 3)
         (source / "beside.py").write_text("VERSION = 2")

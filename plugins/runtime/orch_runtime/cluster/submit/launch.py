@@ -99,7 +99,7 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequen
     launcher = _launcher(replace(spec, cluster=cluster), on, path, "HOST")
     try:
         cluster = replace(cluster, per_host=on.per_host or launcher.room(spec.workers + spec.servers))
-        cluster = replace(cluster, keeps_hosts=launcher.keeps_hosts())
+        cluster = replace(cluster, keeps_hosts=launcher.keeps_hosts(), target=launcher.resolved_target() or on.target)
         grace_s = on.grace_s or launcher.default_grace_s() or spec.grace_s
         return replace(spec, cluster=cluster, grace_s=grace_s), on.host or _own_host(launcher), launcher.warnings()
     finally:
