@@ -1,7 +1,6 @@
 """The command line of `orch check`."""
 
 import os
-import sys
 from pathlib import Path
 
 import click
@@ -9,7 +8,7 @@ import click
 from orch_check import report, sandboxed_run
 from orch_check.check_procedure import Check
 from orch_check.isolation import isolation_options, sandbox_in_scratch
-from orch_runtime.api.cli import unwrap
+from orch_runtime.api.cli import ProgressLine, unwrap
 
 
 @click.command("check", context_settings={"allow_interspersed_args": False}, options_metavar="[OPTIONS]")
@@ -42,7 +41,7 @@ from orch_runtime.api.cli import unwrap
 )
 @click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
 @click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as in python -m.")
-@click.argument("script")
+@click.argument("script", type=click.Path(readable=False))
 @click.argument("args", nargs=-1, type=click.UNPROCESSED)
 def command(
     *,
@@ -91,27 +90,22 @@ def command(
         try:
             result = Check(setup, scratch, progress.show, steps, tolerance, accept_shards, lossy).perform()
         finally:
-            progress.end_line()
+            progress.line.clear()
     click.echo(report.as_json(result) if as_json else report.as_text(result))
     return result.exit_code
 
 
 class _Progress:
-    """One line per run on standard error, which a terminal updates after each step."""
+    """One line per run on standard error, and on a terminal a bar with the run's steps."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
         self._run = ""
-        self._on_terminal = sys.stderr.isatty()
+        self.line = ProgressLine()
 
     def show(self, run: str, step: int) -> None:
         if run != self._run:
-            self.end_line()
+            self.line.clear()
             self._run = run
-            click.echo(f"Running: {run}", err=True, nl=not self._on_terminal)
-        elif self._on_terminal:
-            click.echo(f"\rRunning: {run} ({step} of {self._steps} steps)", err=True, nl=False)
-
-    def end_line(self) -> None:
-        if self._run and self._on_terminal:
-            click.echo(err=True)
+            click.echo(f"Running: {run}", err=True)
+        self.line.show(f"{step} of {self._steps} steps", step / self._steps)

@@ -57,7 +57,7 @@ def command(
     """
     from orch_replay import job_record, legs, report  # they load numpy, which `orch --help` does not need
     from orch_replay.procedures import Replay
-    from orch_replay.progress import ProgressLine
+    from orch_replay.progress import ReplayProgress
     from orch_replay.sandboxed_leg import LegProcess
 
     task: report.Task = "verify" if verify else "inspect" if samples is None else "samples"
@@ -74,7 +74,7 @@ def command(
     is_remote = any(scheme_of(one.state.url) for one in record.checkpoints.values())
     with (
         sandbox_in_scratch("replay", isolation, network=allow_network or is_remote) as (sandbox, scratch),
-        closing(ProgressLine()) as progress,
+        closing(ReplayProgress()) as progress,
     ):
         process = LegProcess(sandbox, record.path, (2 if as_json else 1) if debugs else None, device)
         replay = Replay(record, process, scratch, progress.show, tolerance)

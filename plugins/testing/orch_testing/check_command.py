@@ -4,7 +4,6 @@ The checks come from the conformance suite. They run in a subprocess, so this pr
 """
 
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -15,8 +14,8 @@ from typing import Any
 import click
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.api.cli import ProgressLine, sync_options
 
-CLEAR = "\r\x1b[2K"  # erases the line of progress
 CHECKS = "orch_testing.sync_runner"
 
 
@@ -30,7 +29,6 @@ def command(plugin: str, sync_opt: tuple[str, ...], as_json: bool) -> int:
     Exit code 1: the strategy breaks a rule, and the output shows the line.
     """
     from orch_core import plugins
-    from orch_runtime.api.cli import sync_options
 
     kind, _, name = plugin.partition(":")
     if kind != "sync" or not name:
@@ -55,7 +53,7 @@ class Report:
         self._sent: float | None = None
         self._running = "loading torch and the strategy"
         self._quiet = quiet
-        self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+        self._line = ProgressLine()
         self._print(title)
         self._show_running()
 
@@ -68,7 +66,7 @@ class Report:
 
         Raises ConfigurationError if the strategy cannot be created.
         """
-        self._clear()
+        self._line.clear()
         match message:
             case {"refused": str(why)}:
                 raise ConfigurationError(why)
@@ -101,12 +99,7 @@ class Report:
             click.echo(text)
 
     def _show_running(self) -> None:
-        if self._is_terminal:
-            print(f"{CLEAR}\x1b[2m  ...     {self._running}\x1b[0m", end="", file=sys.stderr, flush=True)
-
-    def _clear(self) -> None:
-        if self._is_terminal:
-            print(CLEAR, end="", file=sys.stderr, flush=True)
+        self._line.show(f"  ...     {self._running}")
 
 
 def _check(name: str, options: Mapping[str, str]) -> Iterator[Mapping[str, Any]]:

@@ -8,3 +8,4 @@ from orch_runtime.frontend.options.run_flags import declared, is_default
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN
 from orch_runtime.frontend.options.wrapped_commands import unwrap
+from orch_runtime.frontend.output.progress_line import ProgressLine

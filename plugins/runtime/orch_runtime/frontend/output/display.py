@@ -30,6 +30,7 @@ from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.agent.spawn.log_pump import clean
 from orch_runtime.frontend.output import large_job_messages
 from orch_runtime.frontend.output.lost_speed import LostSpeedNotice
+from orch_runtime.frontend.output.progress_line import ProgressLine
 from orch_runtime.history.story import totals
 from orch_runtime.history.wording import counted, lasted
 from orch_runtime.local.priority import lower_priority
@@ -84,7 +85,7 @@ class Display:
         self._lost_speed = LostSpeedNotice()
         self._plain_at = time.monotonic() + PLAIN_S / 2
         self._plain_text = ""
-        self._live = False  # whether the live line is on the screen
+        self._line = ProgressLine(self._own.write)
         self._closing = False
         self._final_text = ""
         self._thread = threading.Thread(target=self._run, name="display", daemon=True)
@@ -159,7 +160,7 @@ class Display:
                 news = self._formatter.new_messages(snapshot) + self._lost_speed.messages(snapshot, time.monotonic())
             self._write(output, left_out, [*news, *messages])
             if closing and not (self._output or self._messages or self._offered):
-                self._erase()
+                self._line.clear()
                 self._own.write(self._final_text)
                 return
             if snapshot is not None:
@@ -173,7 +174,7 @@ class Display:
         ]
         if not (lines or output):
             return
-        self._erase()
+        self._line.clear()
         self._own.write("".join(lines))
         for worker, text in output:
             prefix = f"{short_id(worker)} | "
@@ -186,18 +187,12 @@ class Display:
         now = time.monotonic()
         text = self._formatter.line(snapshot, now, self.width - 1 if self._own.is_terminal else None)
         if self._own.is_terminal:
-            self._own.write(f"\r\x1b[2K\x1b[2m{text}\x1b[0m")
-            self._live = True
+            self._line.show(text)
         elif now >= self._plain_at:
             self._plain_at, self._plain_s = now + self._plain_s, self._plain_s * self._slowdown
             if text != self._plain_text:
                 self._plain_text = text
                 self._own.write(f"orch: {text}\n")
-
-    def _erase(self) -> None:
-        if self._live:
-            self._own.write("\r\x1b[2K")
-            self._live = False
 
 
 class Weight(IntEnum):

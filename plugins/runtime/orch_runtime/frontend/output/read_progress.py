@@ -1,37 +1,33 @@
 """A progress line for subcommands that read large checkpoints. It appears on a terminal's stderr after one second."""
 
-import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from orch_runtime.frontend.output.progress_line import ProgressLine
+
 QUIET_S = 1.0
 REFRESH_S = 0.25
-CLEAR = "\r\x1b[2K"
 
 
 @contextmanager
 def read_progress(what: str, whole: int) -> Iterator[Callable[[int], None]]:
     """Show a progress line during a `with` block. Yields a function that takes the bytes read since its last call."""
-    is_terminal = sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb"
-    began, done, is_shown = time.monotonic(), 0, False
+    line, began, done = ProgressLine(), time.monotonic(), 0
     due_at = began + QUIET_S
 
     def count(size: int) -> None:
-        nonlocal done, due_at, is_shown
+        nonlocal done, due_at
         done += size
-        if is_terminal and (now := time.monotonic()) >= due_at:
-            due_at, is_shown = now + REFRESH_S, True
+        if (now := time.monotonic()) >= due_at:
+            due_at, fraction = now + REFRESH_S, done / max(1, whole)
             # Bytes are counted when read, before they are written and flushed, so 100 % may be shown for a while.
-            text = f"{what}: {done / max(1, whole):.0%} of {sized(whole)}, {sized(done / (now - began))}/s"
-            print(f"{CLEAR}\x1b[2m{text}\x1b[0m", end="", file=sys.stderr, flush=True)
+            line.show(f"{what}: {fraction:.0%} of {sized(whole)}, {sized(done / (now - began))}/s", fraction)
 
     try:
         yield count
     finally:
-        if is_shown:
-            print(CLEAR, end="", file=sys.stderr, flush=True)
+        line.clear()
 
 
 def sized(size: float) -> str:
