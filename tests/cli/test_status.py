@@ -1,4 +1,5 @@
 import json
+from dataclasses import replace
 
 import pytest
 
@@ -149,3 +150,15 @@ def test_of_the_jobs_that_have_ended_only_a_finished_one_satisfies_a_monitor(fol
     (folder.path / "summary.json").write_text(json.dumps({"status": how}))
     folder.close()
     assert orch("status", "--require-progress", "60")[0] == code
+
+
+def test_the_folder_of_a_mode_is_read_without_its_plugin(folder, orch):
+    job = folders.read_description(folder.path)
+    folder.write(replace(job, spec=replace(job.spec, mode="absent"), again=("absent", "train.py")))
+    assert "the script writes its own checkpoints" in orch("status")[1]
+    (folder.path / "summary.json").write_text('{"status": "stopped", "steps": 20}')
+    folder.close()
+    code, out, _ = orch("status", "--job", "job")
+    assert code == 0
+    assert "to start the script again, which resumes if it loads its own checkpoint" in out
+    assert out.endswith("orch absent train.py\n")

@@ -54,6 +54,7 @@ from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.agent.workers import WorkerProgram, Workers
 from orch_runtime.local import code_archive, network_interfaces
 from orch_runtime.local.priority import raise_priority
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.shutdown import Shutdown
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, inherited
 from orch_runtime.protocol.job_summary import exit_code, summarize
@@ -141,8 +142,9 @@ class Agent:
         )
         self._worker_variables = shared | self._code.variables
         self._fork_server: ForkClient | None = None
+        uses_protocol = traits_of(job.spec.mode).uses_protocol
         # The fork server can start only orch's own worker program.
-        if part.has_workers and not job.spec.mode and worker is worker_program and COLD_START not in shared:
+        if part.has_workers and uses_protocol and worker is worker_program and COLD_START not in shared:
             self._fork_server = ForkClient(
                 self._spawner,
                 self._pump,
@@ -155,7 +157,7 @@ class Agent:
         self._stack_sender = StackSender(job, part.host or socket.gethostname())
         self._curves = CurveKeeper(run_folder(folder.path, job.started_at))
         self._workers: LocalWorkers
-        if job.spec.mode and part.has_workers:
+        if part.has_workers and not uses_protocol:
             host = Host(folder, job, part.address or HOST, self._spawner, self._pump, self._reporter, self)
             self._workers = plugins.installed().call_mode(job.spec.mode, "orch_make_workers", host=host)
         else:
@@ -275,7 +277,8 @@ class Agent:
 
     def _begin_to_stop(self) -> str:
         """Handle the first signal, and return a description of its effect."""
-        return "the script is asked to end" if self._job.spec.mode else "the job ends after this step"
+        uses_protocol = traits_of(self._job.spec.mode).uses_protocol
+        return "the job ends after this step" if uses_protocol else "the script is asked to end"
 
     def _report_event(self, event: Event) -> None:
         """Print and record an event that only this agent has observed. Any thread may call this."""
@@ -349,7 +352,8 @@ class Agent:
         """Report the workers' steps and deaths, if there is no leader to do so."""
         connection, processes = self._leader_connection, self._workers.processes
         self._leaderless.look(now, processes, connection.progress, is_led=connection.is_led)
-        if not connection.is_missed or (state := connection.cluster_state) is None or state.job.mode:
+        state = connection.cluster_state
+        if not connection.is_missed or state is None or traits_of(state.job.mode).restarts_all:
             return
         dead = {one.worker: one for one in processes if one.cause and one.worker in state.living_members}
         for worker in sorted(dead.keys() - self._reported_deaths):

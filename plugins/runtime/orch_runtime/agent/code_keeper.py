@@ -15,6 +15,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_runtime.local import code_versions
 from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.rpc.folder_transfer import fetch_code
 
 RETRY_S = 2.0
@@ -78,7 +79,7 @@ class CodeKeeper:
         if spec.code is None or named.code is None or cluster_state is self._followed:
             return
         self._followed = cluster_state
-        if not spec.mode:  # in a mode, each host may have a command line of its own
+        if not traits_of(spec.mode).command_per_host:
             spec = self.spec = replace(spec, code=named.code, args=named.args)
         assert spec.code is not None
         program = code_versions.Program(cluster_state.started_at, spec.code, spec, self._directory)
@@ -140,7 +141,7 @@ class CodeKeeper:
                 break
             if stop.wait(max(LOOK_S, IDLE_RATIO * (time.monotonic() - began))):
                 return
-        how = "start it again" if self.spec.mode else "run `orch update`"
+        how = "start it again" if traits_of(self.spec.mode).script_saves else "run `orch update`"
         text = (
             f"{code_versions.listed(edited)} changed on the disk; the job keeps its own version of the code "
             f"({digest[:12]}), also for new workers: to use the present one, {how}. Data and installed libraries "

@@ -25,6 +25,7 @@ from orch_runtime.frontend.output import job_health, job_history, job_outcome
 from orch_runtime.frontend.resume.find_checkpoints import locations, store_of
 from orch_runtime.history import story
 from orch_runtime.history.job import History
+from orch_runtime.mode_traits import traits_of
 
 ENDING_S = 0.3
 COUNTED = ("restarts", "leader_changes", "lost_steps")
@@ -52,8 +53,8 @@ class StatusReader:
         status["progress"] = job_health.progress(status, history)
         if status["progress"]["state"] in ("stalled", "unknown"):
             status["remaining_s"] = None
-        if status["mode"]:  # its saves are in no checkpoint store
-            status["checkpoint"] = status["checkpoint"] or _last_reported_checkpoint(history)
+        if traits_of(status.get("mode", "")).script_saves:
+            status["checkpoint"] = status.get("checkpoint") or _last_reported_checkpoint(history)
         status["problems"] = [asdict(one) for one in job_health.problems(status, history)]
         status["story"] = [asdict(one) for one in [*story.entries(history)][-STORY_LIMIT:]]
         return status | {"history": history.json(HISTORY_LIMIT)}, history

@@ -35,6 +35,7 @@ from orch_runtime.coordinator.consensus_membership import ConsensusMembership
 from orch_runtime.coordinator.election_monitor import ElectionMonitor
 from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.status_document import saved_at
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader import next_cluster_state
 from orch_runtime.protocol.leader.leader_state import HEARD_LIMIT, PENDING_S, Clock, LeaderState
 from orch_runtime.protocol.leader.pluggable_rules import Rules
@@ -371,9 +372,10 @@ class _LeaderLoop:
         overdue_at = self._wall() - telemetry.COORDINATOR_RESTART_S
         telemetry.PARTITIONS.set(sum(bool(one.workers) or one.since < overdue_at for one in cluster_state.partitions))
         telemetry.OUT_OF_SERVICE.set(len(cluster_state.out_of_service))
+        traits = traits_of(cluster_state.job.mode)
         if (view := cluster_state.view) is not None:
             telemetry.VIEW.number.set(view.number)
-            has_ended = cluster_state.job.mode and cluster_state.status is JobStatus.WAITING  # it waits for hosts
+            has_ended = traits.restarts_all and cluster_state.status is JobStatus.WAITING  # it waits for hosts
             telemetry.VIEW.members.set(0 if has_ended else len(view.members))
             telemetry.VIEW.wanted.set(len(cluster_state.wanted_slots))
         gone = {slot.worker for slot in cluster_state.places if slot.state is IncarnationState.GONE}
@@ -382,7 +384,7 @@ class _LeaderLoop:
                 self._leader_state.now - self._leader_state.workers[worker].at, {"orch.worker": worker}
             )
         job, living = cluster_state.job, {*cluster_state.living_members}
-        for report, agent in self._leader_state.observed.reports() if job.mode else ():
+        for report, agent in () if traits.uses_protocol else self._leader_state.observed.reports():
             if report.worker in living:  # only its agent reports for such a worker
                 telemetry.HEARTBEAT_AGE.set(self._leader_state.now - agent.at, {"orch.worker": report.worker})
         if job.checkpoint and cluster_state.first_step_at is not None and cluster_state.finished is None:

@@ -35,6 +35,7 @@ from orch_runtime.coordinator.publisher import Publisher
 from orch_runtime.coordinator.service import Service
 from orch_runtime.local.priority import raise_priority, use_all_cores
 from orch_runtime.local.resource_limits import raise_file_limit
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
@@ -110,7 +111,8 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
         board = Publisher()
         elections = ElectionMonitor(consensus, Obstacles(folder))
         moves, is_founder = job.spec.coordinators_move, me == job.founder
-        rules = plugins.installed().call_mode(job.spec.mode, "orch_make_leader_rules") if job.spec.mode else None
+        uses_protocol = traits_of(job.spec.mode).uses_protocol
+        rules = None if uses_protocol else plugins.installed().call_mode(job.spec.mode, "orch_make_leader_rules")
         leader = Leader(
             consensus,
             job.spec,

@@ -16,6 +16,7 @@ from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local.bounded_log import BoundedLog
 from orch_runtime.local.resource_limits import raise_file_limit
+from orch_runtime.mode_traits import traits_of
 
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import Failure
@@ -79,7 +80,7 @@ def run_agent(
         if folder.previous is not None:
             display.announce(f"the files of the previous run are now in {folder.previous}")
         here = job.spec.workers if part.offer is None else part.offer.workers
-        if here > 1 and not job.spec.mode and peer_memory.is_forbidden():
+        if here > 1 and traits_of(job.spec.mode).uses_protocol and peer_memory.is_forbidden():
             display.announce(SLOWER)
         for word in words:
             display.announce(word)

@@ -9,6 +9,7 @@ from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.checkpoints import manifests
 from orch_runtime.history.grouping import group
 from orch_runtime.history.incident import Incident, Kind
+from orch_runtime.mode_traits import traits_of
 
 RUNNING = "running"
 KILLED = "killed"  # all of the job's processes on this host died before writing a summary
@@ -35,7 +36,7 @@ class Run:
     @property
     def first_step(self) -> int | None:
         """The step with which the run began, or None. Only the workers know which checkpoint they could read."""
-        event = self.first("first-step" if self.spec.mode else "view")
+        event = self.first("first-step" if traits_of(self.spec.mode).script_saves else "view")
         if event is not None and event.step is not None:
             return event.step
         return manifests.step_of(self.spec.resume[-1]) if self.spec.resume else 0
@@ -43,7 +44,7 @@ class Run:
     @property
     def resumed_step(self) -> int | None:
         """The first step, if it is certain. A mode also counts from 0 if it cannot see what the script has loaded."""
-        return self.first_step or None if self.spec.mode else self.first_step
+        return self.first_step or None if traits_of(self.spec.mode).script_saves else self.first_step
 
     @property
     def lost_steps(self) -> int:
@@ -59,7 +60,7 @@ class Run:
     @cached_property
     def incidents(self) -> list[Incident]:
         """The run's incidents, oldest first. An end that nobody has asked for is the last one."""
-        found = group(self.events, self.until, restarts_all=bool(self.spec.mode))
+        found = group(self.events, self.until, restarts_all=traits_of(self.spec.mode).restarts_all)
         for one in found:
             if one.kind is Kind.NO_LEADER and one.awaited:
                 one.hosts = self._unheard_hosts(one)
@@ -89,7 +90,8 @@ class Run:
         """The incident of each lost worker, and of the run's end unless a worker's death explains that."""
         found = [one for one in self.incidents for _ in one.lost_workers]
         last = self.incidents[-1:]
-        is_explained = found and (self.spec.mode or last[0].cause not in ("script", "guard", "configuration"))
+        restarts_all = traits_of(self.spec.mode).restarts_all
+        is_explained = found and (restarts_all or last[0].cause not in ("script", "guard", "configuration"))
         return found + [
             one for one in last if one.kind is Kind.JOB_KILLED or (one.kind is Kind.JOB_FAILED and not is_explained)
         ]

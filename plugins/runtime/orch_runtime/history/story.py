@@ -15,6 +15,7 @@ from orch_runtime.history.incident import Incident, Kind
 from orch_runtime.history.job import History
 from orch_runtime.history.run import KILLED, RUNNING, Run
 from orch_runtime.history.wording import counted
+from orch_runtime.mode_traits import traits_of
 
 BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
 NOTICES = frozenset(
@@ -63,7 +64,8 @@ def totals(counts: HistoryCounts, mode: str = "") -> str:
         f"{counted(n, noun)} lost" for n, noun in ((counts.lost_workers, "worker"), (counts.lost_hosts, "host")) if n
     ]
     parts += [f"{counted(counts.lost_steps, 'step')} repeated"]
-    parts += [] if mode and not counts.checkpoints else [counted(counts.checkpoints, "checkpoint")]
+    if counts.checkpoints or not traits_of(mode).script_saves:
+        parts.append(counted(counts.checkpoints, "checkpoint"))
     parts += [counted(counts.leader_changes, "leader change")] if counts.leader_changes else []
     parts += [f"in {counts.runs} runs"] if counts.runs > 1 else []
     missing = counts.missing_events

@@ -28,6 +28,7 @@ from orch_core.contracts.job import CodeVersion, JobSpec
 from orch_core.filesystem import write_atomically
 from orch_runtime.local import code_archive, own_files, setup_files
 from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.mode_traits import traits_of
 
 FOLDER, HISTORY = "code", "history.jsonl"
 GIT_S = 5.0
@@ -141,7 +142,8 @@ def variables(job_folder: Path, version: CodeVersion | None, spec: JobSpec | Non
     submitted = [Path(spec.cluster.folder)] if spec and spec.cluster and spec.cluster.folder else []
     nearby = (*submitted, job_folder.with_name(job_folder.name.partition("@")[0]), job_folder)
     folders = tuple(str(setup_folder(folder, version)) for folder in nearby)
-    orders = setup_files.SetupOrders(folders, version.stored_at, restarts=bool(spec and spec.mode))
+    restarts = spec is not None and traits_of(spec.mode).restarts_all
+    orders = setup_files.SetupOrders(folders, version.stored_at, restarts=restarts)
     return {
         setup_files.VARIABLE: codec.encode(orders).decode(),
         code_archive.VARIABLE: str(archive_path(job_folder, version.digest)),

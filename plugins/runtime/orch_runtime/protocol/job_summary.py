@@ -9,6 +9,7 @@ from orch_core.contracts.cursor import Cursor, shown
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader.differences import healed
 from orch_runtime.protocol.result_options import result_options
 
@@ -41,6 +42,7 @@ def summarize(
     has_drifted = failure is not None and failure.kind == "drift"
     inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""
     cuts = shown(finished.cuts) if finished and finished.cuts else str(spec.shards)
+    is_repeatable = traits_of(spec.mode).chooses_samples
     return Summary(
         job=spec.name,
         status=status,
@@ -52,7 +54,7 @@ def summarize(
         cuts=cuts,
         seed=spec.seed,
         procs_per_worker=spec.procs_per_worker,
-        bit_exact=finished.bit_exact if finished else not (spec.mode or inexact or cluster_state.hardware),
+        bit_exact=finished.bit_exact if finished else is_repeatable and not (inexact or cluster_state.hardware),
         inexact=finished.inexact if finished else inexact or (OTHER_HARDWARE if cluster_state.hardware else ""),
         weights_sha256=(finished.weights_sha256 or None) if finished else None,
         final=finished.final if finished else progress.means,
@@ -77,7 +79,7 @@ def summarize(
         update=None if cluster_state.update is None else cluster_state.update.report,
         skipped_steps=finished.skipped_steps if finished else None,
         repeat_with=shlex.join(result_options(spec, cuts, finished.skipped_steps))
-        if finished and not spec.mode
+        if finished and is_repeatable
         else "",
         code="" if spec.code is None else spec.code.digest,
         commit="" if spec.code is None else spec.code.commit,

@@ -17,6 +17,7 @@ from orch_core.contracts.job import NEWEST, JobFile, JobSpec, read_interval
 from orch_core.plugins import checkpoint_location
 from orch_runtime.curves import shared_buffer
 from orch_runtime.local import exit_report, local_ranks
+from orch_runtime.mode_traits import traits_of
 
 SOLO_NAME = JobName("solo")
 SOLO_WORKER = worker_id(SlotId("w0"), 1)
@@ -85,7 +86,7 @@ def read_settings(environment: Mapping[str, str] = os.environ) -> WorkerSettings
             f"ORCH_WORKER is set, but this worker cannot find its job ({error}): workers are started by `orch run`; "
             f"for plain Python unset ORCH_WORKER"
         ) from error
-    if job.spec.mode:  # every process would train alone
+    if not traits_of(job.spec.mode).uses_protocol:  # every process would train alone
         raise ConfigurationError(
             f"orch.init() does not work under orch {job.spec.mode}: start this script with orch run"
         )

@@ -18,6 +18,7 @@ from orch_runtime.frontend.agent_runner import log_to, run_agent
 from orch_runtime.frontend.job_dashboard import show_dashboard
 from orch_runtime.frontend.options.run_checks import enough_gpus, visible_processes
 from orch_runtime.frontend.options.run_options import RunCommand, RunOptions
+from orch_runtime.mode_traits import traits_of
 
 if TYPE_CHECKING:
     from orch_runtime.agent.folder import JobFolder
@@ -29,7 +30,7 @@ TRIAL = "written-to-see-whether-it-works"
 def execute(options: RunOptions) -> int:
     os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"  # gRPC reads this when it is first imported, further down
     failpoints.arm(os.environ.get(failpoints.VARIABLE, ""), "agent")  # reports a misspelt name here, once
-    if not options.asked.mode:
+    if not traits_of(options.asked.mode).script_saves:
         from orch_runtime.frontend.options.recorded_options import for_checkpoints
 
         start_options = for_checkpoints((*options.implied, *options.typed))

@@ -11,6 +11,7 @@ from orch_core.contracts.errors import Unreachable
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_client import inspect, running, send_command
 from orch_runtime.frontend.options.shared import job_option
+from orch_runtime.mode_traits import traits_of
 
 
 @click.command("stop")
@@ -25,7 +26,8 @@ def command(job: str | None) -> None:
             raise
         click.echo("the job has no leader, so its agents are stopped; hosts that cannot be reached may train on")
     else:
-        how = ": its script is asked to end" if folder.read_description(path).spec.mode else " after its current step"
+        uses_protocol = traits_of(folder.read_description(path).spec.mode).uses_protocol
+        how = " after its current step" if uses_protocol else ": its script is asked to end"
         click.echo(f"job {name} ends{how}")
 
 

@@ -34,6 +34,7 @@ from orch_runtime.frontend.output.progress_line import ProgressLine
 from orch_runtime.history.story import totals
 from orch_runtime.history.wording import counted, lasted
 from orch_runtime.local.priority import lower_priority
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.time_estimate import remaining_s
 
 OUTPUT_LIMIT = 64 * 1024 * 1024  # maximum number of characters of worker output queued for the terminal
@@ -332,7 +333,7 @@ def _numbers(snapshot: JobSnapshot, still_s: float, wall: float) -> list[Part]:
             left_s = None if cluster_state is None else remaining_s(cluster_state, progress, wall)
             if left_s is not None:
                 parts.append((Weight.LEFT, f"{lasted(left_s)} left"))
-        elif snapshot.spec.mode and progress.steps_per_s:
+        elif not traits_of(snapshot.spec.mode).chooses_samples and progress.steps_per_s:
             parts.append((Weight.SPEED, f"{progress.steps_per_s:,.3g} steps/s"))
     if cluster_state is not None and cluster_state.view is not None:
         each = f" x {snapshot.spec.procs_per_worker} processes" if snapshot.spec.procs_per_worker > 1 else ""
@@ -384,7 +385,7 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     rows = [("job", f"{summary.job} {how} after {summary.wall_s:.1f} s")]
     resumed = f", from step {summary.resumed_at} on" if summary.resumed_at else ""
     rows.append(("steps", f"{summary.steps}{resumed}{first}, {summary.steps_per_s:.1f} steps/s"))
-    if not summary.mode:
+    if traits_of(summary.mode).chooses_samples:
         rows.append(("samples", f"{summary.samples} in {counted(summary.epochs, 'epoch')}"))
     if summary.final:
         rows.append(("last step", ", ".join(f"{clean(k)} {_number(v)}" for k, v in summary.final.items())))
@@ -395,7 +396,7 @@ def summary_text(summary: Summary, folder: Path, width: int) -> str:
     rows.append(("recoveries", _recoveries(summary)))
     if summary.history is not None:
         rows.append(("history", totals(summary.history, summary.mode)))
-    if summary.mode and (summary.recoveries or summary.lost_steps):
+    if traits_of(summary.mode).restarts_all and (summary.recoveries or summary.lost_steps):
         unknown = sum(recovery.repeated_steps is None for recovery in summary.recoveries)
         more = f", and an unknown number after {counted(unknown, 'restart')}" if unknown else ""
         known = f"{counted(summary.lost_steps, 'step')}{more}"

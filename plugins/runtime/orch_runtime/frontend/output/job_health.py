@@ -14,6 +14,7 @@ from orch_runtime.history import wording
 from orch_runtime.history.incident import Kind
 from orch_runtime.history.job import History
 from orch_runtime.history.wording import counted, lasted, listed
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.step_clock import PATIENCE_S
 from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
 
@@ -165,7 +166,7 @@ def _overdue_checkpoint(status: StatusJson, history: History) -> Iterator[Proble
     """Yield a problem if checkpoints have stopped without an error, as they do when the store hangs."""
     run = history.runs[-1]
     marks = [event for event in run.events if event.kind in ("first-step", "checkpoint")]
-    if not (run.spec.checkpoint and marks) or status.get("mode"):
+    if not (run.spec.checkpoint and marks) or traits_of(run.spec.mode).script_saves:
         return
     waited_s, steps = run.until - marks[-1].at, status["step"] - (marks[-1].step or 0)
     every = run.spec.checkpoint_every_steps
@@ -181,8 +182,9 @@ def _overdue_checkpoint(status: StatusJson, history: History) -> Iterator[Proble
 
 def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
     job, cluster = history.job_option, history.runs[-1].spec.cluster
+    restarts_all = traits_of(history.runs[-1].spec.mode).restarts_all
     paused = f"; training is paused until there are at least {counted(status.get('min_workers', 1), 'worker')}"
-    paused = paused if status["status"] == "waiting" and not status.get("mode") else ""
+    paused = paused if status["status"] == "waiting" and not restarts_all else ""
     if any(row.get("doing") == AWAITS_MAIN for row in status.get("workers", ())):
         paused = "; training is paused until there is a main worker"
     incidents = (one for one in history.open_incidents if one.kind is not Kind.PARTITION)  # a problem of its own
@@ -192,7 +194,7 @@ def _missing_workers(status: StatusJson, history: History) -> Iterator[Problem]:
         remedy = f"wait for {cluster} to provide one" if is_launched else "start orch on another host"
         if is_launched and history.runs[-1].spec.coordinators_move and not status.get("manager"):
             remedy = f"no host can use {cluster} at present; on one that can, type: orch attach {job}"
-        if (left := (status.get("wanted") or 0) - many) >= status.get("min_workers", 1) and not status.get("mode"):
+        if (left := (status.get("wanted") or 0) - many) >= status.get("min_workers", 1) and not restarts_all:
             remedy += f", or do without: orch scale {left} {job}"
         yield Problem("no-host", f"{many} worker{' waits' if many == 1 else 's wait'} for a host{paused}", remedy)
     elif slots or paused:

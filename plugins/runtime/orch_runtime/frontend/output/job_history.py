@@ -24,6 +24,7 @@ from orch_runtime.frontend.output import job_outcome
 from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.job import History
 from orch_runtime.history.run import Run
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.checkpoint.names import run_id
 
 FOLDERS_READ = 16  # of other hosts on a shared file system, which all have a copy of the leader's events
@@ -94,7 +95,7 @@ def continued(path: Path) -> list[Path]:
     from the same first run belong together, even if a later one has gone back to an older checkpoint.
     """
     own = folder.read_description(path)
-    if not (own.spec.resume or own.spec.auto_resume or own.spec.mode):
+    if not (own.spec.resume or own.spec.auto_resume or traits_of(own.spec.mode).script_saves):
         return []
     runs: dict[str, tuple[Path, JobSpec]] = {}  # by id, as a host may have joined the same run several times
     for one in run_folders(path)[:-1]:
@@ -114,7 +115,8 @@ def continued(path: Path) -> list[Path]:
 
 def _is_restart(spec: JobSpec, path: Path, earlier: JobSpec) -> bool:
     """Return whether `spec` repeats the unfinished run in `path`, in a mode whose scripts resume by themselves."""
-    if not spec.mode or (spec.mode, spec.script, spec.args) != (earlier.mode, earlier.script, earlier.args):
+    is_same = (spec.mode, spec.script, spec.args) == (earlier.mode, earlier.script, earlier.args)
+    if not (is_same and traits_of(spec.mode).script_saves):
         return False
     try:
         return (job_outcome.read_summary(path) or {}).get("status") != JobStatus.FINISHED

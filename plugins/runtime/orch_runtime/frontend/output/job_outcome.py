@@ -25,6 +25,7 @@ from orch_runtime.history.event_files import MergedEvents
 from orch_runtime.history.run import KILLED
 from orch_runtime.history.wording import lasted
 from orch_runtime.local.crash_note import last_step
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.checkpoint.names import run_id
 
 LEFT = "left"  # only this host has left the job
@@ -68,7 +69,8 @@ class End:
             return [f"to continue: {self.command}"]
         if self.how == LEFT or (self.how == KILLED and self.part):
             return [f"to take part again: {self.command}"]
-        if self.mode and self.checkpoint is None:
+        script_saves = traits_of(self.mode).script_saves
+        if script_saves and self.checkpoint is None:
             return [f"to start the script again, which resumes if it loads its own checkpoint: {self.command}"]
         saved, way = "nothing is saved", "to begin anew"
         if self.checkpoint is not None:
@@ -76,7 +78,7 @@ class End:
             saved, way = f"saved: step {self.checkpoint.step}{whose}", "to continue"
             if self.by_guard:
                 saved += f", in the last good checkpoint {self.checkpoint.name}"
-        if self.part and not self.mode:  # another host may have newer checkpoints
+        if self.part and not script_saves:  # another host may have newer checkpoints
             way = "to continue, once its coordinators run with --resume" if self.part == "agent" else "to continue"
         return [*([saved] if self.checkpoint is not None or not self.part else []), f"{way}: {self.command}"]
 
@@ -198,7 +200,7 @@ def _saved(path: Path, described: JobFile, *, has_failed: bool, good: bool = Fal
     A checkpoint in a remote store is identified from the event log, to avoid waiting for the network. So is a
     save in a mode, which uses no store.
     """
-    if described.spec.mode or scheme_of(described.spec.checkpoint):
+    if traits_of(described.spec.mode).script_saves or scheme_of(described.spec.checkpoint):
         names = _reported_checkpoints(path)[-1:] or described.spec.resume[-1:]
         return Saved(names[0], manifests.step_of(names[0])) if names else None
     try:

@@ -6,6 +6,7 @@ A step takes as long as the worker with the most shards needs. So with 8 shards,
 from orch_core.contracts.ids import workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.agent.report.display_interface import JobSnapshot
+from orch_runtime.mode_traits import traits_of
 
 PATIENCE_S = 10.0  # a replacement on the same host has usually arrived by then
 WORTH_PERCENT = 10  # a smaller loss is not reported
@@ -22,7 +23,9 @@ class LostSpeedNotice:
     def messages(self, snapshot: JobSnapshot, now: float) -> list[str]:
         """Return the message if it is due at `now`, a monotonic time in seconds, and otherwise nothing."""
         state, progress = snapshot.cluster_state, snapshot.progress
-        if self._is_shown or state is None or state.job.mode or progress is None or progress.cursor is None:
+        if self._is_shown or state is None or progress is None or progress.cursor is None:
+            return []
+        if not traits_of(state.job.mode).chooses_samples:
             return []
         if state.recutting is not None:
             return []  # the leader's events explain the shard count

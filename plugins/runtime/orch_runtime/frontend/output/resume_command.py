@@ -19,6 +19,7 @@ from orch_runtime.frontend.options import recorded_options
 from orch_runtime.frontend.options.run_options import RunOptions, script_words, split_own
 from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.local import code_versions
+from orch_runtime.mode_traits import traits_of
 
 RESUME = "--resume"
 REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  # option -> how many words follow it
@@ -29,7 +30,7 @@ def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
 
     They include `--job`, because the same script may have a newer job by the time they are used.
     """
-    if options.asked.mode:
+    if traits_of(options.asked.mode).script_saves:
         return as_typed()  # the script finds its own checkpoint
     spec = options.asked
     script = script_words(spec.script, spec.args, module=spec.module, wrapper=spec.wrapper)
@@ -95,7 +96,7 @@ def updated(job: JobFile, folder: Path, run_folder: Path | None = None) -> JobFi
         scaled = (*_kept(own, {"--workers": 1}), "--workers", str(workers))
         job = replace(job, again=("run", *scaled, *job.again[1 + len(own) :]))
     spec, program = job.spec, code_versions.trained(folder, job.started_at, sys.maxsize)
-    if program is None or spec.mode:
+    if program is None or traits_of(spec.mode).script_saves:
         return job
     old, new = (
         script_words(spec.script, args, module=spec.module, wrapper=spec.wrapper)

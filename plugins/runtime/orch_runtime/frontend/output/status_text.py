@@ -25,6 +25,7 @@ from orch_runtime.frontend.output.display import means_text
 from orch_runtime.frontend.output.job_outcome import End, because
 from orch_runtime.history import story
 from orch_runtime.history.wording import counted, lasted
+from orch_runtime.mode_traits import traits_of
 
 HISTORY_SHOWN, LARGE_HISTORY_SHOWN = 20, 5
 ROWS_PER_PROBLEM = 3
@@ -292,7 +293,7 @@ def _headlines(status: StatusJson) -> list[str]:
     if newest := status.get("checkpoint"):
         age = "" if newest["age_s"] is None else f", {lasted(newest['age_s'])} old"
         lines.append(f"newest checkpoint: step {newest['step']}{age}")
-    elif not end and status.get("mode"):
+    elif not end and traits_of(status.get("mode", "")).script_saves:
         lines.append("the script writes its own checkpoints, from which all workers restart after a failure")
     elif not end and status["status"] != "starting":
         lines.append("newest checkpoint: none is known")

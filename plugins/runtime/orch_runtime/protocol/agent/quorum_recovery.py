@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Iterable
 
 from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.ids import SUBMITTER, AgentId
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.fleet_size import pause_s
 
 RESTART_S = 3.0  # longer than an election; also the time between two attempts
@@ -141,7 +142,7 @@ def advice(cluster_state: ClusterState) -> str:
         then = "It continues when they are back with their files"
     else:
         then = f"If {cluster} confirms that most are gone, it continues from a checkpoint"
-    again = "start the job again" + ("" if cluster_state.job.mode else " with --resume")
+    again = "start the job again" + ("" if traits_of(cluster_state.job.mode).script_saves else " with --resume")
     return (
         f"{needs}. {then}. If the submitting host has restarted, type there: orch attach --job {job}. To continue "
         f"without waiting, type orch stop --job {job}, and {again}"

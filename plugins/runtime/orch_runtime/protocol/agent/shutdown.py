@@ -11,6 +11,7 @@ from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.agent.worker_restarts import Intent, Process, leaderless_end
 from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.protocol.leader import main_worker, setup_failures
@@ -185,7 +186,9 @@ class Shutdown:
         if self._is_leaderless(asked_at, now):
             return Intent.END
         # The current step may outlast the grace period. Workers then save the state from before that step.
-        trains = cluster_state is None or (cluster_state.finished is None and not cluster_state.job.mode)
+        trains = cluster_state is None or (
+            cluster_state.finished is None and traits_of(cluster_state.job.mode).uses_protocol
+        )
         return Intent.END if trains and now - asked_at >= self.grace_s / 2 else Intent.DRAIN
 
     def is_over(self, cluster_state: ClusterState | None, now: float, *, busy: bool) -> bool:
@@ -249,6 +252,6 @@ class Shutdown:
 def _no_leader(detail: str, mode: str = "") -> Failure:
     message = (
         f"no leading coordinator can be reached, so this host gives up: {detail}; unless the job has continued on "
-        f"other hosts, start it again{'' if mode else ' with --resume'}"
+        f"other hosts, start it again{'' if traits_of(mode).script_saves else ' with --resume'}"
     )
     return Failure(WorkerId("agent"), "exit", message)

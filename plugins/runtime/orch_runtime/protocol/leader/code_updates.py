@@ -28,6 +28,7 @@ from orch_core.contracts.errors import ConfigurationError, MalformedMessage
 from orch_core.contracts.ids import MAIN, slot_and_incarnation
 from orch_core.contracts.job import CodeVersion, JobSpec, JobStatus
 from orch_core.contracts.status import ProcessState, WorkerStatus
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.exit_codes import how_it_ended
 from orch_runtime.protocol.leader import checkpoint_schedule, differences
 from orch_runtime.protocol.leader.admission import ready
@@ -67,7 +68,7 @@ def command(cluster_state: ClusterState, args: Mapping[str, str], wall: float) -
 
 def why_never(job: JobSpec) -> str:
     """Return why a job with these settings cannot be updated at any time, or "" if it can."""
-    if job.mode:
+    if traits_of(job.mode).script_saves:
         return f"under orch {job.mode} only the script can write a checkpoint: stop the job, and start it again"
     if job.code is None:
         return "this job has not stored its code, so it cannot be updated: stop it, and start it again with --resume"

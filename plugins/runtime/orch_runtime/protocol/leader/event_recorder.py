@@ -12,6 +12,7 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recovery
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.status import ProcessReport, ProcessState, Progress
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader.failure_detector import Observed, is_stopped, silent_at
 from orch_runtime.protocol.leader.hang_detector import slow_for_s
 from orch_runtime.protocol.leader.silent_hosts import BATCH, SilentHosts
@@ -93,7 +94,7 @@ class EventRecorder:
             self._awake_at = None  # on a slow disk, the commit of one such event would cause the next
         if after.first_step_at is not None and before.first_step_at is None:
             events.append(Event(after.first_step_at, "first-step", "the first step is done", step=after.resumed_at))
-        if not after.job.mode:  # a mode restarts all workers, and has its own event for that
+        if not traits_of(after.job.mode).restarts_all:  # a restart has its own event
             events += [*self._late_exits(before, after, observed, wall), *_removals(before, after, observed, now, wall)]
             if after.recoveries is not before.recoveries:
                 known = {one.view for one in before.recoveries}

@@ -38,6 +38,7 @@ from typing import Protocol, TypeAlias
 from orch_core.contracts.cluster_state import Cause, ClusterState
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobStatus
+from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.leader.failure_detector import Observed, silent_at
 from orch_runtime.protocol.leader.views import install
 
@@ -71,7 +72,8 @@ class Memory:
         if not self.alone or knows(mark(own), mark(cluster_state)) or cluster_state.had_ended(own.started_at):
             return
         mine, theirs = ((job.script, job.args, job.mode_settings) for job in (own.job, cluster_state.job))
-        if own.job.mode and (mine != theirs or (cluster_state.status.final and own.view is None)):
+        is_other_command = mine != theirs or (cluster_state.status.final and own.view is None)
+        if traits_of(own.job.mode).command_per_host and is_other_command:
             return  # the previous command of a job script has used the same endpoint
         if own.job.cluster is not None and own.job.cluster.follows == cluster_state.started_at != 0:
             return  # likewise, but this client has missed that job's end
@@ -163,7 +165,7 @@ def recall(
     if own.job.cluster is not None and not own.job.cluster.backend:  # the command on the first host was started again
         cluster_state = replace(cluster_state, coordinators=own.coordinators, dashboard=own.dashboard)
     view = newest.view
-    if view is None or own.job.mode:  # a mode's workers hold no state that could be newer
+    if view is None or traits_of(own.job.mode).restarts_all:  # no worker holds a state that could be newer
         return cluster_state
     last = max(d.view.number for d in (*known, own) if d.view is not None)
     # differs between coordinators that recover concurrently

@@ -1,0 +1,37 @@
+"""The properties in which a job of a mode, such as `orch torchrun`, differs from one of `orch run`.
+
+They follow from `JobSpec.mode` alone, and are neither stored nor asked of the plugin. So the folder of any release can
+be read on a host that lacks the plugin.
+"""
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModeTraits:
+    """What the runtime needs to know about the way in which a job trains."""
+
+    #: orch's own leader rules and workers run the job. Its workers report to the leader, exchange gradients through
+    #: orch, and can end after a step. Otherwise a plugin supplies rules and workers, and only agents report.
+    uses_protocol: bool
+    #: A failure or a change of size restarts all workers, so no training state outlives a view.
+    restarts_all: bool
+    #: The script's processes save and load checkpoints without a store. Repeating the command resumes the job.
+    script_saves: bool
+    #: orch chooses the samples and seeds of each step, so it can count the samples and repeat the result.
+    chooses_samples: bool
+    #: Each host may have a command line of its own, and successive commands may meet at the same endpoint.
+    command_per_host: bool
+
+
+_ORCH_RUN = ModeTraits(
+    uses_protocol=True, restarts_all=False, script_saves=False, chooses_samples=True, command_per_host=False
+)
+_PLUGIN = ModeTraits(
+    uses_protocol=False, restarts_all=True, script_saves=True, chooses_samples=False, command_per_host=True
+)
+
+
+def traits_of(mode: str) -> ModeTraits:
+    """Return the properties of a job with this `JobSpec.mode`. All modes of plugins have the same ones."""
+    return _PLUGIN if mode else _ORCH_RUN
