@@ -1,6 +1,7 @@
 import json
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from orch_core.contracts.consensus import ConsensusStatus
@@ -9,6 +10,8 @@ from orch_runtime.agent import folder as folders
 from orch_runtime.cli import job_status
 from orch_runtime.coordinator.status_document import status_json
 from orch_runtime.rpc import client
+from orch_runtime.status_types import StatusJson, WorkerRow
+from tests.support import large_job
 
 LIVE = {
     "version": 1,
@@ -162,3 +165,31 @@ def test_the_folder_of_a_mode_is_read_without_its_plugin(folder, orch):
     assert code == 0
     assert "to start the script again, which resumes if it loads its own checkpoint" in out
     assert out.endswith("orch absent train.py\n")
+
+
+def test_the_types_describe_a_running_and_an_ended_job(folder, orch, monkeypatch):
+    monkeypatch.setattr(client, "inspect", lambda *_: large_job.status(large_job.snapshot(64)))
+    running = json.loads(orch("status", "--json")[1])
+    folder.close()
+    ended = json.loads(orch("status", "--json")[1])
+    assert (running["status"], ended["status"]) == ("running", "failed")
+    for status in (running, ended):
+        assert msgspec.convert(status, StatusJson).keys() == status.keys()
+
+
+@pytest.mark.parametrize("stale", [False, True])
+def test_an_answer_of_another_release_needs_only_the_required_keys_and_keeps_unknown_ones(
+    folder, orch, monkeypatch, stale
+):
+    def required(kind, fields):
+        return {name: fields[name] for name in kind.__required_keys__}
+
+    answer = required(StatusJson, large_job.status(large_job.snapshot(64)))
+    answer["workers"] = [required(WorkerRow, row) for row in answer["workers"]]
+    answer |= {"coordinators": LIVE["coordinators"], "stale": stale, "of_a_later_release": 1}
+    monkeypatch.setattr(client, "inspect", lambda *_: answer)
+    for command in ("status", "history"):
+        code, out, _ = orch(command)
+        assert code == 0
+        assert f"step {large_job.STEP}" in out
+    assert json.loads(orch("status", "--json")[1])["of_a_later_release"] == 1

@@ -25,6 +25,7 @@ from orch_core.contracts.status import Phase
 from orch_runtime.coordinator import main as main_module
 from orch_runtime.rpc import client
 from orch_runtime.rpc.leader_stream import LeaderStream
+from orch_runtime.status_types import StatusJson
 from orch_testing.consensus_fake import FakeCluster, FakeConsensus
 from orch_testing.polling import wait_until
 from tests.support.control import HANG_S, worker_status
@@ -82,10 +83,10 @@ class Job:
             self.processes[name].kill()
             self.processes.pop(name).wait()
 
-    def status(self, fits: Callable[[client.StatusJson], bool]) -> client.StatusJson:
+    def status(self, fits: Callable[[StatusJson], bool]) -> StatusJson:
         """Poll the job's status and return the first one that satisfies `fits`."""
 
-        def look() -> client.StatusJson | None:
+        def look() -> StatusJson | None:
             try:
                 status = client.inspect(self.addresses, TOKEN)
             except Unreachable:
@@ -112,11 +113,11 @@ def job(tmp_path: Path) -> Iterator[Job]:
     made.close()
 
 
-def led(status: client.StatusJson) -> bool:
+def led(status: StatusJson) -> bool:
     return status["quorum"] and not status["stale"]
 
 
-def is_whole(status: client.StatusJson) -> bool:
+def is_whole(status: StatusJson) -> bool:
     """Return whether all coordinators answer and have a vote. A leader needs only two of them."""
     return led(status) and {*roles(status).values()} == {"leader", "follower"}
 
@@ -175,11 +176,11 @@ def test_all_coordinators_killed_at_once_go_on_from_disk(job: Job) -> None:
     assert after["term"] > before["term"]
 
 
-def roles(status: client.StatusJson) -> dict[str, str]:
+def roles(status: StatusJson) -> dict[str, str]:
     return {row["id"]: row["role"] for row in status["coordinators"]}
 
 
-def newest_event(status: client.StatusJson) -> str:
+def newest_event(status: StatusJson) -> str:
     return status["events"][-1]["kind"] if status["events"] else ""
 
 

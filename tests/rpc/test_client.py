@@ -9,12 +9,13 @@ import pytest
 
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.rpc import client
+from orch_runtime.status_types import StatusJson
 from orch_testing.polling import await_until
 from tests.support.control import ControlPlane
 
 
 def test_the_leaders_answer_is_the_one_that_is_shown() -> None:
-    async def scenario() -> client.StatusJson:
+    async def scenario() -> StatusJson:
         async with ControlPlane() as plane:
             await plane.elect("c1")
             await await_until(lambda: plane.coordinators["c1"].board.progress is not None)
@@ -27,7 +28,7 @@ def test_the_leaders_answer_is_the_one_that_is_shown() -> None:
 
 
 def test_a_dead_replica_shows_as_unreachable() -> None:
-    async def scenario() -> client.StatusJson:
+    async def scenario() -> StatusJson:
         async with ControlPlane() as plane:
             await plane.elect("c1")
             await plane.stop("c0")
@@ -39,7 +40,7 @@ def test_a_dead_replica_shows_as_unreachable() -> None:
 
 
 def test_without_a_leader_any_replica_answers_from_what_it_has() -> None:
-    async def scenario() -> client.StatusJson:
+    async def scenario() -> StatusJson:
         async with ControlPlane() as plane:
             await plane.elect("c1")
             await plane.elect(None)
@@ -158,7 +159,7 @@ def test_the_leader_says_why_it_refuses_a_command() -> None:
 
 
 def test_merging_prefers_the_newest_of_stale_answers() -> None:
-    def answer(by: str, revision: int) -> client.StatusJson:
+    def answer(by: str, revision: int) -> StatusJson:
         rows = [{"id": i, "pid": 1 if i == by else None, "address": "", "role": "follower"} for i in ("c0", "c1", "c2")]
         return {"version": 1, "by": by, "stale": True, "term": 4, "revision": revision, "coordinators": rows}
 

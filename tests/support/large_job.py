@@ -8,7 +8,6 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, IncarnationState, Slot, View, ViewMember
 from orch_core.contracts.consensus import ConsensusStatus
@@ -26,6 +25,7 @@ from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.status import AgentProgress, Progress, WorkerProgress
 from orch_runtime.agent.report.display_interface import JobSnapshot
 from orch_runtime.coordinator.status_document import status_json
+from orch_runtime.status_types import StatusJson
 from orch_testing.checkpoint import MemoryStore
 
 PER_HOST, DEAD_HOST, SLOW, RESTARTED, JOINING = 8, 3, 42, 50, 57
@@ -63,7 +63,7 @@ def snapshot(workers: int) -> JobSnapshot:
     return JobSnapshot(spec, 1.0, state, progress, Term(1), "c0", (), stopping=False)
 
 
-def status(seen: JobSnapshot) -> dict[str, Any]:
+def status(seen: JobSnapshot) -> StatusJson:
     """Return the leader's answer to `orch status --json` for a snapshot."""
     leader = ConsensusStatus(CoordinatorId("c0"), "leader", Term(1), leader=CoordinatorId("c0"), quorum=True)
     return status_json(

@@ -109,7 +109,7 @@ class SeveralHosts:
 
         def look() -> dict[str, Any] | None:
             with suppress(Unreachable):
-                if truth(inspector.inspect()) and truth(status := self.status(name)):
+                if truth(dict(inspector.inspect())) and truth(status := self.status(name)):
                     return status
             return None
 

@@ -164,7 +164,7 @@ class LiveJob:
                 return None  # no job.json yet, or only one that an earlier job left in this folder
             self.inspector = Inspector([c["address"] for c in job["coordinators"]], job["token"])
         try:
-            return self.inspector.inspect(timeout_s)
+            return dict(self.inspector.inspect(timeout_s))
         except OrchError:
             return None
 

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -12,8 +11,9 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.launch import AgentState
 from orch_runtime.agent import folder
+from orch_runtime.status_types import StatusJson
 
-Inspect = Callable[[Sequence[str], str, str], dict[str, Any]]
+Inspect = Callable[[Sequence[str], str, str], StatusJson]
 
 
 class OnlyAgents(Unreachable):
@@ -61,7 +61,7 @@ def send_command(path: Path, name: str, args: Mapping[str, str]) -> JobName:
     return described.job
 
 
-def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
+def inspect(path: Path, ask: Inspect | None = None) -> StatusJson:
     """Return the status that the coordinators of the job in the folder `path` report. Raises Unreachable.
 
     If a job of `orch run --on` has no agent here and no leader at the known addresses, this asks its launcher backend,
@@ -69,7 +69,7 @@ def inspect(path: Path, ask: Inspect | None = None) -> dict[str, Any]:
     """
     from orch_runtime.rpc import client
 
-    def query() -> dict[str, Any]:
+    def query() -> StatusJson:
         job = folder.read_description(path)
         return (ask or client.inspect)([one.address for one in job.coordinators], job.token, job.tls_token)
 
@@ -115,13 +115,10 @@ def current_incarnation(path: Path, worker: str) -> str:
 
     A command that is delivered twice then refers to the same process both times.
     """
-    return next((name for name in _ids(path, "workers") if name.rpartition(".")[0] == worker), worker)
+    names = (row["id"] for row in inspect(path).get("workers", ()))
+    return next((name for name in names if name.rpartition(".")[0] == worker), worker)
 
 
 def coordinators(path: Path) -> list[str]:
     """Ask a running job for its coordinators' IDs. The folder of a remote agent records only their addresses."""
-    return _ids(path, "coordinators")
-
-
-def _ids(path: Path, kind: str) -> list[str]:
-    return [str(row["id"]) for row in inspect(path).get(kind, ())]
+    return [row["id"] for row in inspect(path).get("coordinators", ())]

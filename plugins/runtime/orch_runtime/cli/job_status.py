@@ -1,9 +1,9 @@
 """A job's status as `orch status --json` prints it: from its coordinators, its agents' reports and its folder."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,18 +20,16 @@ from orch_runtime.agent.previous_runs import EVENTS
 from orch_runtime.agent.report import leaderless_report
 from orch_runtime.checkpoints import manifests, runs
 from orch_runtime.cli import job_client
-from orch_runtime.coordinator.status_document import EVENTS_SHOWN, RECENT_EVENTS, status_json
+from orch_runtime.coordinator.status_document import EVENTS_SHOWN, status_json
 from orch_runtime.frontend.output import job_health, job_history, job_outcome
 from orch_runtime.frontend.resume.find_checkpoints import locations, store_of
 from orch_runtime.history import story
 from orch_runtime.history.job import History
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.status_types import NewestCheckpoint, StatusJson
 
 ENDING_S = 0.3
-COUNTED = ("restarts", "leader_changes", "lost_steps")
 STORY_LIMIT, HISTORY_LIMIT = 50, 100  # the newest entries; `orch history` has all
-
-StatusJson = dict[str, Any]
 
 
 class StatusReader:
@@ -43,24 +41,25 @@ class StatusReader:
 
     def read(self) -> tuple[StatusJson, History]:
         """Return the job's present status, and the history that it summarizes. Raises ConfigurationError."""
-        status = dict(_reported(self._path, self._inspect))
+        status = _reported(self._path, self._inspect).copy()
         if status.get("end"):
             history = self._history.ended(status.get("summary"))
             status["events"] = codec.to_json(history.runs[-1].events[-EVENTS_SHOWN:])
         else:
             status, history = self._running(status)
         status["silent_workers"] = sorted(job_health.silent_workers(history))
-        status["progress"] = job_health.progress(status, history)
-        if status["progress"]["state"] in ("stalled", "unknown"):
+        status["progress"] = progress = job_health.progress(status, history)
+        if progress["state"] in ("stalled", "unknown"):
             status["remaining_s"] = None
         if traits_of(status.get("mode", "")).script_saves:
             status["checkpoint"] = status.get("checkpoint") or _last_reported_checkpoint(history)
-        status["problems"] = [asdict(one) for one in job_health.problems(status, history)]
-        status["story"] = [asdict(one) for one in [*story.entries(history)][-STORY_LIMIT:]]
-        return status | {"history": history.json(HISTORY_LIMIT)}, history
+        status["problems"] = codec.to_json([*job_health.problems(status, history)])
+        status["story"] = codec.to_json([*story.entries(history)][-STORY_LIMIT:])
+        status["history"] = history.json(HISTORY_LIMIT)
+        return status, history
 
     def _running(self, status: StatusJson) -> tuple[StatusJson, History]:
-        history = self._history.running(codec.from_json(list[Event], status.pop(RECENT_EVENTS, [])))
+        history = self._history.running(codec.from_json(list[Event], status.pop("recent_events", [])))
         own = folder.submitting_folder(self._path)
         if history.runs[-1].missing_events and self._may_collect:
             self._may_collect = False
@@ -73,7 +72,8 @@ class StatusReader:
             status = job_health.without_leader(status, reports, history, time.time())
             status["checkpoint"] = status.get("checkpoint") or _last_reported_checkpoint(history)
         *earlier, run = history.runs
-        stepped_at = run.until - status["progress"]["idle_s"] if status.get("progress") else None
+        idle_s = times["idle_s"] if (times := status.get("progress")) else None
+        stepped_at = None if idle_s is None else run.until - idle_s
         is_unknown = stepped_at is None and status["status"] == "running"
         unknown_s = (status.get("age_s") or 0.0) if is_unknown else 0.0
         return status, History(
@@ -105,16 +105,28 @@ def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
         message = "neither the job's coordinators nor all of its hosts answer: check this host's network"
         return {**_offline_status(path, described, "running"), "message": message}
     ended = job_outcome.read(path)
-    known = {"checkpoint": _checkpoint(path), "end": ended.json(), "step": ended.step or 0}
-    if summary is None:
-        return {**_offline_status(path, described, "failed"), **known, "message": ended.why}
-    status = _offline_status(path, described, str(summary.get("status", "failed")))
+    status = _offline_status(path, described, str((summary or {}).get("status", "failed")))
+    status.update({"checkpoint": _checkpoint(path), "end": ended.json(), "step": ended.step or 0})
+    return {**status, "message": ended.why} if summary is None else _with_summary(status, summary)
+
+
+def _with_summary(status: StatusJson, summary: Mapping[str, Any]) -> StatusJson:
+    """Return the status with the figures of a stored summary. One of an older release may lack any of them."""
     view = (summary.get("views") or [None])[-1]
-    facts = {name: summary.get(name) for name in (*COUNTED, "steps_per_s")}
-    facts |= {"views": view["number"] if view else 0, "view": view, "failure": summary.get("failure")}
-    facts |= {"means": summary.get("final") or {}, "evaluated": summary.get("evaluated") or {}}
-    facts["evaluated_at"] = summary.get("evaluated_at")
-    return {**status, **facts, **known, "summary": summary}
+    return {
+        **status,
+        "restarts": summary.get("restarts"),
+        "leader_changes": summary.get("leader_changes"),
+        "lost_steps": summary.get("lost_steps"),
+        "steps_per_s": summary.get("steps_per_s"),
+        "failure": summary.get("failure"),
+        "views": view["number"] if view else 0,
+        "view": view,
+        "means": summary.get("final") or {},
+        "evaluated": summary.get("evaluated") or {},
+        "evaluated_at": summary.get("evaluated_at"),
+        "summary": summary,
+    }
 
 
 def _without_coordinators(path: Path, described: JobFile, agents: Sequence[AgentState]) -> StatusJson:
@@ -131,20 +143,23 @@ def _offline_status(path: Path, described: JobFile, status: str) -> StatusJson:
     has_saved = described.spec.cluster is not None and status in ("running", "waiting")
     saved = saved_states.newest(path, described, saved_states.RECENT) if has_saved else None
     fields = status_json(described, 0, nobody, saved, None, time.time())
-    fields |= {} if status == "starting" else dict.fromkeys((*COUNTED, "views", "wanted"))
-    fields |= {"age_s": None} if saved is None else {}
-    rows = [row | {"role": "unreachable"} for row in fields["coordinators"]]
-    return {**fields, "by": None, "status": status, "coordinators": rows}
+    if status != "starting":
+        fields.update({"restarts": None, "leader_changes": None, "lost_steps": None, "views": None, "wanted": None})
+    if saved is None:
+        fields["age_s"] = None
+    for row in fields["coordinators"]:
+        row["role"] = "unreachable"
+    return {**fields, "by": None, "status": status}
 
 
-def _last_reported_checkpoint(history: History) -> dict[str, Any] | None:
+def _last_reported_checkpoint(history: History) -> NewestCheckpoint | None:
     for event in [*history.events("checkpoint")][-1:]:
         name = event.checkpoint or ""
         return {"name": name, "step": manifests.step_of(name), "age_s": max(0.0, time.time() - event.at)}
     return None
 
 
-def _checkpoint(path: Path) -> dict[str, Any] | None:
+def _checkpoint(path: Path) -> NewestCheckpoint | None:
     """Return the name, step and age of an ended job's newest good checkpoint, or None.
 
     Only local folders are searched, because a remote store could block on the network.

@@ -3,23 +3,21 @@
 import json
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from orch_core.contracts.code_update import UpdateStage
 from orch_core.contracts.errors import OrchError, Unreachable
 from orch_runtime.agent import folder
 from orch_runtime.cli import job_client
+from orch_runtime.status_types import StatusJson, UpdateJson
 
 POLL_S = 0.2
 REMIND_S = 10.0
 LEADERLESS_S = 60.0  # coordinators may move or restart meanwhile
 
-Json = Mapping[str, Any]
 
-
-def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> Json:
+def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> UpdateJson:
     """Follow an update of the job in the folder `path`, and return its last record, as `orch status --json` has it.
 
     Raises Unreachable if the job has no leader for too long, and OrchError if the outcome cannot be learned.
@@ -31,9 +29,9 @@ def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> Jso
     with Inspector() as inspector:
         while True:
             now, status = time.monotonic(), _status(path, inspector.inspect_at)
-            update = None if status is None else status["update"]
+            update = None if status is None else status.get("update")
             if update is not None and update["id"] == update_id and not UpdateStage(update["stage"]).is_open:
-                return dict(update)
+                return update
             if status is None and not folder.is_living(path) and not folder.is_unfinished(path):
                 return _logged_outcome(path, update_id)
             if status is not None and not status["stale"]:
@@ -51,31 +49,31 @@ def await_outcome(path: Path, update_id: str, say: Callable[[str], None]) -> Jso
             time.sleep(POLL_S)
 
 
-def _status(path: Path, ask: job_client.Inspect) -> Json | None:
+def _status(path: Path, ask: job_client.Inspect) -> StatusJson | None:
     try:
         return job_client.inspect(path, ask)
     except Unreachable:
         return None
 
 
-def _stage_text(update: Json) -> str:
+def _stage_text(update: UpdateJson) -> str:
     if update["stage"] == UpdateStage.SAVING:
         return "waiting for a checkpoint, at the next point from which the job can resume"
     return f"all workers restart from the checkpoint of step {update['step']}; waiting for the new code's first step"
 
 
-def _activities(status: Json) -> str:
+def _activities(status: StatusJson) -> str:
     """Describe what most workers are doing."""
     counts = Counter(row["doing"] or "training" for row in status["workers"] if row["state"] != "gone")
     return "; ".join(f"{count} x {doing}" for doing, count in counts.most_common(3)) or "no worker has started yet"
 
 
-def _logged_outcome(path: Path, update_id: str) -> Json:
+def _logged_outcome(path: Path, update_id: str) -> UpdateJson:
     """Return the outcome of an update from the job's summary, after the job has ended. Raises OrchError."""
     try:
-        update = json.loads((path / "summary.json").read_bytes()).get("update")
+        update: UpdateJson | None = json.loads((path / "summary.json").read_bytes()).get("update")
     except (OSError, ValueError):
         update = None
     if update is None or update["id"] != update_id or UpdateStage(update["stage"]).is_open:
         raise OrchError("the job has no record of this update's outcome: `orch status` shows which code it has run")
-    return dict(update)
+    return update

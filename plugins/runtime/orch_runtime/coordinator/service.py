@@ -26,7 +26,7 @@ from orch_runtime.coordinator.election_monitor import say
 from orch_runtime.coordinator.leader_loop import Leader
 from orch_runtime.coordinator.publisher import Audience, Publisher
 from orch_runtime.coordinator.stack_relay import StackRelay
-from orch_runtime.coordinator.status_document import RECENT_EVENTS, coordinators, status_json
+from orch_runtime.coordinator.status_document import coordinators, status_json
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import receive_code, send_requested
 from orch_runtime.rpc.tls_mismatch import difference
@@ -101,7 +101,7 @@ class Service(control_pb2_grpc.CoordinatorServicer):
             board.progress if leads else None,
             time.time(),
         )
-        status[RECENT_EVENTS] = [] if self.cluster_state is None else self.cluster_state.numbered_events()
+        status["recent_events"] = [] if self.cluster_state is None else [*self.cluster_state.numbered_events()]
         return pb.InspectReply(version=wire.VERSION, status=codec.encode(status))
 
     async def Command(self, request: pb.CommandRequest, context: Context) -> pb.CommandReply:  # noqa: N802

@@ -5,7 +5,6 @@ Every key is always present, even if its value is unknown.
 
 import shlex
 from collections.abc import Sequence
-from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Replica, Slot
@@ -18,9 +17,18 @@ from orch_runtime.checkpoints import manifests
 from orch_runtime.protocol.leader.bad_hosts import set_aside
 from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.protocol.time_estimate import remaining_s
+from orch_runtime.status_types import (
+    Advance,
+    CoordinatorRow,
+    HostRow,
+    NewestCheckpoint,
+    ProgressFields,
+    SetAsideRow,
+    StateFields,
+    StatusJson,
+)
 
 EVENTS_SHOWN = 10
-RECENT_EVENTS = "recent_events"  # a key of the coordinator's answer, which `orch status` merges into the history
 FINAL = ("finished", "stopped", "failed", "interrupted")  # the values of "status" for a job that has ended
 
 
@@ -31,7 +39,7 @@ def status_json(
     cluster_state: ClusterState | None,
     progress: Progress | None,
     wall: float,
-) -> dict[str, Any]:
+) -> StatusJson:
     """Return this replica's answer to `orch status --json`.
 
     `cluster_state` is None if no leader has written one yet. `progress` is None if this replica is not the leader; the
@@ -67,9 +75,7 @@ def status_json(
     }
 
 
-def step_times(
-    stepped_at: float | None, watched_since: float | None, usual_s: float | None, wall: float
-) -> dict[str, Any]:
+def step_times(stepped_at: float | None, watched_since: float | None, usual_s: float | None, wall: float) -> Advance:
     """Return the measurements from which `orch status` judges whether training advances. See `Progress`."""
     since = stepped_at or watched_since or wall
     return {"idle_s": round(max(0.0, wall - since), 3), "is_lower_bound": stepped_at is None, "usual_step_s": usual_s}
@@ -96,16 +102,15 @@ def _manager(cluster_state: ClusterState) -> str | None:
     return None if cluster is None else cluster_state.manager
 
 
-def _coordinator(row: CoordinatorAddress | Replica, pid: int, consensus: ConsensusStatus) -> dict[str, Any]:
+def _coordinator(row: CoordinatorAddress | Replica, pid: int, consensus: ConsensusStatus) -> CoordinatorRow:
     """Return the status row of one coordinator.
 
     A replica is certain only about itself, so the client asks all replicas and merges their rows.
     """
-    known = {"id": row.id, "address": row.address, "host": row.host if isinstance(row, Replica) else None}
-    if row.id == consensus.id:
-        return {**known, "pid": pid, "role": consensus.role}
+    host = row.host if isinstance(row, Replica) else None
     role = "leader" if row.id == consensus.leader else "refused" if row.id in consensus.refused else "unknown"
-    return {**known, "pid": None, "role": role}
+    known: CoordinatorRow = {"id": row.id, "address": row.address, "host": host, "pid": None, "role": role}
+    return {**known, "pid": pid, "role": consensus.role} if row.id == consensus.id else known
 
 
 def saved_at(cluster_state: ClusterState) -> float | None:
@@ -116,7 +121,7 @@ def saved_at(cluster_state: ClusterState) -> float | None:
     return next((event.at for event in reversed(cluster_state.events) if event.kind == "checkpoint"), None)
 
 
-def _checkpoint(cluster_state: ClusterState, wall: float) -> dict[str, Any] | None:
+def _checkpoint(cluster_state: ClusterState, wall: float) -> NewestCheckpoint | None:
     """Return the name, step and age of the newest checkpoint, or None if there is none.
 
     The age is None if no event records the checkpoint, as for one from the job that this job resumes.
@@ -127,7 +132,7 @@ def _checkpoint(cluster_state: ClusterState, wall: float) -> dict[str, Any] | No
     return {"name": name, "step": manifests.step_of(name), "age_s": None if at is None else max(0.0, wall - at)}
 
 
-def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
+def _cluster_state(cluster_state: ClusterState) -> StateFields:
     return {
         "status": cluster_state.status.value,
         "view": codec.to_json(cluster_state.view),
@@ -155,7 +160,7 @@ def _cluster_state(cluster_state: ClusterState) -> dict[str, Any]:
     }
 
 
-def _set_aside(host: BadHost, job: str) -> dict[str, Any]:
+def _set_aside(host: BadHost, job: str) -> SetAsideRow:
     """Return the row of a host that is set aside, with the shell command that takes it back."""
     words = ("orch", "restore", "--job", job, *(["--"] if host.machine.startswith("-") else []), host.machine)
     evidence = codec.to_json(host.evidence)
@@ -195,21 +200,26 @@ def unheard(cluster_state: ClusterState, progress: Progress | None = None) -> Pr
     )
 
 
-def _progress(progress: Progress, cluster_state: ClusterState) -> dict[str, Any]:
-    live = {
-        name: codec.to_json(getattr(progress, name))
-        for name in (
-            *("step", "epoch", "means", "evaluated", "evaluated_at"),
-            *("samples_per_s", "steps_per_s", "first_step_at", "training"),
-        )
-    }
+def _progress(progress: Progress, cluster_state: ClusterState) -> ProgressFields:
     addresses = cluster_state.addresses_of_hosts
-    hosts = [
+    hosts: list[HostRow] = [
         {"name": a.host, "address": addresses.get(a.host), "room": a.room, "workers": a.workers, "free": a.free}
         for a in progress.agents
     ]
-    workers = [codec.to_json(worker) for worker in progress.workers]
-    return {**live, "workers": workers, "hosts": hosts, "unhosted": progress.unhosted}
+    return {
+        "step": progress.step,
+        "epoch": progress.epoch,
+        "means": codec.to_json(progress.means),
+        "evaluated": codec.to_json(progress.evaluated),
+        "evaluated_at": progress.evaluated_at,
+        "samples_per_s": codec.to_json(progress.samples_per_s),
+        "steps_per_s": codec.to_json(progress.steps_per_s),
+        "first_step_at": progress.first_step_at,
+        "training": codec.to_json(progress.training),
+        "workers": codec.to_json(progress.workers),
+        "hosts": hosts,
+        "unhosted": progress.unhosted,
+    }
 
 
 def _worker(slot: Slot) -> WorkerProgress:

@@ -14,6 +14,7 @@ from orch_runtime.history import wording
 from orch_runtime.history.incident import Incident, Kind
 from orch_runtime.history.run import RUNNING, Run
 from orch_runtime.history.time_spent import time_spent
+from orch_runtime.status_types import HistoryJson
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,12 +64,12 @@ class History:
             missing_events=sum(run.missing_events for run in self.runs),
         )
 
-    def json(self, newest: int | None = None) -> dict[str, Any]:
+    def json(self, newest: int | None = None) -> HistoryJson:
         """Return the history as `orch history --json` prints it, or without events and with the `newest` entries."""
         runs, names_hosts, kept = [*enumerate(self.runs, 1)], self.names_hosts, slice(newest and -newest, None)
         incidents = [*enumerate(((number, one) for number, run in runs for one in run.incidents), 1)]
         saved = {e.checkpoint: (number, e.at) for number, run in runs for e in run.events if e.kind == "checkpoint"}
-        fields = {
+        fields: HistoryJson = {
             "counts": asdict(self.counts()),
             "time": asdict(time_spent(self.runs, self.unsaved_steps)),
             "runs": [_run_json(number, run) for number, run in runs[kept]],

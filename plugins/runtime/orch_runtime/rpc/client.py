@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from typing import Any, Self
+from typing import Any, Self, cast
 
 import grpc
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_fixed, wait_random
@@ -16,12 +16,11 @@ from orch_runtime.rpc import wire
 from orch_runtime.rpc.tls_mismatch import EARLIER_RELEASE
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
+from orch_runtime.status_types import CoordinatorRow, StatusJson
 
 INSPECT_S = 1.0
 COMMAND_S = 5.0
 WHO = "cli"
-
-StatusJson = dict[str, Any]
 
 
 class Inspector:
@@ -130,8 +129,8 @@ def merge(answers: Sequence[StatusJson]) -> StatusJson:
     itself = {
         row["id"]: row for answer in answers for row in answer.get("coordinators", ()) if row["id"] == answer.get("by")
     }
-    rows = [
-        itself.get(row["id"], {**row, "pid": None, "role": "unreachable"}) for row in newest.get("coordinators", ())
+    rows: list[CoordinatorRow] = [
+        itself.get(row["id"]) or {**row, "pid": None, "role": "unreachable"} for row in newest.get("coordinators", ())
     ]
     return {**newest, "coordinators": rows}
 
@@ -201,7 +200,7 @@ def _status(data: bytes) -> StatusJson:
         raise MalformedMessage(f"a coordinator's status is not JSON: {error}") from error
     if not isinstance(status, dict) or status.get("version") != 1:
         raise MalformedMessage("a coordinator's status has a version that this program does not speak")
-    return status
+    return cast(StatusJson, status)
 
 
 def _code(error: grpc.RpcError) -> grpc.StatusCode | None:

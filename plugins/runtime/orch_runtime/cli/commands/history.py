@@ -1,10 +1,10 @@
 """The `orch history` subcommand, which lists everything that has happened to a job."""
 
 import json
-from dataclasses import asdict
 
 import click
 
+from orch_core.contracts import codec
 from orch_runtime.agent import folder
 from orch_runtime.cli.job_status import StatusReader
 from orch_runtime.frontend.options.shared import json_option, shown_job_option
@@ -25,5 +25,5 @@ def command(as_json: bool, job: str | None) -> None:
         return
     from orch_runtime.frontend.output.status_text import render_history  # Rich is slow to import
 
-    entries = [asdict(one) for one in story.entries(history, summarizes=False)]
-    click.echo(render_history(status | {"story": entries}), nl=False)
+    status["story"] = codec.to_json([*story.entries(history, summarizes=False)])
+    click.echo(render_history(status), nl=False)

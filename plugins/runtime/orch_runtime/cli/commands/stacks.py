@@ -5,9 +5,7 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -23,6 +21,7 @@ from orch_runtime.coordinator.status_document import unheard
 from orch_runtime.frontend.options.shared import job_option, json_option
 from orch_runtime.frontend.output import stack_report
 from orch_runtime.local import proc, stack_dumps, stack_frames
+from orch_runtime.status_types import WorkerRow
 
 
 @click.command("stacks")
@@ -51,16 +50,15 @@ def _gather(path: Path) -> tuple[list[tuple[str, ProcessStacks]], bool]:
     """Return the host and the stacks of each of the job's processes, and whether a leader has asked the hosts."""
     from orch_runtime.rpc.stack_transfer import fetch_stacks
 
-    status, job = _status(path), folder.read_description(path)
-    leader = None if status["stale"] else {c["id"]: c["address"] for c in status["coordinators"]}.get(status["by"])
+    (leader, workers), job = _leader_and_workers(path), folder.read_description(path)
     answers, has_leader = ([], False) if leader is None else asyncio.run(fetch_stacks(leader, job))
     found = {process_name(p.worker, p.local_rank): (answer.host, p) for answer in answers for p in answer.processes}
-    hosts = {row["id"]: row["host"] for row in status["workers"]}
+    hosts = {row["id"]: row["host"] for row in workers}
     for one in stack_frames.collect({name: pid for name, pid in _local_pids(path).items() if name not in found}):
         found[process_name(one.worker, one.local_rank)] = hosts.get(one.worker) or socket.gethostname(), one
     answered = {answer.host for answer in answers}
-    for row in status["workers"]:
-        pids = dict(enumerate((row["pid"], *row["other_pids"])))
+    for row in workers:
+        pids = dict(enumerate((row["pid"], *row.get("other_pids", ()))))
         why = _why_missing(row, has_answered=row["host"] in answered, has_leader=has_leader)
         for rank in range(job.spec.procs_per_worker):
             missing = ProcessStacks(row["id"], rank, pids.get(rank), unknown=why)
@@ -68,16 +66,19 @@ def _gather(path: Path) -> tuple[list[tuple[str, ProcessStacks]], bool]:
     return [*found.values()], has_leader
 
 
-def _status(path: Path) -> dict[str, Any]:
-    """Return the job's status or, if no coordinator answers, the workers of the newest cluster state saved here."""
+def _leader_and_workers(path: Path) -> tuple[str | None, list[WorkerRow]]:
+    """Return the leader's address and the workers. If no coordinator answers, use the newest state saved here."""
     try:
-        return job_client.inspect(path)
+        status = job_client.inspect(path)
     except Unreachable as error:
         if not folder.is_living(path) and not folder.is_unfinished(path):
             raise ConfigurationError(f"job {path.name} is not running") from error
+    else:
+        rows = [] if status["stale"] else status["coordinators"]
+        return next((row["address"] for row in rows if row["id"] == status["by"]), None), status["workers"]
     job = folder.read_description(path)
     saved = saved_states.newest(path, job, saved_states.RECENT) if job.spec.coordinators_move else None
-    return {"stale": True, "workers": [] if saved is None else codec.to_json(unheard(saved).workers)}
+    return None, [] if saved is None else codec.to_json(unheard(saved).workers)
 
 
 def _local_pids(path: Path) -> dict[str, int]:
@@ -87,7 +88,7 @@ def _local_pids(path: Path) -> dict[str, int]:
     return {responder.process: responder.pid for responder, _ in found if responder.folder in parts}
 
 
-def _why_missing(row: Mapping[str, Any], *, has_answered: bool, has_leader: bool) -> Unknown:
+def _why_missing(row: WorkerRow, *, has_answered: bool, has_leader: bool) -> Unknown:
     """Return why no answer has the worker in a `row` of the status. `has_answered` refers to its host."""
     if has_answered or not row["host"]:
         is_new = row["state"] == IncarnationState.STARTING or (row["state"] != IncarnationState.GONE and not row["pid"])

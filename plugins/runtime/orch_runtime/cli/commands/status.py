@@ -7,10 +7,11 @@ import time
 import click
 
 from orch_runtime.agent import folder
-from orch_runtime.cli.job_status import StatusJson, StatusReader
+from orch_runtime.cli.job_status import StatusReader
 from orch_runtime.coordinator.status_document import FINAL
 from orch_runtime.frontend.options.shared import json_option, shown_job_option
 from orch_runtime.frontend.output import job_history
+from orch_runtime.status_types import StatusJson
 
 WATCH_S = 1.0
 NOTHING_RUNS, NO_PROGRESS = 2, 3  # exit codes
@@ -71,9 +72,10 @@ def command(
 def _has_progressed(status: StatusJson, within_s: float) -> bool:
     """Return whether the job has finished, or has made a step within `within_s` beyond a usual step."""
     progress = status["progress"]
+    assert progress is not None  # the reader has added its verdict
     if progress["state"] in ("ending", "ended"):
-        return progress["state"] == "ending" or bool(status["status"] == "finished")
+        return progress["state"] == "ending" or status["status"] == "finished"
     idle_s = progress["idle_s"]
     if idle_s is None or (progress["is_lower_bound"] and progress["state"] != "starting"):  # as after an election
         idle_s = max(idle_s or 0.0, time.time() - (status.get("reached_at") or 0.0))
-    return bool(idle_s <= within_s + (progress["usual_step_s"] or 0.0))
+    return idle_s <= within_s + (progress["usual_step_s"] or 0.0)

@@ -11,9 +11,7 @@ import math
 import secrets
 import shlex
 import warnings
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -27,6 +25,7 @@ from orch_runtime.cli.update_progress import await_outcome
 from orch_runtime.frontend.options.shared import job_option
 from orch_runtime.local import code_versions
 from orch_runtime.local.code_archive import CodeArchive
+from orch_runtime.status_types import UpdateJson
 
 TIMEOUT_S = 900.0
 INTERRUPTED = 130
@@ -96,7 +95,9 @@ def _prepare(path: Path, script_args: tuple[str, ...] | None) -> CodeVersion:
     job = folder.read_description(path)
     if why := why_never(job.spec):
         raise ConfigurationError(why)
-    old = inspect(path)["code"]["digest"]
+    running_code = inspect(path).get("code")
+    assert running_code is not None  # `why_never` refuses a job without stored code
+    old = running_code["digest"]
     job = folder.read_description(path)  # `inspect` may have found coordinators that have moved
     args = last_arguments(path, job) if script_args is None else script_args
     if job.spec.wrapper is not None:
@@ -143,7 +144,7 @@ def check_syntax(path: Path, job: JobFile, old: str, new: str) -> None:
             ) from error
 
 
-def _report(job: str, outcome: Mapping[str, Any], *, as_json: bool) -> None:
+def _report(job: str, outcome: UpdateJson, *, as_json: bool) -> None:
     if outcome["stage"] != UpdateStage.DONE:
         if outcome["traceback"]:
             click.echo(outcome["traceback"].rstrip(), err=True)

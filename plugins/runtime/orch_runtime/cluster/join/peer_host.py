@@ -51,6 +51,7 @@ from orch_runtime.rpc import client
 from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.leader_stream import LeaderStream
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
+from orch_runtime.status_types import StatusJson
 
 FOUNDER = CoordinatorId("c0")
 REJOIN_S = 5.0  # how long the endpoint's host looks for a job that has continued without it
@@ -200,7 +201,7 @@ class PeerHost:
             job.spec.cluster
         )
 
-    def _status(self, addresses: Sequence[str]) -> client.StatusJson | None:
+    def _status(self, addresses: Sequence[str]) -> StatusJson | None:
         """Return the status from the coordinators at `addresses`, unless none answers or their job is over. Blocks."""
         try:
             status = client.inspect(addresses, self.secret, "" if self.insecure else self.secret)

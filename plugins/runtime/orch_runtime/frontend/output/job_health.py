@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.device_messages import OutOfService
@@ -17,13 +16,12 @@ from orch_runtime.history.wording import counted, lasted, listed
 from orch_runtime.mode_traits import traits_of
 from orch_runtime.protocol.step_clock import PATIENCE_S
 from orch_runtime.protocol.worker.main_readiness import AWAITS_MAIN
+from orch_runtime.status_types import Advance, StatusJson, WorkerRow
 
 FRESH_S = 5.0  # an older report of an agent says nothing about the present
 OVERDUE_INTERVALS, OVERDUE_S = 3, 120.0  # checkpoints are overdue after both
 # Open incidents of the other kinds show as missing workers or coordinators.
 LASTING = (Kind.HOST_SILENT, Kind.PARTITION, Kind.LOST_LOG, Kind.DISK_FULL, Kind.CHECKPOINT_FAILED)
-
-StatusJson = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +46,7 @@ def without_leader(
     members = next((event.workers for event in reversed(run.events) if event.kind == "view"), ())
     rows = status["workers"] or codec.to_json([WorkerProgress(one, None, "", "member", (), None) for one in members])
 
-    def updated(row: StatusJson) -> StatusJson:
+    def updated(row: WorkerRow) -> WorkerRow:
         if row["id"] in deaths or row["state"] == "gone":
             return row | {"state": "gone", "pid": None, "doing": deaths.get(row["id"], row["doing"])}
         if row["id"] in live:
@@ -62,13 +60,13 @@ def without_leader(
         newest = fresh[0]
     steps = [one.step for one in reports if one.at > (led_at or 0.0)]
     steps += [status["step"], next((event.step for event in reversed(run.events) if event.step is not None), 0)]
-    times = newest and step_times(newest.stepped_at, newest.watched_since, newest.usual_step_s, wall)
+    times = None if newest is None else step_times(newest.stepped_at, newest.watched_since, newest.usual_step_s, wall)
     return status | {"step": max(step or 0 for step in steps), "workers": workers, "progress": times, "age_s": age_s}
 
 
-def progress(status: StatusJson, history: History) -> dict[str, Any]:
+def progress(status: StatusJson, history: History) -> Advance:
     """Return the status's `progress`: the coordinator's or the agents' measurements, with the verdict on them."""
-    run, times = history.runs[-1], status.get("progress") or {}
+    run, times = history.runs[-1], status.get("progress") or Advance()
     idle_s, usual_s = times.get("idle_s"), times.get("usual_step_s")
     members = [row for row in status.get("workers", ()) if row["state"] in ("member", "leaving")]
     if status["status"] in FINAL:
@@ -103,6 +101,7 @@ def silent_workers(history: History) -> set[str]:
 
 def problems(status: StatusJson, history: History) -> Iterator[Problem]:
     """Yield what is wrong with a running job, the most urgent first. `status` must have the verdict of `progress`."""
+    assert status["progress"] is not None
     state, job, names_hosts = status["progress"]["state"], history.job_option, history.names_hosts
     if state in ("ended", "ending"):
         return
@@ -122,8 +121,8 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
     found += [] if status["stale"] else _missing_workers(status, history)
     if state == "advancing" and not any(one.kind in (Kind.NO_LEADER, Kind.CHECKPOINT_FAILED) for one in found):
         found += _overdue_checkpoint(status, history)
-    for one in status.get("out_of_service", ()):
-        found.append(Problem(Kind.DEVICE, codec.from_json(OutOfService, one).text, wording.REMEDIES[Kind.DEVICE, ""]))
+    for row in status.get("out_of_service", ()):
+        found.append(Problem(Kind.DEVICE, codec.from_json(OutOfService, row).text, wording.REMEDIES[Kind.DEVICE, ""]))
     if state == "stalled" and not any(
         one.kind in (Kind.NO_LEADER, Kind.SLOW, Kind.HANG, Kind.HOST_SILENT) for one in found
     ):

@@ -6,10 +6,9 @@ import shutil
 import time
 from collections.abc import Iterable, Sequence
 from itertools import groupby
-from typing import Any
 
 from rich import box
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
@@ -26,6 +25,7 @@ from orch_runtime.frontend.output.job_outcome import End, because
 from orch_runtime.history import story
 from orch_runtime.history.wording import counted, lasted
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.status_types import Advance, StatusJson
 
 HISTORY_SHOWN, LARGE_HISTORY_SHOWN = 20, 5
 ROWS_PER_PROBLEM = 3
@@ -33,7 +33,6 @@ HOSTS_SHOWN = 8
 OUTLIER_COLUMNS = ("problem", "host", "workers", "detail")
 HOST_COLUMNS = ("host", "slots", "members", "step", "longest pass", "problems")
 
-StatusJson = dict[str, Any]
 TIME_NAMES = {"recomputed_s": "repeated steps", "between_runs_s": "between runs"}
 
 
@@ -43,13 +42,13 @@ def render(status: StatusJson, host: str | None = None, *, everything: bool = Fa
     A large job is summarized, unless `everything` or one `host` is wanted. Raises ConfigurationError for a host that
     the job does not have.
     """
-    view = status.get("view") or {}
-    is_large = max(len(status.get("workers", ())), len(view.get("members") or ())) > LARGE_JOB and not everything
+    members = (view.get("members") or []) if (view := status.get("view")) else []
+    is_large = max(len(status.get("workers", ())), len(members)) > LARGE_JOB and not everything
     placed = ["host"] if any(row.get("host") for row in status.get("coordinators", ())) else []
     coordinators = _table(("coordinator", "role", *placed, "address", "pid"))
     for row in status.get("coordinators", ()):
         _add(coordinators, *(row.get(name) for name in ("id", "role", *placed, "address", "pid")))
-    parts: list[Any] = []
+    parts: list[RenderableType] = []
     if host is not None:
         parts += _worker_tables(_of_host(status, host))
     elif is_large and status.get("workers"):
@@ -71,7 +70,7 @@ def render_history(status: StatusJson) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-def _wrapped(parts: Iterable[Any]) -> list[str]:
+def _wrapped(parts: Iterable[RenderableType]) -> list[str]:
     """Return the lines that Rich makes of texts and tables on this terminal."""
     file, width = io.StringIO(), max(40, min(120, shutil.get_terminal_size((100, 24)).columns))
     Console(file=file, width=width, color_system=None, force_terminal=False).print(Group(*parts))
@@ -96,7 +95,7 @@ def _of_host(status: StatusJson, host: str) -> StatusJson:
     return {**status, "workers": workers, "hosts": hosts}
 
 
-def _summary_tables(status: StatusJson) -> list[Any]:
+def _summary_tables(status: StatusJson) -> list[RenderableType]:
     """Return the totals, the outliers and the first hosts of a large job, for Rich to print."""
     summary = summarize_hosts(status)
     outliers, hosts = _table(OUTLIER_COLUMNS), _table(HOST_COLUMNS)
@@ -104,7 +103,7 @@ def _summary_tables(status: StatusJson) -> list[Any]:
         for row in rows(summary):
             _add(table, *row)
     free = sum(row["free"] for row in status.get("hosts", ()))
-    parts: list[Any] = [Text(""), *map(Text, _totals(summary, free))]
+    parts: list[RenderableType] = [Text(""), *map(Text, _totals(summary, free))]
     parts += [Text(""), outliers] if summary.outliers else []
     return [*parts, Text(""), hosts, Text(_footer(summary))]
 
@@ -153,7 +152,7 @@ def _footer(summary: HostSummary) -> str:
     return f"{more}--host NAME shows a host's workers, --all every worker"
 
 
-def _worker_tables(status: StatusJson) -> list[Any]:
+def _worker_tables(status: StatusJson) -> list[RenderableType]:
     """Return tables with a row for each worker and for each host, for Rich to print."""
     rows = status.get("workers", ())
     owned = ["owns"] if any(row.get("owned_bytes") for row in rows) else []
@@ -172,9 +171,9 @@ def _worker_tables(status: StatusJson) -> list[Any]:
         pids = " ".join(map(_cell, (row.get("pid"), *row.get("other_pids", ()))))
         _add(workers, *known, *(row.get("host") for _ in where), pids, row.get("doing"))
     hosts = _table(("host", "workers", "free places", "address"))
-    for row in status.get("hosts", ()):
-        _add(hosts, row["name"], row["workers"], row["free"], row.get("address"))
-    parts: list[Any] = [Text(""), workers] if rows else []
+    for host in status.get("hosts", ()):
+        _add(hosts, host["name"], host["workers"], host["free"], host.get("address"))
+    parts: list[RenderableType] = [Text(""), workers] if rows else []
     return parts + ([Text(""), hosts] if status.get("hosts") and status["status"] not in FINAL else [])
 
 
@@ -200,8 +199,8 @@ def _end(status: StatusJson) -> list[str]:
 
 def _traceback(status: StatusJson) -> list[str]:
     """Return a line that says where the traceback of the script's exception is."""
-    failure = status.get("failure") or {}
-    if failure.get("kind") != "script":
+    failure = status.get("failure")
+    if not failure or failure.get("kind") != "script":
         return []
     return [
         f"fix that first; for the traceback: {shlex.join(['orch', 'logs', failure['worker'], '--job', status['job']])}"
@@ -254,24 +253,25 @@ def _table(columns: Sequence[str]) -> Table:
     return table
 
 
-def _add(table: Table, *cells: Any) -> None:
+def _add(table: Table, *cells: object) -> None:
     table.add_row(*(Text(_cell(cell)) for cell in cells))
 
 
 def _headlines(status: StatusJson) -> list[str]:
     training = status.get("training")
     total = codec.from_json(Training, training).steps if training else None
-    if (end := status.get("end")) and end["checkpoint"]:
-        total = end["checkpoint"].get("planned")
+    end = codec.from_json(End, status["end"]) if status.get("end") else None
+    if end and end.checkpoint:
+        total = end.checkpoint.planned
     steps = "" if total is None else f" of {total}"
     means = ", ".join(f"{k} {v:.4g}" for k, v in (status.get("means") or {}).items() if isinstance(v, int | float))
     view = status.get("view")
-    how = end["how"] if end else status["status"]
-    progress = {} if end else status.get("progress") or {}
+    how = end.how if end else status["status"]
+    progress: Advance = {} if end else status.get("progress") or {}
     if how == "running":
         how = {"stalled": "stalled", "unknown": "state unknown"}.get(progress.get("state", ""), how)
     left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
-    at = "" if end and end["step"] is None and end["part"] == "launcher" else f", step {status['step']}{steps}"
+    at = "" if end and end.step is None and end.part == "launcher" else f", step {status['step']}{steps}"
     lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
     lines += [progress["text"]] if "text" in progress else []
     if not end and status.get("age_s") is not None and status["status"] != "starting":
@@ -312,5 +312,5 @@ def _survival(hosts: int, manager: str | None) -> str:
     return survives + ("" if manager else "; lost hosts are not replaced until orch attach runs")
 
 
-def _cell(value: Any) -> str:
+def _cell(value: object) -> str:
     return "" if value is None else clean(str(value)).replace("\n", " ")

@@ -1,0 +1,213 @@
+"""The types of a job's status: a coordinator's answer, and what `orch status --json` adds to it.
+
+The status stays parsed JSON, so that the fields of another release reach the user unchanged. A key is required only if
+the coordinators of every release send it; read the others with `get`. The JSON of a dataclass is either an `object`,
+which `codec.from_json` decodes, or has a type with just the keys that the runtime reads.
+"""
+
+from collections.abc import Mapping
+from typing import Literal, NotRequired, TypedDict
+
+from orch_core.contracts.ids import WorkerId
+
+
+class WorkerRow(TypedDict):
+    """The JSON of a `WorkerProgress`."""
+
+    id: WorkerId
+    pid: int | None
+    host: str
+    state: str
+    shards: list[int]
+    step: int | None
+    doing: str
+    pass_ms: float
+    owned_bytes: NotRequired[int]
+    other_pids: NotRequired[list[int]]
+
+
+class HostRow(TypedDict):
+    name: str
+    address: str | None
+    room: int
+    workers: int
+    free: int
+
+
+class CoordinatorRow(TypedDict):
+    id: str
+    address: str
+    host: NotRequired[str | None]  # only if the coordinators move
+    pid: int | None
+    role: str
+
+
+class EvidenceRow(TypedDict):
+    """The JSON of a `HostFailure`."""
+
+    at: float
+    text: str
+
+
+class SetAsideRow(TypedDict):
+    host: str
+    since: float
+    evidence: list[EvidenceRow]
+    restore: str  # a shell command
+
+
+class ProblemRow(TypedDict):
+    kind: str
+    text: str
+    remedy: str
+
+
+class StoryRow(TypedDict):
+    """The JSON of a `story.Entry`."""
+
+    at: float
+    step: int | None
+    text: str
+    remedy: str
+
+
+class CheckpointRow(TypedDict):
+    at: float
+    name: str | None
+    step: int | None
+    run: int
+
+
+class HistoryJson(TypedDict):
+    counts: object  # HistoryCounts
+    time: Mapping[str, float]
+    runs: list[object]
+    incidents: list[object]
+    checkpoints: list[CheckpointRow]
+    events: NotRequired[list[object]]  # only in `orch history --json`
+
+
+class ViewJson(TypedDict):
+    """The JSON of a `View` or, after the job's end, of a `ViewSummary`."""
+
+    number: int
+    members: list[object]
+
+
+class FailureJson(TypedDict):
+    worker: str
+    kind: str
+    message: str
+
+
+class CodeJson(TypedDict):
+    digest: str
+
+
+class UpdateJson(TypedDict):
+    """The JSON of an `UpdateReport`."""
+
+    id: str
+    stage: str
+    code: CodeJson
+    step: int | None
+    error: str
+    traceback: str
+
+
+class NewestCheckpoint(TypedDict):
+    name: str
+    step: int | None
+    age_s: float | None
+
+
+class Advance(TypedDict, total=False):
+    """Whether training advances. A leader or an agent measures, and `orch status` adds `state` and `text`."""
+
+    idle_s: float | None
+    is_lower_bound: bool
+    usual_step_s: float | None
+    state: str
+    text: str
+
+
+class StateFields(TypedDict):
+    """The part of a status that comes from the cluster state. The counts are None if no coordinator answers."""
+
+    status: str  # a JobStatus
+    view: ViewJson | None
+    checkpoints: list[str]
+    revision: int
+    started_at: float
+    reached_at: NotRequired[float | None]
+    wanted: int | None
+    min_workers: int
+    max_workers: int
+    formed: int | None
+    views: int | None
+    restarts: int | None
+    leader_changes: int | None
+    lost_steps: int | None
+    stop: str
+    code: NotRequired[CodeJson | None]
+    update: NotRequired[UpdateJson | None]
+    finished: Mapping[str, object] | None  # Finished
+    failure: FailureJson | None
+    partitions: list[object]  # Partition
+    out_of_service: NotRequired[list[object]]  # OutOfService
+    set_aside: NotRequired[list[SetAsideRow]]
+    events: list[object]  # Event
+
+
+class ProgressFields(TypedDict):
+    """The part of a status that comes from the leader's `Progress`. Numbers that are not finite are None."""
+
+    step: int
+    epoch: int
+    means: Mapping[str, float | None]
+    evaluated: NotRequired[Mapping[str, float | None]]
+    evaluated_at: NotRequired[int | None]
+    samples_per_s: float | None
+    steps_per_s: float | None
+    first_step_at: float | None
+    training: Mapping[str, object] | None  # Training
+    workers: list[WorkerRow]
+    hosts: NotRequired[list[HostRow]]
+    unhosted: NotRequired[int]
+
+
+class ReaderFields(TypedDict, total=False):
+    """The part of a status that `orch status` adds from the job's folder."""
+
+    end: Mapping[str, object] | None  # job_outcome.End
+    summary: Mapping[str, object]  # as any release has stored it
+    message: str
+    silent_workers: list[str]
+    problems: list[ProblemRow]
+    story: list[StoryRow]
+    history: HistoryJson
+    continues: list[str]
+    others: list[str]
+
+
+class StatusJson(StateFields, ProgressFields, ReaderFields):
+    """A job's whole status."""
+
+    version: Literal[1]
+    job: str
+    by: str | None  # the coordinator that has answered
+    checkpoint: NotRequired[NewestCheckpoint | None]
+    remaining_s: NotRequired[float | None]
+    leader: str | None
+    term: int
+    quorum: bool
+    stale: bool
+    coordinators: list[CoordinatorRow]
+    survives: NotRequired[int | None]
+    manager: NotRequired[str | None]
+    dashboard: NotRequired[str | None]
+    mode: NotRequired[str]
+    procs_per_worker: NotRequired[int]
+    age_s: NotRequired[float | None]
+    progress: NotRequired[Advance | None]
+    recent_events: NotRequired[list[object]]  # Event; `orch status` moves them into the history
