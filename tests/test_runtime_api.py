@@ -7,7 +7,6 @@ import pytest
 
 RUNTIME = Path(__file__).parents[1] / "plugins/runtime"
 FILES = sorted((RUNTIME / "orch_runtime/api").glob("*.py"))
-WORKER_SIDE = ("dataplane", "probe", "replay", "training")
 
 
 def exported_modules(source):
@@ -27,7 +26,7 @@ def is_module(name):
 
 
 def test_the_interface_exports_no_whole_module():
-    found = {file.stem: exported_modules(file.read_text()) for file in FILES if file.stem not in WORKER_SIDE}
+    found = {file.stem: exported_modules(file.read_text()) for file in FILES}
     assert "jobs" in found
     assert {name: modules for name, modules in found.items() if modules} == {}
 
