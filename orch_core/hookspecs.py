@@ -126,7 +126,7 @@ def orch_make_exporter(resource: ProcessResource) -> Exporter | None:
 
 @hookspec(firstresult=True)
 def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: str) -> Dashboard | None:
-    """Create the live web page of a job (group ``orch.dashboard``).
+    """Create the live web page of a job (group ``orch.dashboard``, `--dashboard-plugin NAME`).
 
     Called by the agent or by `orch dashboard`, and again whenever a multi-host job restarts or moves its dashboard. The
     page must require a token unless it listens on loopback without a proxy.
@@ -256,6 +256,14 @@ def orch_make_live_panel() -> object | None:
 
     Returns:
         A `Card` of `orch_dashboard_panel.pages`, which is added to the Overview, or a `Page`. None adds nothing.
+    """
+
+
+@hookspec(firstresult=True)
+def orch_choose_telemetry() -> str | None:
+    """Return the telemetry plugin that feeds this dashboard, or None if it needs none (group ``orch.dashboard``).
+
+    Called when a command line with `--dashboard` is parsed. `--telemetry` overrides the result.
     """
 
 

@@ -178,6 +178,11 @@ class Plugins:
         )
         return cast("Dashboard | None", created)
 
+    def choose_telemetry(self, dashboard: str) -> str:
+        """Return the telemetry plugin that feeds a dashboard, or "". Raises PluginError."""
+        default = "otlp" if ("dashboard", dashboard) in EXTRAS else ""  # for releases of orch's own without the hook
+        return str(self._call("dashboard", dashboard, "orch_choose_telemetry") or default)
+
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
 

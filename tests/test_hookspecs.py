@@ -44,6 +44,7 @@ def test_the_loader_knows_every_hook() -> None:
         *OTHER_FACTORIES.values(),
         "orch_add_options",
         "orch_check_alerts",
+        "orch_choose_telemetry",
         "orch_count_servers",
         "orch_make_leader_rules",
         "orch_make_workers",

@@ -161,6 +161,7 @@ class JobSpec:
     too_few_shards: int = 0  # with `recut_after_s`: an earlier run has run out of memory with this shard count
     wrapper: Wrapper | None = None  # the command, such as `accelerate launch`, by which the user has named the script
     main_timeout_s: float = 1800.0  # the longest wait for a new main worker; 0: training never pauses for it
+    dashboard_plugin: str = "panel"  # the plugin that serves the job's page, if it has one
 
     @property
     def coordinators_move(self) -> bool:

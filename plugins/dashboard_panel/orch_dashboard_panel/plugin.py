@@ -20,6 +20,11 @@ def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: s
     return DashboardProcess(job.name, folder, port, host, url)
 
 
+@hookimpl(optionalhook=True)
+def orch_choose_telemetry() -> str:
+    return "otlp"
+
+
 @hookimpl
 def orch_check_alerts(path: Path) -> str:
     """Validate a rule file and return its rule counts and warnings. Raises ConfigurationError if it is invalid."""

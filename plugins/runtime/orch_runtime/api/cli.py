@@ -6,6 +6,5 @@ from orch_runtime.frontend.options.network_options import TOKEN, token, token_op
 from orch_runtime.frontend.options.run_checks import JOB_NAME, MOST_WORKERS, refuse, script_to_run, sync_options
 from orch_runtime.frontend.options.run_flags import declared, is_default
 from orch_runtime.frontend.options.run_options import RunOptions
-from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN
 from orch_runtime.frontend.options.wrapped_commands import unwrap
 from orch_runtime.frontend.output.progress_line import ProgressLine

@@ -30,7 +30,7 @@ from orch_runtime.cluster.relay import HOST as RELAY_HOST
 from orch_runtime.cluster.relay import Relay
 from orch_runtime.cluster.submit_host_state import Submission
 from orch_runtime.frontend.job_dashboard import OTLP, SIGNALS, DashboardInfo, sending_to
-from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN
+from orch_runtime.frontend.options.shared import DASHBOARD_HOST
 
 FILES = {"CERTIFICATE": "authority.pem", "CLIENT_KEY": "key.pem", "CLIENT_CERTIFICATE": "certificate.pem"}
 EXPOSED = "the dashboard plugin asks for the job's token without encryption, so others may read it: upgrade the plugin"
@@ -76,9 +76,9 @@ def follow_dashboard(
 
 def _make(folder: Path, spec: JobSpec, address: str, port: int, host: str, url: str) -> Dashboard:
     """Create a dashboard that other hosts reach at `address`. Raises OrchError if the plugin is missing."""
-    dashboard = plugins.installed().make_dashboard(DASHBOARD_PLUGIN, spec, folder, port, host, url)
+    dashboard = plugins.installed().make_dashboard(spec.dashboard_plugin, spec, folder, port, host, url)
     if dashboard is None:
-        raise PluginError(f"the dashboard plugin {DASHBOARD_PLUGIN} has no page for this job")
+        raise PluginError(f"the dashboard plugin {spec.dashboard_plugin} has no page for this job")
     dashboard.receive_at(address)
     return dashboard
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from orch_core import plugins
-from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN, DashboardOptions
+from orch_runtime.frontend.options.shared import DashboardOptions
 
 if TYPE_CHECKING:
     from orch_core.contracts.exporter import Dashboard
@@ -45,7 +45,7 @@ def show_dashboard(
         yield DashboardInfo()
         return
     where = options.dashboard_port, options.dashboard_host, options.dashboard_url
-    dashboard = plugins.installed().make_dashboard(DASHBOARD_PLUGIN, job.spec, folder.path, *where)
+    dashboard = plugins.installed().make_dashboard(job.spec.dashboard_plugin, job.spec, folder.path, *where)
     if dashboard is None:
         yield DashboardInfo()
         return

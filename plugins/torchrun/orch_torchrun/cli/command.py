@@ -18,7 +18,6 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.wrapper import Unwrapped
 from orch_runtime.api.cli import (
-    DASHBOARD_PLUGIN,
     JOB_NAME,
     RunOptions,
     execute_run,
@@ -211,8 +210,6 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
     installed.load("consensus", spec.consensus)
     if options.asked.telemetry:
         installed.load("telemetry", options.asked.telemetry)
-    if given["dashboard"]:
-        installed.load("dashboard", DASHBOARD_PLUGIN)
     return options
 
 

@@ -9,7 +9,7 @@ from orch_torchrun.settings import SIGNALS
 
 OF_RUN = (
     *("job", "summary", "coordinators", "consensus", "telemetry", "health_check"),
-    *("dashboard", "dashboard_port", "dashboard_host", "dashboard_url"),
+    *("dashboard", "dashboard_plugin", "dashboard_port", "dashboard_host", "dashboard_url"),
     *("on", "on_options", "spare_hosts", "send_folder", "detach", "host", "dry_run"),
 )
 REFUSED = {  # flag -> the value that is accepted because it is torchrun's default, and what to do instead

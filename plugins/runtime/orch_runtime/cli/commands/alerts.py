@@ -14,8 +14,9 @@ def command() -> None:
 
 @command.command("check")
 @click.argument("file", type=click.Path(path_type=Path))
-def check(file: Path) -> None:
+@click.option("--plugin", metavar="NAME", default=DASHBOARD_PLUGIN, help=f"Dashboard plugin.  [{DASHBOARD_PLUGIN}]")
+def check(file: Path, plugin: str) -> None:
     """Validate the alert rules in FILE. Exit with code 2 if they are invalid."""
     from orch_core import plugins
 
-    click.echo(plugins.installed().check_alerts(DASHBOARD_PLUGIN, file))
+    click.echo(plugins.installed().check_alerts(plugin, file))

@@ -34,6 +34,7 @@ EXCLUDED_OPTIONS = (
     "without",
     "no_dashboard",
     "dashboard",
+    "dashboard_plugin",
     "dashboard_port",
     "dashboard_host",
     "dashboard_url",

@@ -8,12 +8,13 @@ import click
 from orch_core import plugins
 from orch_runtime.agent import folder
 from orch_runtime.frontend.options import run_checks
-from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PLUGIN, DASHBOARD_PORT, shown_job_option
+from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PORT, shown_job_option
 from orch_runtime.frontend.output import job_outcome
 
 
 @click.command("dashboard")
 @shown_job_option
+@click.option("--plugin", metavar="NAME", help="Plugin that serves the page. Default: that of the job.")
 @click.option(
     "--port",
     metavar="PORT",
@@ -33,15 +34,16 @@ from orch_runtime.frontend.output import job_outcome
     metavar="URL",
     help="Where a reverse proxy shows the page: https://cluster.example/jobs/demo/",
 )
-def command(job: str | None, port: int, host: str, url: str | None) -> None:
+def command(job: str | None, plugin: str | None, port: int, host: str, url: str | None) -> None:
     """Serve a live web page for a job until Ctrl-C, even if the job has ended.
 
-    If the job was started with --dashboard, this command only prints the address of its page.
+    If the job was started with --dashboard, the default plugin only prints the address of its page.
     """
     path = folder.to_show(folder.home(), job)
     described = folder.read_description(path)
+    name = described.spec.dashboard_plugin if plugin is None else plugin
     dashboard = plugins.installed().make_dashboard(
-        DASHBOARD_PLUGIN, described.spec, path, port, host, run_checks.page_url("--url", url) if url else ""
+        name, described.spec, path, port, host, run_checks.page_url("--url", url) if url else ""
     )
     if dashboard is None:
         return

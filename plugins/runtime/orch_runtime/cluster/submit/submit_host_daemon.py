@@ -173,6 +173,7 @@ def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[st
         show_dashboard(own, claimed, job, host_of(own.ports[0]) if own.ports else "") as shown,
         duty_of_submitter(claimed.path, job.spec, own, shown if is_watched else None, display.announce) as duty,
     ):
+        is_watched &= bool(shown.receiver_for_hosts) or job.spec.telemetry == "otlp"  # leave other exporters alone
         if is_watched:  # without a receiver, remote agents must not export to the default one
             receiver = shown.receiver_for_hosts
             environment |= {launcher_factory.RECEIVER: receiver} if receiver else {"OTEL_SDK_DISABLED": "true"}

@@ -16,7 +16,7 @@ from orch_runtime.frontend.options.run_flags import DEFAULTS
 DEPENDENTS = {
     "--sync": ("--sync-opt",),
     "--guard": ("--guard-opt",),
-    "--dashboard": ("--dashboard-port", "--dashboard-host", "--dashboard-url"),
+    "--dashboard": ("--dashboard-plugin", "--dashboard-port", "--dashboard-host", "--dashboard-url"),
     "--on": ("--on-opt", "--per-host", "--spare-hosts", "--send-folder", "--interface", "--host", "--insecure"),
 }
 OF_HOSTS = ("--host", "--insecure")  # these depend on the hosts of --on, and not only on its launcher
@@ -80,6 +80,8 @@ class KeptOptions:
     def _drop_misfits(self, recorded: RecordedOptions, processes: int) -> None:
         is_local = "--on" not in self._given
         for flag, values in list(self.options.items()):
+            if flag == "--dashboard":
+                values = (self.options | self._given).get("--dashboard-plugin", (DEFAULTS.dashboard_plugin,))
             if why := misfit(flag, "".join(values), is_local=is_local, processes=processes, start=recorded.start):
                 effect = ", which may change the weights" * (flag in AFFECT_WEIGHTS)
                 self._drop([flag], f"it does not fit this machine ({why}); the default applies{effect}")

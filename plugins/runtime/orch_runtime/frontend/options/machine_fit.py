@@ -8,7 +8,6 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import StartOptions
 from orch_core.network import links
 from orch_runtime.frontend.options import run_checks
-from orch_runtime.frontend.options.shared import DASHBOARD_PLUGIN
 from orch_runtime.local import network_interfaces, resource_limits
 
 PROGRAM = re.compile(r"[\w./-]+(?=\s|$)")  # the first word of a shell command, if it needs no expansion
@@ -19,7 +18,7 @@ def misfit(flag: str, value: str, *, is_local: bool, processes: int, start: Star
 
     Args:
         flag: The option's name.
-        value: The option's value, if it has one.
+        value: The option's value, if it has one. For `--dashboard`, the name of the plugin.
         is_local: Whether the workers run on this machine.
         processes: The processes of each worker.
         start: The record of the earlier run's machine, if there is one.
@@ -29,7 +28,7 @@ def misfit(flag: str, value: str, *, is_local: bool, processes: int, start: Star
             case "--sync" | "--consensus" | "--telemetry" | "--guard" if value not in ("", "off"):
                 plugins.installed().find(flag.removeprefix("--"), value)
             case "--dashboard":
-                plugins.installed().find("dashboard", DASHBOARD_PLUGIN)
+                plugins.installed().find("dashboard", value)
             case "--dashboard-host" | "--host":
                 links.listen(value).close()
             case "--interface" if is_local:

@@ -264,8 +264,9 @@ def declared() -> list[click.Parameter]:
         click.Option(
             ["--dashboard"],
             is_flag=True,
-            help="Serve a live web page for the job. Needs the plugin orch-dashboard-panel.",
+            help="Serve a live web page for the job. Needs a plugin such as orch-dashboard-panel.",
         ),
+        _option("--dashboard-plugin", "NAME", f"Plugin that serves the web page.  [{DEFAULTS.dashboard_plugin}]"),
         _option(
             "--dashboard-port",
             "PORT",

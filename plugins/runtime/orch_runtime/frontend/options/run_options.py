@@ -29,7 +29,6 @@ from orch_runtime.frontend.options.launcher_options import read as read_on
 from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
 from orch_runtime.frontend.options.shared import (
     DASHBOARD_HOST,
-    DASHBOARD_PLUGIN,
     DASHBOARD_PORT,
     DashboardOptions,
     location_of,
@@ -54,11 +53,10 @@ OF_TORCHRUN = {
     **dict.fromkeys(("--no-python", "--run-path", "--start-method"), _LEAVE_OUT),
     **dict.fromkeys(("--log-dir", "--redirects", "--tee", "--local-ranks-filter"), _LEAVE_OUT),
 }
-# These three options have the names of `JobSpec` fields, but different types.
-STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches"}
+# These options have the names of `JobSpec` fields, but different types.
+STORED = frozenset(DEFAULTS.__dataclass_fields__) - {"resume", "auto_resume", "per_worker_batches", "dashboard_plugin"}
 WAYS_TO_RESUME = ("--resume", "--resume-from", "--auto-resume")
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
-DASHBOARD_TELEMETRY = "otlp"  # the telemetry plugin that the dashboard needs
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,16 +81,18 @@ class RunOptions(DashboardOptions):
 
     def with_dashboard(self, given: Mapping[str, Any]) -> "RunOptions":
         """Return these options with `--dashboard` and its other flags, which require it, from click's parameters."""
-        port, host, url = (given.get(f"dashboard_{what}") for what in ("port", "host", "url"))
+        plugin, port, host, url = (given.get(f"dashboard_{what}") for what in ("plugin", "port", "host", "url"))
         if given.get("dashboard"):
+            plugin = DEFAULTS.dashboard_plugin if plugin is None else plugin
+            telemetry = plugins.installed().choose_telemetry(plugin)
             return replace(
                 self,
-                asked=replace(self.asked, telemetry=self.asked.telemetry or DASHBOARD_TELEMETRY),
+                asked=replace(self.asked, telemetry=self.asked.telemetry or telemetry, dashboard_plugin=plugin),
                 dashboard_port=DASHBOARD_PORT if port is None else int(port),
                 dashboard_host=host or DASHBOARD_HOST,
                 dashboard_url=url or "",
             )
-        for what, value in (("port", port), ("host", host), ("url", url)):
+        for what, value in (("plugin", plugin), ("port", port), ("host", host), ("url", url)):
             if value is not None:
                 checks.refuse(
                     f"--dashboard-{what} has no effect without --dashboard: add --dashboard, or leave out the {what}"
@@ -378,8 +378,6 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
         checks.refuse("--guard-opt has no effect with --guard off: leave one of them out")
     if asked.guard_options or asked.guard != DEFAULT_GUARD:
         installed.make_guard(asked.guard, asked.guard_options)
-    if options.dashboard_port is not None:
-        installed.load("dashboard", DASHBOARD_PLUGIN)
     if asked.telemetry:
         installed.load("telemetry", asked.telemetry)
     return replace(options, asked=replace(asked, servers=servers))
@@ -437,9 +435,12 @@ def _checkpoints(ctx: click.Context, location: str) -> dict[str, Any]:
 
 
 def _script(split: Split) -> str | None:
-    """Return the script's name, but reject a number that directly follows `--dashboard`: it was meant as a port."""
-    if split.own and split.own[-1] == "--dashboard" and split.script is not None and split.script.isdigit():
-        checks.refuse(f"--dashboard takes no port: use --dashboard --dashboard-port {split.script} instead")
+    """Return the script's name, but reject a port or a plugin's name that directly follows `--dashboard`."""
+    if split.own and split.own[-1] == "--dashboard" and split.script is not None and not split.module:
+        if split.script.isdigit():
+            checks.refuse(f"--dashboard takes no port: use --dashboard --dashboard-port {split.script} instead")
+        if plugins.installed().has("dashboard", split.script) and not os.path.isfile(split.script):
+            checks.refuse(f"--dashboard takes no name: use --dashboard --dashboard-plugin {split.script} instead")
     return split.script
 
 
