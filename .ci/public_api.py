@@ -20,6 +20,7 @@ from pathlib import Path
 RECORD = Path(__file__).with_suffix(".json")
 PAGE = Path(__file__).parents[1] / "docs/reference/api.md"
 ABSTRACT = "abstract"
+HOOKS = "orch_core.hookspecs.orch_"
 
 #: Words by dotted name. A function has a word for each parameter: `x`, `x=` with a default, `*`, `*args`, `**kwargs`.
 Interface = dict[str, str]
@@ -63,10 +64,15 @@ def breaks(recorded: Interface, present: Interface) -> list[str]:
     for name, before in recorded.items():
         if name not in present and not name.endswith(ABSTRACT):
             found.append(f"{name} is gone")
-        elif not _accepts(present.get(name, "").split(), before.split()):
+        elif not (_offers if name.startswith(HOOKS) else _accepts)(present.get(name, "").split(), before.split()):
             found.append(f"{name}({before}) has become ({present[name]})")
     added = (name for name in present if name.endswith(ABSTRACT) and name not in recorded)
     return found + [f"{name} now, which breaks subclasses" for name in added if name.rpartition(".")[0] in recorded]
+
+
+def _offers(now: list[str], before: list[str]) -> bool:
+    """Return whether a hook still has all its arguments. It may gain more: plugins take those that they name."""
+    return {*before} <= {*now}
 
 
 def _accepts(now: list[str], before: list[str]) -> bool:

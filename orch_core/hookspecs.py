@@ -51,14 +51,15 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 
 @hookspec(firstresult=True)
-def orch_make_consensus(spec: ReplicaSpec) -> Consensus | None:
+def orch_make_consensus(spec: ReplicaSpec, options: Mapping[str, OptionValue]) -> Consensus | None:
     """Create one replica of a consensus backend (group ``orch.consensus``, `--consensus NAME`).
 
     Called once per coordinator process, and by `orch run --on` to inspect a replica that it never starts. Open
     connections and files in ``start()``, not here.
 
     Args:
-        spec: The replica's id, peers, folder and options.
+        spec: The replica's id, peers and folder, and the values of `--consensus-opt` as typed.
+        options: The validated and converted value of every option that ``orch_add_options`` declares.
 
     Returns:
         The replica, or None if the plugin cannot serve `spec`, which makes the coordinator exit with an error.
@@ -315,7 +316,7 @@ def orch_make_workers(host: Any) -> object | None:
 
 @hookspec(firstresult=True)
 def orch_add_options() -> Sequence[Option] | None:
-    """Declare the options that `--sync-opt KEY=VALUE` or `--guard-opt KEY=VALUE` accepts for this plugin.
+    """Declare the options that `--sync-opt`, `--guard-opt` or `--consensus-opt` accepts for this plugin.
 
     Called when the command line is parsed, and again in each process that calls the plugin's factory hook.
 

@@ -145,7 +145,8 @@ class Plugins:
         return convert(f"{kind} plugin {name!r}", self.options(kind, name), given)
 
     def make_consensus(self, name: str, spec: ReplicaSpec) -> Consensus:
-        return cast("Consensus", self._make("consensus", name, spec=spec))
+        options = self.convert("consensus", name, spec.options)
+        return cast("Consensus", self._make("consensus", name, spec=spec, options=options))
 
     def make_sync(self, name: str, given: Mapping[str, str]) -> GradientSync[Any]:
         """Create a sync strategy. `given` has its options as strings, as in :attr:`JobSpec.sync_options`."""

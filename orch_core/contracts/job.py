@@ -162,6 +162,7 @@ class JobSpec:
     wrapper: Wrapper | None = None  # the command, such as `accelerate launch`, by which the user has named the script
     main_timeout_s: float = 1800.0  # the longest wait for a new main worker; 0: training never pauses for it
     dashboard_plugin: str = "panel"  # the plugin that serves the job's page, if it has one
+    consensus_options: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def coordinators_move(self) -> bool:

@@ -213,7 +213,8 @@ def _replica(job: JobFile, me: CoordinatorId, folder: Path, listener: socket.soc
     """Return the replica's configuration. It asks for TLS even with `--insecure`: the log says which code runs."""
     moves = job.spec.coordinators_move
     peers = {row.id: row.peer_address for row in job.coordinators if row.id == me or not moves}
-    return ReplicaSpec(me, peers, folder, job.token, listener, tls_token=job.token, joins=moves and me != job.founder)
+    options, joins = job.spec.consensus_options, moves and me != job.founder
+    return ReplicaSpec(me, peers, folder, job.token, listener, options, tls_token=job.token, joins=joins)
 
 
 def _read(kind: type[T], path: Path, what: str) -> T:

@@ -185,6 +185,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         max_workers=workers,
         step_timeout_s=given["step_timeout_s"],
         consensus=given["consensus"],
+        consensus_options=given["consensus_options"],
         telemetry=given["telemetry"] or "",
         grace_s=GRACE_S if grace_s is None else grace_s,
         integrations=False,
@@ -207,7 +208,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         messages=found.messages,
         pins_code=not (settings.no_python or os.environ.get("PYTHON_EXEC")),
     ).with_dashboard(given)
-    installed.load("consensus", spec.consensus)
+    installed.convert("consensus", spec.consensus, spec.consensus_options)
     if options.asked.telemetry:
         installed.load("telemetry", options.asked.telemetry)
     return options

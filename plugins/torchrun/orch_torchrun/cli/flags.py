@@ -8,7 +8,7 @@ from orch_runtime.api.cli import declared, refuse, token_options
 from orch_torchrun.settings import SIGNALS
 
 OF_RUN = (
-    *("job", "summary", "coordinators", "consensus", "telemetry", "health_check"),
+    *("job", "summary", "coordinators", "consensus", "consensus_options", "telemetry", "health_check"),
     *("dashboard", "dashboard_plugin", "dashboard_port", "dashboard_host", "dashboard_url"),
     *("on", "on_options", "spare_hosts", "send_folder", "detach", "host", "dry_run"),
 )

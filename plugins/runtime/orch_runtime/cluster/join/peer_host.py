@@ -326,7 +326,8 @@ class PeerHost:
     def _description(self, own: JobSpec, state: ClusterState, *, founds: bool) -> JobFile:
         """Return this host's job.json. As under torchrun, each host runs the script and flags of its own command."""
         theirs = state.job
-        spec = replace(own, cluster=theirs.cluster, consensus=theirs.consensus, step_timeout_s=theirs.step_timeout_s)
+        spec = replace(own, cluster=theirs.cluster, step_timeout_s=theirs.step_timeout_s)
+        spec = replace(spec, consensus=theirs.consensus, consensus_options=theirs.consensus_options)
         job = describe_host(spec, state, self.secret, insecure=self.insecure)
         return saved_states.moved(replace(job, founder=FOUNDER if founds else ""), state.coordinators, state.revision)
 

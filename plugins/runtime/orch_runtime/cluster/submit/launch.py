@@ -83,7 +83,7 @@ def _name(options: RunOptions) -> JobName:
 def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequence[str]]:
     """Return the job's spec with the backend's defaults, this host's address for agents, and the backend's warnings."""
     spec = options.spec(path.name)
-    moves = options.coordinators > 1 and _can_move(spec.consensus, path)
+    moves = options.coordinators > 1 and _can_move(spec, path)
     cluster = ClusterSpec(
         on.backend,
         on.target,
@@ -106,11 +106,11 @@ def _plan(options: RunOptions, on: On, path: Path) -> tuple[JobSpec, str, Sequen
         launcher.detach()
 
 
-def _can_move(consensus: str, path: Path) -> bool:
+def _can_move(spec: JobSpec, path: Path) -> bool:
     """Return whether a consensus plugin can change its replicas. The replica that is created for this never starts."""
     only = CoordinatorId("c0")
-    replica = plugins.installed().make_consensus(consensus, ReplicaSpec(only, {only: "127.0.0.1:0"}, path, ""))
-    return isinstance(replica, ReplicaMembership)
+    replica = ReplicaSpec(only, {only: "127.0.0.1:0"}, path, "", options=spec.consensus_options)
+    return isinstance(plugins.installed().make_consensus(spec.consensus, replica), ReplicaMembership)
 
 
 def _preview(options: RunOptions, on: On, path: Path) -> None:

@@ -16,11 +16,12 @@ from orch_runtime.frontend.options.run_flags import DEFAULTS
 DEPENDENTS = {
     "--sync": ("--sync-opt",),
     "--guard": ("--guard-opt",),
+    "--consensus": ("--consensus-opt",),
     "--dashboard": ("--dashboard-plugin", "--dashboard-port", "--dashboard-host", "--dashboard-url"),
     "--on": ("--on-opt", "--per-host", "--spare-hosts", "--send-folder", "--interface", "--host", "--insecure"),
 }
 OF_HOSTS = ("--host", "--insecure")  # these depend on the hosts of --on, and not only on its launcher
-IMPLIED: Options = {"--sync": (DEFAULTS.sync,), "--guard": (DEFAULT_GUARD,)}
+IMPLIED: Options = {"--sync": (DEFAULTS.sync,), "--guard": (DEFAULT_GUARD,), "--consensus": (DEFAULTS.consensus,)}
 ASCENDING = ("--min-workers", "--workers", "--max-workers")
 AFFECT_WEIGHTS = ("--sync", "--guard")
 UNKNOWN = "the job's earlier options are not recorded here, so only those on this command line apply"

@@ -11,7 +11,7 @@ from orch_runtime.frontend.options.run_flags import declared
 
 Options = dict[str, tuple[str, ...]]  # "--workers": ("3",). A flag has no value, and only repeatable options several
 
-KEYED = ("--sync-opt", "--guard-opt", "--on-opt")  # their values are KEY=VALUE
+KEYED = ("--sync-opt", "--guard-opt", "--consensus-opt", "--on-opt")  # their values are KEY=VALUE
 SECRET = re.compile(r"(token|secret|passw|credential|key)\w*=|://[^/]*@", re.IGNORECASE)
 
 

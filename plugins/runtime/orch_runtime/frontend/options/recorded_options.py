@@ -32,7 +32,16 @@ NEVER_KEPT = (
     "--resume", "--resume-from", "--auto-resume", "--job", "--summary", "--detach", "--dry-run", "--without",
     "--no-dashboard", "-m",
 )  # fmt: skip
-PRIVATE = ("--health-check", "--dashboard-host", "--dashboard-url", "--on", "--on-opt", "--host", "--insecure")
+PRIVATE = (
+    "--health-check",
+    "--dashboard-host",
+    "--dashboard-url",
+    "--on",
+    "--on-opt",
+    "--consensus-opt",
+    "--host",
+    "--insecure",
+)
 _FLAG = re.compile(r"--?[A-Za-z]")
 OF_OLD_SPECS = {
     "--min-workers": "min_workers",

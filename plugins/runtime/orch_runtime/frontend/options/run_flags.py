@@ -117,6 +117,13 @@ def declared() -> list[click.Parameter]:
             callback=_checked_by(checks.coordinators),
         ),
         _stored("--consensus", "NAME", "Plugin that keeps the coordinators in agreement."),
+        click.Option(
+            ["--consensus-opt", "consensus_options"],
+            metavar="K=V",
+            help="An option of that plugin. Can be given several times.",
+            multiple=True,
+            callback=_checked_by(checks.sync_options),
+        ),
         _stored("--telemetry", "NAME", "Telemetry plugin. otlp sends to OTEL_EXPORTER_OTLP_ENDPOINT.  [none]"),
         _stored(
             "--max-restarts",

@@ -196,7 +196,7 @@ class RunCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
-        for kind, default in (("sync", DEFAULTS.sync), ("guard", DEFAULT_GUARD)):
+        for kind, default in (("sync", DEFAULTS.sync), ("guard", DEFAULT_GUARD), ("consensus", DEFAULTS.consensus)):
             name = _value_of(f"--{kind}", ctx.meta["split"].own) or default
             try:
                 declared = plugins.installed().options(kind, name)
@@ -370,7 +370,7 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
         on=on,
     ).with_dashboard(given)
     asked = options.asked
-    installed.load("consensus", asked.consensus)
+    installed.convert("consensus", asked.consensus, asked.consensus_options)
     if on is not None:
         installed.load("launch", on.backend)
     servers = installed.count_servers(asked.sync, asked.sync_options)
