@@ -202,8 +202,23 @@ def orch_unwrap_command(name: str, args: Sequence[str]) -> Unwrapped | None:
 
 
 @hookspec(firstresult=True)
+def orch_open_dataset(source: Any) -> object | None:
+    """Open a source of data, such as a path or a table, as a PyTorch data set (group ``orch.loader``).
+
+    Called in each worker for every call of ``run.loader``, ``run.batches`` and ``run.evaluate``, in all installed
+    plugins until one accepts. orch orders, seeds, divides and resumes the samples, which must be equal on all workers.
+
+    Args:
+        source: The object that the script has passed as its data set.
+
+    Returns:
+        An object with ``__len__`` and ``__getitem__``, or an IterableDataset. None if the plugin cannot read `source`.
+    """
+
+
+@hookspec(firstresult=True)
 def orch_make_loader(dataset: Any, options: Mapping[str, Any], steps: Any, prepared: Any) -> object | None:
-    """Create the loader for a kind of data set (group ``orch.loader``).
+    """Take over the order and division of a data set (group ``orch.loader``). Prefer :func:`orch_open_dataset`.
 
     Called in each worker for every data set that the script gives to its run, in all installed plugins until one
     accepts it; orch's own come last. The types involved are internal, and may change in any release.

@@ -48,11 +48,12 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "integration": "orch_integrate",
     "command": "orch_make_command",
     "panel": "orch_make_panel",
-    "loader": "orch_make_loader",
+    "loader": "orch_open_dataset",
     "guard": "orch_make_guard",
     "wrapper": "orch_unwrap_command",
 }
-OTHER_FACTORIES: Mapping[str, str] = {"panel": "orch_make_live_panel"}  # which a plugin may implement instead
+#: The hooks that a plugin may implement instead.
+OTHER_FACTORIES: Mapping[str, str] = {"panel": "orch_make_live_panel", "loader": "orch_make_loader"}
 FLUSH_S = 0.5  # the longest that an exporter may delay the exit of a process
 BROADCASTS = ("orch_run_started", "orch_view_changed", "orch_run_ended")
 
@@ -187,11 +188,17 @@ class Plugins:
     def make_launcher(self, name: str, target: str, options: Mapping[str, str], agent: AgentCommand) -> Launcher:
         return cast("Launcher", self._make("launch", name, target=target, options=options, agent=agent))
 
+    def open_dataset(self, source: Any) -> Any:
+        """Return the data set of the first plugin that opens `source`, or else `source` itself."""
+        return source if (opened := self._ask_loaders("orch_open_dataset", source=source)) is None else opened
+
     def make_loader(self, dataset: Any, options: Mapping[str, Any], steps: Any, prepared: Any) -> Any:
         """Return the loader of the first plugin that reads `dataset`, or None. orch's own plugins are asked last."""
-        arguments = {"dataset": dataset, "options": options, "steps": steps, "prepared": prepared}
+        return self._ask_loaders("orch_make_loader", dataset=dataset, options=options, steps=steps, prepared=prepared)
+
+    def _ask_loaders(self, hook: str, **arguments: Any) -> Any:
         for _, name in sorted((("loader", entry.name) in EXTRAS, entry.name) for entry in self._found["loader"]):
-            if (created := self._call("loader", name, "orch_make_loader", **arguments)) is not None:
+            if (created := self._call("loader", name, hook, **arguments)) is not None:
                 return created
         return None
 
@@ -439,7 +446,7 @@ def _unknown(kind: str, name: str, names: Sequence[str]) -> str:
 
 def _near_hook(text: str) -> str:
     found = re.search(r"orch_\w+", text)
-    names = [*FACTORIES.values(), "orch_add_options", *BROADCASTS]
+    names = [name for name in vars(hookspecs) if name.startswith("orch_")]
     near = difflib.get_close_matches(found[0], names, n=1) if found and found[0] not in names else []
     return f"; did you mean {near[0]}?" if near else ""
 

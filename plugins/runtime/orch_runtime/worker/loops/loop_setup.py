@@ -17,6 +17,7 @@ Misuse of the loops raises a LoopError that explains what to do.
 import math
 import sys
 from collections.abc import Callable, Mapping
+from pathlib import PurePath
 from typing import Any, TypeVar
 
 import torch
@@ -140,12 +141,13 @@ class LoopSetup:
         self.check()
         if self.position.has_ended:
             raise self.wrong("run.batches() after the end of training: there are no more steps to run")
+        dataset = plugins.installed().open_dataset(dataset)
         return Batches(self.batch_loop, self.make_loader(dataset, batch_size, **options))
 
     def make_evaluation(self, dataset: Any, batch_size: int, **options: Any) -> Evaluation:
         """Return the iterable of ``run.evaluate``. Raises ConfigurationError for an IterableDataset."""
         self.check()
-        loader = self.make_loader(dataset, batch_size, shuffle=False, **options)
+        loader = self.make_loader(plugins.installed().open_dataset(dataset), batch_size, shuffle=False, **options)
         if not isinstance(loader, IndexedLoader):
             raise ConfigurationError(
                 "run.evaluate() shares out numbered samples, and was given an IterableDataset: give it list(dataset), "
@@ -159,6 +161,10 @@ class LoopSetup:
         loader: Loader | None = plugins.installed().make_loader(dataset, options, self.steps, self.context.prepared)
         if loader is None and isinstance(dataset, IterableDataset):
             raise PluginError(plugins.missing("loader", "streams"))
+        if loader is None and isinstance(dataset, str | PurePath) and not options.get("collate_fn"):
+            raise ConfigurationError(  # a string would pass for a data set of characters
+                f"no loader plugin opens {str(dataset)[:200]!r}: install one that does, or pass a data set"
+            )
         return IndexedLoader(dataset, **options) if loader is None else loader
 
     def iterations(self, loader: Loader) -> LoaderLoop:

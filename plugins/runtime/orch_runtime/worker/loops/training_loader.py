@@ -14,6 +14,7 @@ from torch.utils.data import (
 )
 from torch.utils.data.distributed import DistributedSampler
 
+from orch_core import plugins
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.loops.loop_setup import LoopSetup
@@ -39,6 +40,7 @@ class TrainingLoader:
         self._loops = loops
         if isinstance(dataset, DataLoader):
             dataset, options = dataset.dataset, {**_arguments_of(dataset), **options}
+        dataset = plugins.installed().open_dataset(dataset)
         if isinstance(dataset, IterableDataset) and "batch_size" not in options:
             raise ConfigurationError(NO_SIZE)
         self._dataset, self._options = dataset, {"batch_size": 1, "shuffle": False, **options}
