@@ -27,7 +27,7 @@ The results of rounds are kept until the step is applied, so a surviving worker 
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, Literal, TypeVar
+from typing import Any, ClassVar, Generic, Literal, TypeVar, final
 
 from orch_core.contracts.ids import GlobalStep, Shard
 
@@ -157,6 +157,20 @@ class GradientSync(ABC, Generic[T]):
     reads_grad_later: ClassVar[bool] = True
     is_mean: ClassVar[bool] = False  # reduce() only returns comm.mean(bucket.grad), so orch may skip calling it
     adds_bfloat16: bool = False  # with `is_mean`: each shard's gradient, and each sum of two, is rounded to bfloat16
+
+    def __init_subclass__(cls, **arguments: Any) -> None:
+        """Reset the inherited flags that describe another :meth:`reduce` than the one of the new class."""
+        super().__init_subclass__(**arguments)
+        for flag, default in (("is_mean", False), ("reads_grad_later", True)):
+            declaring = next(base for base in cls.__mro__ if flag in vars(base))
+            if getattr(cls, flag) != default and getattr(declaring, "reduce", None) is not cls.reduce:
+                setattr(cls, flag, default)
+
+    @property
+    @final
+    def supports_sharded_models(self) -> bool:
+        """Whether each process of a worker can exchange its part of a model: for a plain mean without owners."""
+        return self.is_mean and type(self).owners is GradientSync.owners
 
     @abstractmethod
     async def reduce(self, bucket: Bucket[T], comm: Comm[T]) -> T:

@@ -28,6 +28,7 @@ from orch_runtime.protocol.keep_best import Metric
 MOST_WORKERS_BY_DEFAULT = 4
 MOST_WORKERS = WORKERS_LIMIT
 MOST_SHARDS = 4096
+UNSHARDED_STRATEGIES = ("paramserver", "powersgd", "quantized", "topk")
 MOST_PROCESSES = 64  # of a worker; local rank 0 serves the others one by one
 SEED_LIMIT = 2**63
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -85,8 +86,11 @@ def interface_names(option: str, value: str) -> str:
 
 
 def fits_sharding(spec: JobSpec) -> None:
-    """Raise a usage error if a job with several processes per worker has an option that needs a single one."""
-    if spec.sync != "allreduce" and spec.procs_per_worker > 1:
+    """Raise a usage error if a job with several processes per worker has a strategy that is known to need one.
+
+    This only saves a job's start. The workers ask every strategy for `supports_sharded_models`, which needs torch.
+    """
+    if spec.sync in UNSHARDED_STRATEGIES and spec.procs_per_worker > 1:
         refuse(
             f"--sync {spec.sync} does not work with --procs-per-worker {spec.procs_per_worker} yet: leave it out, or "
             "run a script that is written for torchrun with `orch torchrun`"

@@ -39,7 +39,7 @@ class Epochs:
         context, steps, position = self._context, self._steps, self._position
         if not steps.started:
             context.prepared.close()
-            sharding_checks.check_setup(context.spec, context.mesh, context.prepared, steps.carried.names)
+            sharding_checks.check_setup(context.mesh, context.prepared, steps.carried.names)
             steps.carried.holds_results = steps.carried.name in context.prepared.internal
             steps.start(self._guard.remember)
             if context.sliced is not None:

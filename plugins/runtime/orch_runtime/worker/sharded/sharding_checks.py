@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from torch import Tensor
 
 from orch_core.contracts.errors import ConfigurationError, LoopError, NeedsTorchrun
-from orch_core.contracts.job import JobSpec
 from orch_runtime.worker import accelerator
 from orch_runtime.worker.internals.distributed_patches import is_uninitialized
 from orch_runtime.worker.sharded import fsdp_state, local_shards
@@ -22,15 +21,13 @@ DOCS = "See docs/reference/sharded-models.md"
 FEWEST_RANDOM = 4  # equal local shards with fewer distinct values than this are not taken for random numbers
 
 
-def check_setup(spec: JobSpec, mesh: LocalMesh, prepared: Prepared, carried: Sequence[str]) -> None:
+def check_setup(mesh: LocalMesh, prepared: Prepared, carried: Sequence[str]) -> None:
     """Raise ConfigurationError if the job cannot train the prepared objects as they are sharded.
 
     `carried` has the names given to ``run.carry``. All local ranks must call this.
     """
     if not (prepared.is_sharded or mesh.ranks.size > 1):
         return
-    if spec.sync != "allreduce":
-        raise NeedsTorchrun(f"--sync {spec.sync} does not work with a sharded model yet: leave it out")
     if mesh.ranks.size > 1 and not (mesh.exists and prepared.is_sharded):
         raise ConfigurationError(
             f"--procs-per-worker is {mesh.ranks.size}, but the script shards no prepared model: call "

@@ -31,7 +31,7 @@ from torch import Tensor
 from orch_core import failpoints
 from orch_core.contracts.cluster_state import Finished, Training
 from orch_core.contracts.cursor import Cursor, ExchangeKind
-from orch_core.contracts.errors import ConfigurationError, ViewBroken
+from orch_core.contracts.errors import NeedsTorchrun, ViewBroken
 from orch_core.contracts.ids import MAIN, GlobalStep, Shard, Step, WorkerId, slot_and_incarnation
 from orch_core.contracts.job import JobSpec
 from orch_runtime.dataplane.device.ordered_calls import OrderedCalls
@@ -221,6 +221,11 @@ class StepDriver:
         prepared.close()
         bridge.tell(device=next((parameter.device for parameter in prepared.parameters if not parameter.is_cpu), None))
         reducer = state.reducer = self._make_engine()
+        if (prepared.is_sharded or self._ranks.size > 1) and not reducer.strategy.supports_sharded_models:
+            raise NeedsTorchrun(
+                f"--sync {reducer.name} does not work with a sharded model, which needs a plain mean without owners: "
+                f"leave it out"
+            )
         self.started = True
         self.carried.cut(reducer.shards)
         self.gradients = GradientCollection(prepared, remember_error)
@@ -232,11 +237,6 @@ class StepDriver:
             self.update,
             lambda: state.lineage.may_drift and state.lineage.stamp.was_mixed,
         )
-        if self._ranks.size > 1 and (not reducer.strategy.is_mean or state.owners.names):
-            raise ConfigurationError(
-                f"--sync {reducer.name} does not work with --procs-per-worker yet: use the default strategy, or run a "
-                f"script with its own gradient exchange under `orch torchrun`"
-            )
         recut_checks.check_script(self._spec, self.carried, has_owners=bool(state.owners.names))
         if self.failure_comparison is not None:
             bridge.on_failure = self.failure_comparison.hear
