@@ -270,12 +270,12 @@ def _headlines(status: StatusJson) -> list[str]:
     progress: Advance = {} if end else status.get("progress") or {}
     if how == "running":
         how = {"stalled": "stalled", "unknown": "state unknown"}.get(progress.get("state", ""), how)
-    left = f", {lasted(status['remaining_s'])} left" if status.get("remaining_s") is not None else ""
+    left = f", {lasted(left_s)} left" if (left_s := status.get("remaining_s")) is not None else ""
     at = "" if end and end.step is None and end.part == "launcher" else f", step {status['step']}{steps}"
     lines = [f"job {status['job']}: {how}{at}{left}" + (f", {means}" if means else "")]
     lines += [progress["text"]] if "text" in progress else []
-    if not end and status.get("age_s") is not None and status["status"] != "starting":
-        lines.append(f"the last news from a leader is {lasted(status['age_s'])} old")
+    if not end and (age_s := status.get("age_s")) is not None and status["status"] != "starting":
+        lines.append(f"the last news from a leader is {lasted(age_s)} old")
     if found := status.get("evaluated"):
         lines.append(f"evaluated after step {status['evaluated_at']}: {', '.join(means_text(found))}")
     if status.get("others"):
