@@ -19,9 +19,17 @@ import click
 
 from orch_core import __version__
 from orch_core.cli import container_init
+from orch_core.cli.help_groups import help_all_option, write_groups
 from orch_core.contracts.errors import ConfigurationError, OrchError
 
 PLUGINS = {"plugins": "List the installed plugins, or create and check your own."}
+GROUPS = {
+    "Commands": "run torchrun check resume status logs stop",
+    "Inspect": "attach dashboard history jobs stacks replay",
+    "Change a job": "scale update checkpoint drain evict restore",
+    "Set up": "demo doctor plugins alerts",
+    "Start by hand": "coordinator agent worker",
+}
 FAILED, USAGE, INTERRUPTED = 1, 2, 130
 
 
@@ -48,8 +56,8 @@ class LazyGroup(click.Group):
         return registry.make_command(name) if is_known and "." not in cmd_name else None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([*subcommands(self.prefix).items()])
+        rows = {self.prefix + name: (name, text) for name, text in subcommands(self.prefix).items()}
+        write_groups(ctx, formatter, rows, GROUPS)
 
 
 def subcommands(prefix: str = "") -> dict[str, str]:
@@ -87,10 +95,11 @@ def _read(file: str) -> str:
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 120})
 @click.version_option(__version__, "--version", "-V", prog_name="orch", message="%(prog)s %(version)s")
+@help_all_option
 def orch() -> None:
     """Train PyTorch models on machines that fail.
 
-    orch run --workers 3 train.py
+    Example: orch run --workers 3 train.py
     """
 
 

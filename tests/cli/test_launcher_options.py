@@ -24,7 +24,7 @@ def _folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [
         (["--per-host", "2"], "--per-host has no effect without --on ENGINE"),
         (["--on-opt", "a=b"], "--on-opt has no effect without --on ENGINE"),
-        (["--detach"], "--detach has no effect without --on ENGINE"),
+        (["--dry-run"], "--dry-run has no effect without --on ENGINE"),
         (["--on", "ssh:h1", "--workers", "2", "--spare-hosts", "-1"], "--spare-hosts must be at least 0"),
         (["--on", "ssh:h1"], "--on needs --workers N"),
         (["--on", "ssh:h1", "--workers", "2", "--resume-from", "best"], "use --resume"),

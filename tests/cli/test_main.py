@@ -79,10 +79,43 @@ def test_version() -> None:
 
 
 def test_help_lists_each_subcommand_and_each_subcommand_has_help() -> None:
-    shown = orch("--help").stdout
+    named, shown = orch("--help").stdout.split(), orch("--help-all").stdout
     for subcommand in (*COMMANDS, "plugins"):
+        assert subcommand in named
         assert f"  {subcommand}  " in shown
         assert orch(subcommand, "--help").returncode == 0
+
+
+@pytest.mark.parametrize("name", ["", "run", "torchrun"])
+def test_help_fits_a_screen_and_names_every_option(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "100")
+    short, full = (orch(*name.split(), flag).stdout for flag in ("--help", "--help-all"))
+    assert len(short.splitlines()) <= 40
+    assert "Example: orch " in short
+    for option in (plugins.installed().make_command(name) if name else cli.orch).params:
+        if isinstance(option, click.Option) and not option.hidden:
+            assert option.opts[0] in short.split()
+            assert "".join(option.help.split()) in "".join(full.split())
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("resu", "plain,resume"),
+        ("run --wor", "plain,--workers"),
+        ("run --deal e", "plain,equal"),
+        ("run --workers 2 ./tr", "file,./tr"),
+        ("torchrun tr", "file,tr"),
+        ("check tr", "file,tr"),
+    ],
+)
+def test_a_shell_completes_commands_options_and_scripts(
+    typed: str, offered: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("_ORCH_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", f"orch {typed}")
+    monkeypatch.setenv("COMP_CWORD", str(len(typed.split())))
+    assert orch().stdout.split() == [offered]
 
 
 def test_a_plugin_adds_a_subcommand_that_help_lists_without_importing_it(

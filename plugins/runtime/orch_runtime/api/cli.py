@@ -1,6 +1,7 @@
 """The options, checks and startup code that a mode's command shares with `orch run`."""
 
 from orch_runtime.cli.commands.run import execute as execute_run
+from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import read as read_launcher_options
 from orch_runtime.frontend.options.network_options import TOKEN, token, token_options
 from orch_runtime.frontend.options.run_checks import JOB_NAME, MOST_WORKERS, refuse, script_to_run, sync_options

@@ -65,7 +65,6 @@ def run_agent(
     """
     from orch_runtime.agent.agent import WHOLE_JOB, Agent
     from orch_runtime.frontend.output.display import Display
-    from orch_runtime.local import peer_memory
 
     part = part or WHOLE_JOB
     known = () if part.cluster_state is None else part.cluster_state.events
@@ -77,12 +76,8 @@ def run_agent(
         workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
         what = workers if part.offer is None else f"{part.offer.workers} of {workers} can run here"
         display.announce(f"job {job.job}: {job.spec.script}, {what}, folder {folder.path}")
-        if folder.previous is not None:
-            display.announce(f"the files of the previous run are now in {folder.previous}")
         here = job.spec.workers if part.offer is None else part.offer.workers
-        if here > 1 and traits_of(job.spec.mode).uses_protocol and peer_memory.is_forbidden():
-            display.announce(SLOWER)
-        for word in words:
+        for word in (*startup_notes(folder, job, here), *words):
             display.announce(word)
         agent = partial(make_agent or Agent, folder, job, display, part)
         outcome = supervise(agent, part.agent or "agent", folder, job, summary_path, display, run)
@@ -91,6 +86,16 @@ def run_agent(
     finally:
         display.close(final_text)
     return outcome.exit_code
+
+
+def startup_notes(folder: "JobFolder", job: "JobFile", here: int) -> Iterator[str]:
+    """Yield what the user should know about the folder and this host, on which `here` workers run."""
+    from orch_runtime.local import peer_memory
+
+    if folder.previous is not None:
+        yield f"the files of the previous run are now in {folder.previous}"
+    if here > 1 and traits_of(job.spec.mode).uses_protocol and peer_memory.is_forbidden():
+        yield SLOWER
 
 
 def supervise(

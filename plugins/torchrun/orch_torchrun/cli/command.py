@@ -19,6 +19,7 @@ from orch_core.contracts.job import JobSpec
 from orch_core.contracts.wrapper import Unwrapped
 from orch_runtime.api.cli import (
     JOB_NAME,
+    JobCommand,
     RunOptions,
     execute_run,
     is_default,
@@ -35,18 +36,20 @@ KEEP_ALIVE_INTERVAL_S, KEEP_ALIVE_ATTEMPTS = 5.0, 3  # likewise
 STATIC_PORT, C10D_PORT = 29_500, 29_400
 
 
-class TorchrunCommand(click.Command):
+class TorchrunCommand(JobCommand):
     """The click command for `orch torchrun [OPTIONS] SCRIPT [ARGS]...`, which parses flags as argparse does."""
+
+    groups = flags.GROUPS
 
     def __init__(self) -> None:
         self._of_torchrun = flags.of_torchrun()
-        script = click.Argument(["script"], metavar="SCRIPT [ARGS]...", nargs=-1, type=click.UNPROCESSED)
+        script = click.Argument(["script"], metavar="SCRIPT [ARGS]...", nargs=-1, type=click.Path(readable=False))
         super().__init__(
             MODE,
             params=[*self._of_torchrun, *flags.of_orch(), script],
             help="Run SCRIPT as torchrun does, with the same flags. After a failure or a hang all processes restart, "
             "and the script resumes from its own checkpoint, or from orch's with --autosave. Everything after SCRIPT "
-            "is passed to your script.",
+            "is passed to your script.\n\nExample: orch torchrun --nproc-per-node 8 train.py --lr 0.01",
             context_settings={
                 "help_option_names": ["-h", "--help"],
                 "allow_interspersed_args": False,
@@ -71,6 +74,8 @@ class TorchrunCommand(click.Command):
         settings = _settings(given, conf)
         if given["on"] or settings.max_hosts == 1:
             return execute_run(_options(ctx, _without_rendezvous(given, settings)))
+        if given["detach"]:
+            refuse("--detach does not work with one command on each host: use --on, or leave it out")
         from orch_torchrun.cli import rendezvous
 
         is_static = _is_static(given)
@@ -205,6 +210,7 @@ def _options(ctx: click.Context, settings: Settings) -> RunOptions:
         job=given["job"] or (given["rdzv_id"] if is_name else None),
         summary=given["summary"],
         on=on,
+        detach=given["detach"],
         messages=found.messages,
         pins_code=not (settings.no_python or os.environ.get("PYTHON_EXEC")),
     ).with_dashboard(given)

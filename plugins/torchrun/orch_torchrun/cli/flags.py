@@ -4,7 +4,7 @@ from typing import Any
 
 import click
 
-from orch_runtime.api.cli import declared, refuse, token_options
+from orch_runtime.api.cli import JobCommand, declared, refuse, token_options
 from orch_torchrun.settings import SIGNALS
 
 OF_RUN = (
@@ -12,6 +12,15 @@ OF_RUN = (
     *("dashboard", "dashboard_plugin", "dashboard_port", "dashboard_host", "dashboard_url"),
     *("on", "on_options", "spare_hosts", "send_folder", "detach", "host", "dry_run"),
 )
+GROUPS = {
+    "Processes": "--module --no-python --run-path --role --virtual-local-rank --signals-to-handle --shutdown-timeout",
+    "Rendezvous": "--standalone --rdzv-endpoint --rdzv-backend --rdzv-id --rdzv-conf --node-rank --master-addr "
+    "--master-port --local-addr",
+    "Output": "--log-dir --redirects --tee --local-ranks-filter",
+    **JobCommand.groups,
+    "Checkpoints": "--autosave-every",
+    "No effect": "--monitor-interval --log-line-prefix-template --start-method",
+}
 REFUSED = {  # flag -> the value that is accepted because it is torchrun's default, and what to do instead
     "--logs-specs": (None, "use --log-dir, --redirects and --tee"),
     "--print-completion": (None, "it prints a completion script for torchrun itself, so run it there"),

@@ -3,7 +3,7 @@
 COMMANDS = {
     "run": "Train a script on several workers, here or on other hosts.",
     "resume": "Continue a job with its script, arguments and options.",
-    "attach": "Show a job on other hosts again, after --detach or a reboot.",
+    "attach": "Show a job again, after --detach or a reboot.",
     "status": "Show how a job is doing.",
     "history": "List what has happened to a job, and where its time went.",
     "scale": "Change the number of workers while a job runs.",

@@ -3,7 +3,7 @@
 The exit code is 0 (finished, or stopped by `orch stop`), 1 (the script failed), 2 (a usage or configuration error) or
 130 (interrupted). SIGTERM and SIGHUP act like Ctrl-C: the job finishes its step and exits cleanly with 130. A second
 signal kills the job. With `--on`, the agent runs in the background instead: see
-:mod:`orch_runtime.cluster.submit.launch`.
+:mod:`orch_runtime.cluster.submit.launch`. For `--detach` alone, see :mod:`orch_runtime.cluster.submit.local_daemon`.
 """
 
 import os
@@ -39,6 +39,11 @@ def execute(options: RunOptions) -> int:
         from orch_runtime.cluster.submit import launch
 
         return launch.execute(options, options.on)
+    if options.detach:
+        from orch_runtime.cluster.submit import local_daemon
+
+        if local_daemon.PIPE not in os.environ:
+            return local_daemon.start()
     from orch_runtime.cli import old_checkpoints
     from orch_runtime.frontend import code_pinning
     from orch_runtime.frontend.options import flags_after_script
@@ -69,9 +74,12 @@ def execute(options: RunOptions) -> int:
         if options.resumed is not None:  # first, so that the folder never has options for a start that the store lacks
             old_checkpoints.record_start(store_of(folder.path, spec), spec, started_at, options.resumed)
         job = folder.describe(spec, options.coordinators, continued, os.getcwd(), started_at=started_at)
+        if options.detach:
+            local_daemon.leave_terminal(folder)
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:
             hint = partial(flags_after_script.refused, options)
-            return run_agent(folder, job, options.summary, words=[*messages, *pinned, *shown.words], hint=hint)
+            run = local_daemon.serve if options.detach else run_agent
+            return run(folder, job, options.summary, words=[*messages, *pinned, *shown.words], hint=hint)
     finally:
         folder.close()
 

@@ -1,4 +1,4 @@
-"""The terminal's side of `orch run --on` and `orch attach`, which shows a job and can leave without affecting it.
+"""The terminal's side of `--on`, `--detach` and `orch attach`, which shows a job and can leave without affecting it.
 
 Progress and events come from the leader. The workers' output, the agent's messages and the summary come from the job's
 folder, where the agent of this host writes them.
@@ -86,7 +86,7 @@ class _Client:
         workers = f"{job.spec.workers} worker{'' if job.spec.workers == 1 else 's'}"
         workers += f" of {job.spec.procs_per_worker} processes" if job.spec.procs_per_worker > 1 else ""
         self._display.announce(
-            f"job {job.job}: {job.spec.script}, {workers} on {job.spec.cluster}, folder {self._path}"
+            f"job {job.job}: {job.spec.script}, {workers} on {job.spec.cluster or 'this host'}, folder {self._path}"
         )
         if not self._owns:
             self._display.announce("Ctrl-C detaches; orch stop ends the job")
@@ -136,6 +136,8 @@ class _Client:
         """Wait up to `SPREAD_S` for all coordinators to get a vote, and return a sentence on what the job survives."""
         from orch_runtime.rpc import client
 
+        if self._job.spec.cluster is None:
+            return "training has begun"
         until, survives = time.monotonic() + SPREAD_S, 0
         while self._job.spec.coordinators_move and time.monotonic() < until:
             with contextlib.suppress(OrchError):
@@ -150,11 +152,11 @@ class _Client:
         return [one.address for one in folder.read_description(self._path).coordinators]
 
     def _message_files(self) -> list[Path]:
-        return [*self._path.glob(MESSAGES)]  # only the submitting host has one
+        return [*self._path.glob(MESSAGES)]  # only an agent in the background has one
 
     def _announce(self, _: str, text: str) -> None:
         for line in text.splitlines():
-            self._display.announce(line)
+            self._display.announce(line.removeprefix("orch: "))
 
     def _read(self) -> None:
         self._messages.read(self._message_files())
@@ -167,6 +169,8 @@ class _Client:
             return ending(self._path, self._display.width)
         if code > 0 and code != INTERRUPTED:
             return "", code  # its last message says why
+        if self._job.spec.cluster is None:
+            return "".join(f"orch: {line}\n" for line in job_outcome.describe(self._path)), max(code, FAILED)
         name = self._job.job
         return f"orch: the agent of this host has exited, but the job may continue: orch attach --job {name}\n", FAILED
 

@@ -12,7 +12,8 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.cluster_state import Failure
-from orch_runtime.frontend.options.run_options import RunCommand, RunOptions, script_words
+from orch_runtime.frontend.options.run_flags import declared
+from orch_runtime.frontend.options.run_options import RunOptions, script_words
 from orch_runtime.frontend.options.wrapped_commands import is_console_script
 
 REFUSED = 2  # how argparse and click exit on an unknown option
@@ -41,7 +42,7 @@ def refused(options: RunOptions, failure: Failure | None) -> list[str]:
 
 
 def _hint(options: RunOptions, is_meant: Callable[[str], bool]) -> list[str]:
-    ours = {name: param for param in RunCommand(lambda _: 0).params for name in param.opts if name.startswith("--")}
+    ours = {name: param for param in declared() for name in param.opts if name.startswith("--")}
     moved: list[str] = []
     kept: list[str] = []
     words = list(options.asked.args)

@@ -10,8 +10,8 @@ from orch_core import plugins
 from orch_runtime.frontend.options import run_checks as checks
 
 # The options that require --on.
-NEEDED = ("on_options", "per_host", "spare_hosts", "send_folder", "host", "insecure", "detach", "dry_run")
-NAMES = ("on", *NEEDED)
+NEEDED = ("on_options", "per_host", "spare_hosts", "send_folder", "host", "insecure", "dry_run")
+NAMES = ("on", "detach", *NEEDED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,8 +40,8 @@ def on_options() -> list[click.Parameter]:
         click.Option(
             ["--on"],
             metavar="ENGINE",
-            help="Run the workers on other hosts: ssh:HOST,HOST,..., slurm, kubernetes or ray. This command starts "
-            "them, and replaces lost ones. Needs --workers.",
+            help="Use other hosts: ssh:HOST,HOST, ssh:@HOSTFILE, slurm, kubernetes or ray. This command starts the "
+            "workers there, and replaces lost ones. Needs --workers.",
         ),
         click.Option(
             ["--on-opt", "on_options"],
@@ -71,7 +71,7 @@ def on_options() -> list[click.Parameter]:
         click.Option(
             ["--detach"],
             is_flag=True,
-            help="With --on: return once training has begun. The job continues, and orch attach shows it again.",
+            help="Return once training has begun. The job continues, and orch attach shows it again.",
         ),
         click.Option(
             ["--host"],

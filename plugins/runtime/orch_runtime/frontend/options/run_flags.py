@@ -230,9 +230,9 @@ def declared() -> list[click.Parameter]:
         click.Option(
             ["--resume"],
             is_flag=True,
-            help="Continue from the newest checkpoint of --job, or of this script's newest job, with the job's "
-            "options, unless you give others. With --checkpoint the job "
-            "may have run on another machine: only its checkpoints are needed.",
+            help="Continue from the newest checkpoint. It is that of --job, or of this script's newest job, whose "
+            "options apply unless you give others. With --checkpoint the job may have run on another machine: only "
+            "its checkpoints are needed.",
         ),
         _option(
             "--resume-from",

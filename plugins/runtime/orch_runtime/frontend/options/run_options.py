@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from orch_core import plugins
+from orch_core.cli.help_groups import ALL
 from orch_core.contracts.errors import ConfigurationError, PluginError
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_core.contracts.ids import JobName
@@ -24,6 +25,7 @@ from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
 from orch_runtime.frontend.options import option_words, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
+from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import On
 from orch_runtime.frontend.options.launcher_options import read as read_on
 from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
@@ -74,6 +76,7 @@ class RunOptions(DashboardOptions):
     pins_code: bool = True  # false if workers start another program than orch's Python, which cannot load stored code
     implied: tuple[str, ...] = ()  # further options, from the resumed job and from the environment
     messages: tuple[str, ...] = ()  # about the options of the resumed job
+    detach: bool = False  # the command returns once training has begun
 
     def spec(self, name: str) -> JobSpec:
         """Return the `JobSpec` that these options give a job with this name."""
@@ -111,7 +114,7 @@ class Split:
     wrapper: Wrapper | None = None
 
 
-class RunCommand(click.Command):
+class RunCommand(JobCommand):
     """The click command for `orch run [OPTIONS] SCRIPT [ARGS]...`, which leaves everything after SCRIPT unparsed."""
 
     def __init__(self, execute: Callable[[RunOptions], int]) -> None:
@@ -119,8 +122,9 @@ class RunCommand(click.Command):
             "run",
             params=declared(),
             callback=lambda **_: None,
-            help="Train SCRIPT on several workers, of this host or of others (--on). If one dies, the others continue "
-            "and it is replaced. Everything after SCRIPT is passed to your script.",
+            help="Train SCRIPT on several workers. If one dies, the others continue and it is replaced. ARGS go to "
+            "your script. Options can also be set in orch.toml.\n\n"
+            "Example: orch run --workers 3 --dashboard train.py --lr 0.01",
             options_metavar="[OPTIONS]",
             context_settings={
                 "help_option_names": ["-h", "--help"],
@@ -197,7 +201,9 @@ class RunCommand(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_options(ctx, formatter)
         for kind, default in (("sync", DEFAULTS.sync), ("guard", DEFAULT_GUARD), ("consensus", DEFAULTS.consensus)):
-            name = _value_of(f"--{kind}", ctx.meta["split"].own) or default
+            name = _value_of(f"--{kind}", ctx.meta["split"].own) or (default if ALL in ctx.meta else "")
+            if not name:
+                continue
             try:
                 declared = plugins.installed().options(kind, name)
             except PluginError:
@@ -368,6 +374,7 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
         resumed=resumed,
         auto_resume=given.get("auto_resume", False),
         on=on,
+        detach=given.get("detach", False),
     ).with_dashboard(given)
     asked = options.asked
     installed.convert("consensus", asked.consensus, asked.consensus_options)

@@ -1,0 +1,74 @@
+"""The background process of `--detach` on one host, which is the job's agent.
+
+The command starts itself again in a new session. It cannot fork, because a checkpoint store may already have threads.
+The new process reports its errors to the terminal until it has a job folder, and then sends the folder's path through a
+pipe. From there on the command is a client, as with `--on`.
+"""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.job import JobFile
+from orch_runtime.agent.folder import JobFolder
+from orch_runtime.cluster.submit import attached_terminal
+from orch_runtime.cluster.submit.submit_host_daemon import FAILED, Messages
+from orch_runtime.cluster.submit_host_state import MESSAGES
+from orch_runtime.frontend.agent_runner import startup_notes, supervise
+from orch_runtime.frontend.output.resume_command import as_typed
+
+PIPE = "ORCH_DETACH_PIPE"  # set only for the background process: the pipe's descriptor
+
+
+def start() -> int:
+    """Run this command in the background, show its job until training has begun, and return the exit code."""
+    reader, writer = os.pipe()
+    process = subprocess.Popen(
+        [sys.executable, "-P", "-m", "orch_core.cli.main", *as_typed()],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.DEVNULL,
+        env={**os.environ, PIPE: str(writer)},
+        pass_fds=[writer],
+        start_new_session=True,
+    )
+    try:
+        os.close(writer)
+        with open(reader, "rb") as pipe:
+            path = os.fsdecode(pipe.read())
+        if not path:
+            return max(process.wait(), FAILED)
+        return attached_terminal.attach(Path(path), owns=True, detaches=True, is_new=True)
+    except KeyboardInterrupt:
+        process.terminate()
+        raise
+
+
+def leave_terminal(folder: JobFolder) -> None:
+    """Redirect the background process's messages to the job's folder, and let the waiting command attach."""
+    messages = os.open(folder.path / MESSAGES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND, 0o600)
+    os.dup2(messages, sys.stderr.fileno())
+    os.close(messages)
+    with open(int(os.environ.pop(PIPE)), "wb") as pipe:
+        pipe.write(os.fsencode(folder.path))
+
+
+def serve(
+    folder: JobFolder,
+    job: JobFile,
+    summary_path: Path | None,
+    words: Sequence[str],
+    hint: Callable[[Failure | None], list[str]],
+) -> int:
+    """Run the job's agent as `run_agent` does, but without a terminal."""
+    from orch_runtime.agent.agent import WHOLE_JOB, Agent
+
+    display = Messages()
+    display.offer([*startup_notes(folder, job, job.spec.workers), *words])
+    outcome = supervise(partial(Agent, folder, job, display, WHOLE_JOB), "agent", folder, job, summary_path, display)
+    assert outcome is not None, "only the submitting host leaves without one"
+    display.offer(hint(outcome.failure))
+    return outcome.exit_code
