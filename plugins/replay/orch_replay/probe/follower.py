@@ -53,7 +53,7 @@ class Follower:
             self._end_leg()
         if orders.lists_from is not None and batch.step >= orders.lists_from:
             samples = tuple(batch.samples())
-            self._send(StepSamples(batch.step, self.session.steps.cursor.epoch, samples, batch.in_stream(samples)))
+            self._send(StepSamples(batch.step, self.session.cursor.epoch, samples, batch.in_stream(samples)))
         if orders.inspects and batch.step == orders.stop - 1:
             self._inspector = Inspector(self.session, self._send, self._debugger)
         return self._inspector
@@ -66,7 +66,7 @@ class Follower:
         if orders.witness:
             assert orders.lists_from is not None
             wanted = range(orders.lists_from, orders.stop)
-            fits = sample_order.predict(batch, self.session.steps.cursor, wanted, Cursor.of(orders.witness), self._send)
+            fits = sample_order.predict(batch, self.session.cursor, wanted, Cursor.of(orders.witness), self._send)
             self.end(Ended("" if fits else "the order of the samples cannot be predicted"))
 
     def step_ended(self, step: int, values: Mapping[str, float]) -> None:
@@ -104,15 +104,14 @@ class Follower:
     def script_ended(self) -> None:
         """End the leg if the script has made all of its steps."""
         self._conclude_comparison()
-        if self._has_begun and self.session.steps.global_step >= self._orders.stop:
+        if self._has_begun and self.session.steps_applied >= self._orders.stop:
             self._end_leg()
 
     def script_failed(self, error: BaseException) -> NoReturn:
         """Report an exception of the script, after showing it in the debugger if there is one."""
         self._conclude_comparison()
-        steps, where = self.session.steps, self.session.loops.where
-        place = f"in step {steps.global_step if where.step is None else where.step}"
-        place += "" if where.shard is None else f", shard {where.shard}"
+        step, shard = self.session.step_and_shard
+        place = f"in step {step}" if shard is None else f"in step {step}, shard {shard}"
         text = f"the script has raised {type(error).__name__} {place if self._has_begun else 'before its first step'}"
         if self._debugger is not None:
             self._debugger.post_mortem(f"{text}: {error}", error)

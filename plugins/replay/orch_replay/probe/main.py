@@ -24,7 +24,7 @@ def main(orders_file: str, descriptor: str) -> None:
         traceback.print_exc()
         follower.script_failed(error)
     follower.script_ended()
-    follower.end(Ended(f"the script has ended after {follower.session.steps.global_step} steps"))
+    follower.end(Ended(f"the script has ended after {follower.session.steps_applied} steps"))
 
 
 if __name__ == "__main__":

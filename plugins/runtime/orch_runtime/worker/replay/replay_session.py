@@ -13,7 +13,8 @@ from torch import Tensor
 
 from orch_core import plugins
 from orch_core.contracts.checkpoint import CheckpointStore
-from orch_core.contracts.ids import ViewNumber
+from orch_core.contracts.cursor import Cursor
+from orch_core.contracts.ids import GlobalStep, Shard, ViewNumber
 from orch_core.contracts.job import JobSpec
 from orch_runtime.checkpoints import manifests
 from orch_runtime.protocol.checkpoint.part_writers import alone
@@ -87,6 +88,21 @@ class ReplaySession(Session):
             if error.code not in (None, 0):
                 raise
         self.settle()
+
+    @property
+    def steps_applied(self) -> GlobalStep:
+        return self.steps.global_step
+
+    @property
+    def cursor(self) -> Cursor:
+        """The position of the open or next step in the data."""
+        return self.steps.cursor
+
+    @property
+    def step_and_shard(self) -> tuple[GlobalStep, Shard | None]:
+        """The open or next step, and the shard that the script is computing."""
+        where = self.loops.where
+        return self.steps_applied if where.step is None else where.step, where.shard
 
     @property
     def is_exact(self) -> bool:
