@@ -8,6 +8,7 @@ import torch
 
 from orch_adapters import record_logged
 from orch_runtime.curves.shared_buffer import CurveBuffer
+from orch_runtime.worker.run import Run
 from orch_runtime.worker.step.curve_recorder import CurveRecorder
 from orch_testing import fake_device
 
@@ -15,14 +16,14 @@ from orch_testing import fake_device
 def test_a_logged_tensor_is_stored_with_its_step_and_causes_no_wait(device):
     if device != torch.device(fake_device.DEVICE):
         pytest.skip("only the fake device counts waits")
-    run, bridge, total = MagicMock(), MagicMock(), torch.zeros((), device=device)
+    session, bridge, total = MagicMock(), MagicMock(), torch.zeros((), device=device)
     bridge.__enter__.return_value.plan.view.number = 1
     with closing(CurveBuffer()) as buffer:
-        run._session.steps.curves = recorder = CurveRecorder(MagicMock(curves=buffer.address), bridge)
+        session.steps.curves = recorder = CurveRecorder(MagicMock(curves=buffer.address), bridge)
         for step in range(3):
             total.item()  # like the exchange of gradients
             before = fake_device.counts()["waits"]
-            record_logged(run, {"loss": total.add_(1), "rates": {"head": step}, "text": "1"})
+            record_logged(Run(session), {"loss": total.add_(1), "rates": {"head": step}, "text": "1"})
             recorder.step(step, {"loss": 0.5}, leads=True)
             assert fake_device.counts()["waits"] == before
         recorder.finish_transfers()

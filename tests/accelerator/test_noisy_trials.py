@@ -2,6 +2,7 @@
 
 import itertools
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -14,6 +15,7 @@ from orch_adapters.object_changes import Snapshot
 from orch_adapters.outcomes import Outcome, Piece
 from orch_adapters.script_variables import ScriptObjects
 from orch_adapters.trial_passes import TrialPasses
+from orch_runtime.worker.adapter_session import AdapterSession
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 
@@ -37,7 +39,7 @@ def tried(noisy_device):
         prepared.add(torch.optim.SGD(model.parameters()))
         prepared.close()
         steps = SimpleNamespace(gradients=GradientCollection(prepared, lambda error: error))
-        session = SimpleNamespace(prepared=prepared, steps=steps, generator=torch.Generator())
+        session = AdapterSession(Mock(prepared=prepared, steps=steps, generator=torch.Generator()))
 
         def make_piece(samples, number):
             inputs = [torch.stack(column).to(noisy_device) for column in zip(*samples, strict=True)]

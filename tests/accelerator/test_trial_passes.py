@@ -2,6 +2,7 @@
 
 import weakref
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -9,6 +10,7 @@ from torch import nn
 
 from orch_adapters.outcomes import Outcome, Piece
 from orch_adapters.trial_passes import TrialPasses
+from orch_runtime.worker.adapter_session import AdapterSession
 from orch_runtime.worker.state.prepared import Prepared
 from orch_runtime.worker.step.gradient_collection import GradientCollection
 
@@ -20,7 +22,7 @@ def test_the_steps_gradient_leaves_the_device_only_if_a_pass_needs_its_room(devi
     prepared.add(torch.optim.SGD(model.parameters()))
     prepared.close()
     steps = SimpleNamespace(gradients=GradientCollection(prepared, lambda error: error))
-    session = SimpleNamespace(prepared=prepared, steps=steps, generator=torch.Generator())
+    session = AdapterSession(Mock(prepared=prepared, steps=steps, generator=torch.Generator()))
     model.weight.grad = torch.tensor([[7.0, 8.0]]).to(device)
     waiting = weakref.ref(model.weight.grad)
 

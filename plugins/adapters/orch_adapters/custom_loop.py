@@ -29,11 +29,11 @@ from orch_adapters.training import MicroBatchLoader, Training, undoable
 from orch_core.contracts.errors import ConfigurationError, LoopError
 from orch_runtime.api.training import (
     ITEMS,
+    AdapterLoop,
     Body,
     Done,
     Iteration,
     IterationStage,
-    LoaderLoop,
     local_variables,
     named_variables,
 )
@@ -41,7 +41,7 @@ from orch_runtime.api.training import (
 Slot = tuple[Any, Any, Any]  # a mapping, a key in it, and the value there
 
 
-class CustomLoop(LoaderLoop):
+class CustomLoop(AdapterLoop):
     """The iterator that drives a training loop that the script has written itself, over `loader`.
 
     Args:
@@ -50,12 +50,10 @@ class CustomLoop(LoaderLoop):
         loss_factor: Turns the loss that is differentiated into the one that orch shows.
     """
 
-    saves_early_failures = False  # leaving the loop replaces the script's state from the start of the step
-
     def __init__(
         self, training: Training, loader: MicroBatchLoader, name: str, *, joins_within: bool, loss_factor: float = 1.0
     ) -> None:
-        super().__init__(training.session.loops.batch_loop, loader, training.session.variables, shares=True)
+        super().__init__(training.session, loader)
         self._training, self._micro_batches, self._name = training, loader, name
         self._joins_within, self._loss_factor = joins_within, loss_factor
         self._has_begun = False
@@ -100,18 +98,14 @@ class CustomLoop(LoaderLoop):
             if training.run.shards > 1:
                 training.report_obstacle(reason, remedy="`for batch in loader:` would let them share each batch")
             self._micro_batches.decide = lambda micro_batches, shards: Division.NONE
-            self._steps.history.irregular |= not self._joins_within
+            if not self._joins_within:
+                self._forbid_joins_within_epochs()
             return
         training.site = f"{self._name} {zlib.crc32(ast.dump(found.loop).encode()):08x}"
         scope = scope_name(found.frame)
         assigned = {name for name in found.assigned_anew if not training.state.existed((scope, name))}
         self._temporaries = found.targets | assigned
         training.objects.temporaries |= {(scope, name) for name in self._temporaries}
-
-    @property
-    def is_last(self) -> bool:
-        """Whether no batch follows the present one."""
-        return self._context.position.is_last_batch
 
     @property
     def is_repeated(self) -> bool:
@@ -203,7 +197,7 @@ class CustomLoop(LoaderLoop):
             before.restore(self._observed.changes if completely else undoable(self._observed.changes))
 
     def _compute(self, trip: Iteration, run: Callable[[], None]) -> None:
-        self._batch_loop.enter(trip.batch)
+        self._enter(trip)
         if self._training.division is Division.NONE:
             self._compute_whole(trip, run)
         else:
@@ -211,30 +205,11 @@ class CustomLoop(LoaderLoop):
         self._samples, self._data, self._loss, self._stage = (), None, None, IterationStage.OUTER
 
     def _compute_whole(self, trip: Iteration, run: Callable[[], None]) -> None:
-        """Compute a step whose batch is not divided, reusing the forward pass that the script has already run.
-
-        One shard holds all samples, and only the worker that is assigned that shard calls `run`, the backward pass.
-        """
-        passes, training, has_run = trip.passes, self._training, False
+        """Compute a step whose batch is not divided, reusing the forward pass that the script has already run."""
+        training = self._training
         if self._loss is not None:
             training.run.log(loss=self._shown * float(self._loss.detach()))
-        for _ in passes.run_step():
-            assert self._steps.work.task is not None
-            if has_run:
-                self._steps.give_way("it would have to repeat a backward pass")
-            passes.count(trip.began)
-            if not self._steps.work.task.rehearsal:
-                run()
-                has_run = True
-            elif self._loss is not None:
-                self._stage = IterationStage.OUTER
-                self._loss.backward(retain_graph=True)
-            trip.watch(None)
-            passes.end()
-        trip.watch(None)
-        self._carried.leave()
-        self._context.current_pass.end()
-        self._end(trip)
+        self._run_undivided(trip, run, self._loss)
         training.close_step()
         if self._samples and self._loss is not None:
             assert self._before is not None
@@ -304,9 +279,7 @@ class CustomLoop(LoaderLoop):
                 self._observe(None, is_replay=True)
             self._undo(completely=is_trial)
             self._stage = IterationStage.OUTER
-        if self._computed:
-            self._steps.gradients.put(self._computed)
-            self._computed = []
+        self._put_replayed_gradients()
         return replace(self._observed, counts=piece.counts)
 
     def _set_variables(self) -> None:

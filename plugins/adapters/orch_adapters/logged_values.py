@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from orch_runtime.api.training import Run
+from orch_runtime.api.training import Run, adapter_session
 
 COUNTERS = ("epoch", "step")  # frameworks add these to every evaluation
 
@@ -22,10 +22,10 @@ def curve_name(name: str) -> str:
 
 def record_logged(run: Run, values: Mapping[Any, Any]) -> None:
     """Record `values` with the open step, without waiting for a device, or else as an evaluation."""
-    if run._session.loops.batch_loop.batch is None:
-        record_evaluation(run, values)
+    if (session := adapter_session(run)).is_in_step:
+        session.record_with_step(dict(_numbers(values)))
     else:
-        run._session.steps.curves.add_to_step(dict(_numbers(values)))
+        record_evaluation(run, values)
 
 
 def record_evaluation(
@@ -36,13 +36,12 @@ def record_evaluation(
     `logged` names those that were also given to ``run.log``, which records an evaluation only between steps. `shown`
     names those that the status, the summary and telemetry get, too.
     """
-    steps = run._session.steps
-    skipped = (*COUNTERS, *logged) if run._session.loops.batch_loop.batch is None else COUNTERS
-    if not steps.repeats:
+    session = adapter_session(run)
+    skipped = COUNTERS if session.is_in_step else (*COUNTERS, *logged)
+    if not session.is_fast_forwarding:
         numbers = {name: float(value) for name, value in _numbers(values) if name not in skipped}
-        if displayed := {name: numbers.pop(name) for name in map(curve_name, shown) if name in numbers}:
-            steps.display_values(displayed)
-        steps.curves.evaluation(steps.global_step, numbers)
+        displayed = {name: numbers.pop(name) for name in map(curve_name, shown) if name in numbers}
+        session.record_evaluation(numbers, shown=displayed)
 
 
 def _numbers(values: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, float | Tensor]]:

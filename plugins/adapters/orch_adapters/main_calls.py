@@ -22,7 +22,7 @@ import torch
 from orch_adapters.object_changes import can_send
 from orch_adapters.script_variables import script_frames
 from orch_core.filesystem import is_full, write_atomically
-from orch_runtime.api.training import bytes_of, calling_frames, current, decode, encode, named_variables
+from orch_runtime.api.training import adapter_session, bytes_of, calling_frames, decode, encode, named_variables
 
 T = TypeVar("T")
 
@@ -36,7 +36,7 @@ def main_first() -> Iterator[None]:
     """Run the block on the other workers only after the main worker has finished it. In training, nobody waits."""
     marker = _await_marker()
     yield
-    if marker is not None and current().is_main:
+    if marker is not None and adapter_session().is_main:
         _mark(marker, b"")
 
 
@@ -56,7 +56,7 @@ def from_main(value: T) -> T:
     if marker is not None and marker.exists():
         stored = bytearray(marker.read_bytes())
         return cast(T, decode(torch.frombuffer(stored, dtype=torch.uint8))["value"]) if stored else value
-    if marker is not None and current().is_main:
+    if marker is not None and adapter_session().is_main:
         _mark(marker, bytes(bytes_of(encode({"value": value}))) if can_send(value, math.inf) else b"")
     return value
 
@@ -73,16 +73,16 @@ def _mark(marker: Path, content: bytes) -> None:
 
 def _await_marker() -> Path | None:
     """Wait for the main worker's file for the present call, and return its path. Return None in training."""
-    session = current()._session
-    if session.steps.started or session.setting.folder is None:
+    session = adapter_session()
+    if not session.is_in_setup or session.folder is None:
         return None
-    marker = session.setting.folder / "main-first" / f"{session.setting.started_at}-{_place(sys._getframe())}"
+    marker = session.folder / "main-first" / f"{session.started_at}-{_place(sys._getframe())}"
     if session.is_main:
         return marker
-    session.tell_doing("waiting for the main worker")
+    session.report_activity("waiting for the main worker")
     while session.main_prepares and not marker.exists():
         time.sleep(POLL_S)
-    session.tell_doing("building the model")
+    session.report_activity("building the model")
     return marker
 
 

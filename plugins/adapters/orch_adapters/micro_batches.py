@@ -14,10 +14,10 @@ from orch_adapters.evidence import Division, Span, divide
 from orch_core.contracts.errors import ConfigurationError, NeedsTorchrun
 from orch_core.contracts.ids import Shard
 from orch_runtime.api.training import (
+    AdapterSession,
     Generators,
     IndexedLoader,
     ReadingOrder,
-    Session,
     ShardSamples,
     checksum,
     cut,
@@ -49,7 +49,7 @@ class MicroBatches:
     decide: Decide
     is_single = False
     limit: int | None = None
-    _session: Session
+    _session: AdapterSession
     _collate: Callable[[list[Any]], Any]
 
     def sizes(self, start: int) -> Sequence[int]:
@@ -85,8 +85,10 @@ class MicroBatches:
 class IndexedMicroBatches(MicroBatches, IndexedLoader):
     """Micro-batches of a map-style data set, or of an iterable with a length."""
 
-    def __init__(self, session: Session, dataset: Any, order: EpochOrder, limit: int | None, **options: Any) -> None:
-        super().__init__(dataset, 1, seed=session.seed, device=session.device, sampler=order, **options)
+    def __init__(
+        self, session: AdapterSession, dataset: Any, order: EpochOrder, limit: int | None, **options: Any
+    ) -> None:
+        super().__init__(dataset, 1, seed=session.spec.seed, device=session.device, sampler=order, **options)
         self._session, self._collate = session, options["collate_fn"]
         self._epoch_order, self.limit = order, limit
         self._sizes: dict[int, list[int]] = {}  # by the start of a step
@@ -171,17 +173,14 @@ class StreamMicroBatches(MicroBatches, StreamLoader):
     """Micro-batches of an IterableDataset. Each has `size` consecutive samples of the step."""
 
     def __init__(
-        self, session: Session, dataset: Any, size: int, accumulation: int, ranks: int, **options: Any
+        self, session: AdapterSession, dataset: Any, size: int, accumulation: int, ranks: int, **options: Any
     ) -> None:
         self._session, self._collate, self.size = session, options["collate_fn"], size
         self._collates_later = accumulation > 1
         super().__init__(
             dataset,
             size * accumulation * (ranks or 1),
-            steps=session.steps,
-            prepared=session.prepared,
-            seed=session.seed,
-            device=session.device,
+            **session.loader_arguments(),
             **options | ({"collate_fn": list} if self._collates_later else {}),
         )
 
@@ -247,7 +246,7 @@ class StreamMicroBatches(MicroBatches, StreamLoader):
 
 
 def make_loader(
-    session: Session,
+    session: AdapterSession,
     loader: Any,
     accumulation: int,
     ranks: int,

@@ -18,7 +18,7 @@ from orch_adapters.evidence import Evidence
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import Selection, StepPass, TrialPasses, TrialRun
 from orch_core.contracts.errors import ConfigurationError
-from orch_runtime.api.training import Session
+from orch_runtime.api.training import Run, adapter_session
 
 NOISE_PASSES, NOISE_FACTOR = 3, 4  # so that a loss with random numbers of its own is hardly ever refused
 
@@ -30,8 +30,9 @@ class _NotComputedError(Exception):
 class SharedTrial:
     """One worker's side of a trial. `warn` prints a message on this worker."""
 
-    def __init__(self, session: Session, trial: Trial, passes: TrialPasses, warn: Callable[[str], None]) -> None:
-        self._session, self._trial, self._passes, self._warn = session, trial, passes, warn
+    def __init__(self, run: Run, trial: Trial, passes: TrialPasses, warn: Callable[[str], None]) -> None:
+        self._run, self._session = run, adapter_session(run)
+        self._trial, self._passes, self._warn = trial, passes, warn
         self._begun = 0  # runs on this worker
 
     def run(self, evidence: Evidence, step_passes: Mapping[Selection, StepPass]) -> Evidence:
@@ -42,10 +43,10 @@ class SharedTrial:
         try:
             is_shared = evidence.is_shared and not evidence.obstacle
             runs = self._compute_in_advance(evidence, step_passes) if is_shared else {}
-            (found,) = self._session.gathering.map(lambda _: dataclasses.asdict(self._judge(evidence, runs)), [None])
+            (found,) = self._run.map(lambda _: dataclasses.asdict(self._judge(evidence, runs)), [None])
             return Evidence(**found)
         finally:
-            self._session.tell_doing("")
+            self._session.report_activity("")
 
     def compare_workers(self, *, is_new: bool) -> None:
         """Check that all workers get one loss for the same samples, if one of them `is_new`. All must call this.
@@ -53,7 +54,7 @@ class SharedTrial:
         Raises:
             ConfigurationError: The losses differ by more than rounding, and by more than two passes on one worker do.
         """
-        gather, selection = self._session.gathering.gather, self._trial.whole[:1]
+        gather, selection = self._run.gather, self._trial.whole[:1]
         if len(news := gather(is_new)) < 2 or not any(news):
             return
 
@@ -96,7 +97,7 @@ class SharedTrial:
             except Exception:  # noqa: BLE001 - the trial on a single worker meets the error again, and knows its meaning
                 return None
 
-        for selection, packed in zip(missing, self._session.gathering.map(compute, missing), strict=True):
+        for selection, packed in zip(missing, self._run.map(compute, missing), strict=True):
             if packed is None:
                 return {}
             runs[selection] = TrialRun.unpacked(packed)
@@ -113,7 +114,7 @@ class SharedTrial:
             for selection, step_pass in step_passes.items()
             if selection in selections and self._passes.has_samples(selection, step_pass)
         ]
-        rows = [row for theirs in self._session.gathering.gather(own) for row in theirs]
+        rows = [row for theirs in self._run.gather(own) for row in theirs]
         return {selections[index]: TrialRun.unpacked(packed) for index, packed in rows if packed is not None}
 
     def _judge(self, evidence: Evidence, runs: Mapping[Selection, TrialRun]) -> Evidence:
@@ -148,7 +149,7 @@ class SharedTrial:
     def _compute(self, selection: Selection, rounding: int | None = None, *, intercepts: bool = True) -> TrialRun:
         self._begun += 1
         samples = sum(len(positions) for _, positions in selection)
-        self._session.tell_doing(f"trial: pass {self._begun}, over {samples} of the step's samples", in_trial=True)
+        self._session.report_activity(f"trial: pass {self._begun}, over {samples} of the step's samples", in_trial=True)
         return self._passes.run(selection, intercepts=intercepts, rounding=rounding)
 
 

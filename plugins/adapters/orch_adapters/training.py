@@ -36,7 +36,7 @@ from orch_adapters.shared_trial import SharedTrial
 from orch_adapters.trial import Trial
 from orch_adapters.trial_passes import RunPieces, Selection, StepPass, TrialPasses, sandbox
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_runtime.api.training import Batch, Carried, Run, current
+from orch_runtime.api.training import Batch, Carried, Run, adapter_session, current
 
 LAST_STREAM_TRIAL = 100  # a trial reads all lanes, and finding a late position in a lane can take long
 REPORTED_TRIAL_S = 1.0  # a trial that takes longer gets a line of output
@@ -48,14 +48,14 @@ Compute = Callable[[Piece, Sequence[Piece]], tuple[float | None, Mapping[str, An
 
 def start() -> Run:
     """Return this worker's run, as ``orch.init()`` does, but leave the script's random generators alone."""
-    run = current()
-    if run._session.setting.spec.procs_per_worker > 1:
+    session = adapter_session()
+    if session.spec.procs_per_worker > 1:
         raise NeedsTorchrun(
             "--procs-per-worker does not work with the Trainer, Accelerate or Lightning yet: leave it out, or write "
             "the loop by hand and shard the model over run.mesh()"
         )
-    run._session.begin(seeds=False)
-    return run
+    session.begin()
+    return current()
 
 
 def say(run: Run, text: str) -> None:
@@ -66,7 +66,7 @@ def say(run: Run, text: str) -> None:
 
 def ranks_of(run: Run) -> int:
     """Return the number of torchrun's processes that ``--per-worker-batches`` stands for, or 0 without that option."""
-    return run._session.setting.spec.per_worker_batches
+    return adapter_session(run).spec.per_worker_batches
 
 
 class Training:
@@ -81,7 +81,7 @@ class Training:
     """
 
     def __init__(self, run: Run, frame: FrameType | None) -> None:
-        self.run, self.session, self.ranks = run, run._session, ranks_of(run)
+        self.run, self.session, self.ranks = run, adapter_session(run), ranks_of(run)
         self.objects = ScriptObjects(scopes_of(frame))
         self.state, self.reports = ScriptState(self.objects), MissedReports(self.session)
         self.main_statements = MainStatements(self.session, self.objects, self.state)
@@ -162,19 +162,19 @@ class Training:
             "carry()",
             "variables",
         }
-        self.session.loops.context.partial_values.is_wanted = False
+        self.session.allow_partial_values()
 
     def epochs(
         self, count: int | None = None, *, steps: int | None = None, start: int = 0, samples_read: int = 0
     ) -> Generator[int]:
         """Return the job's loop over epochs. See :meth:`Run.epochs`."""
-        yield from self.session.loops.make_epochs(count, steps, start, samples_read)
+        yield from self.session.epochs(count, steps, start, samples_read)
         self.report_arrival(is_end=True)
 
     @property
     def is_stopped(self) -> bool:
         """Whether training has ended because the job was asked to stop."""
-        return self.session.steps.over == "stop"
+        return self.session.is_stopped
 
     def batch_message(self, size: int) -> str:
         """Return the part of the start line that describes batches of `size` samples. 0: the size is not known."""
@@ -192,7 +192,7 @@ class Training:
     @property
     def is_in_pass(self) -> bool:
         """Whether the step's passes have not ended. After an exception there, the state held at its start is saved."""
-        return self.session.loops.batch_loop.in_inner
+        return self.session.is_in_passes
 
     def decide(self, micro_batches: int, shards: int) -> Division:
         return self.evidence.division(micro_batches, shards)
@@ -200,7 +200,7 @@ class Training:
     def batches(self, loader: MicroBatchLoader) -> Generator[Batch]:
         """Yield the steps of the present epoch."""
         self.state.begin_loop()
-        found: Any = self.session.loops.batch_loop.batches(loader)
+        found: Any = self.session.batches(loader)
         try:
             for batch in found:
                 self.open_step(loader)
@@ -216,7 +216,7 @@ class Training:
         self._opened += 1
         if self._opened <= FIRST_TRIALS and self.run.shards > 1 and self.division is Division.NONE:
             # The others wait, and know no step's duration yet.
-            self.session.tell_doing("trial: an undivided step", in_trial=True)
+            self.session.report_activity("trial: an undivided step", in_trial=True)
         self.report_arrival()
         return self.state.hold()
 
@@ -238,7 +238,7 @@ class Training:
     def sizes(self) -> Sequence[int]:
         """The sizes of the present step's micro-batches."""
         assert self._loader is not None
-        return self._loader.sizes(self.session.loops.position.start)
+        return self._loader.sizes(self.session.batch_start)
 
     @property
     def micro_batches(self) -> int:
@@ -248,14 +248,14 @@ class Training:
     @property
     def division(self) -> Division:
         assert self._loader is not None
-        return self._loader.division(self.session.loops.position.start, self.run.shards)
+        return self._loader.division(self.session.batch_start, self.run.shards)
 
     def _spans(self) -> list[list[Span]]:
         assert self._loader is not None
-        return self._loader.spans(self.session.loops.position.start, self.run.shards)
+        return self._loader.spans(self.session.batch_start, self.run.shards)
 
     def _spans_of_pass(self) -> list[Span]:
-        part = self.session.loops.batch_loop.part
+        part = self.session.pass_positions
         return [span for own in self._spans() for span in own if span.positions.start in part]
 
     def compute(self, batch: Batch, compute: Compute) -> list[Outcome]:
@@ -275,7 +275,7 @@ class Training:
         Returns:
             The pieces and the weight.
         """
-        part, division = self.session.loops.batch_loop.part, self.division
+        part, division = self.session.pass_positions, self.division
         spans = self._spans_of_pass()
         pieces = [
             self._piece(one, len(span.positions), span.micro_batch) for one, span in zip(inputs, spans, strict=True)
@@ -434,7 +434,7 @@ class Training:
             return []
         if not evidence.attempts:
             self._announce_trials()
-        samples = loader.samples(self.session.loops.position.start, sum(sizes))
+        samples = loader.samples(self.session.batch_start, sum(sizes))
         return [own for own in (samples[: sizes[0]], samples[sizes[0] :]) if own]
 
     def _keep_for_trial(self, pieces: Sequence[Piece], found: list[Outcome]) -> None:
@@ -466,7 +466,7 @@ class Training:
         passes = TrialPasses(
             self.session, samples, lambda own, number: self._piece(loader.collated(own), len(own), number), run_pieces
         )
-        shared = SharedTrial(self.session, trial, passes, lambda text: self.warn(text, on_any_worker=True))
+        shared = SharedTrial(self.run, trial, passes, lambda text: self.warn(text, on_any_worker=True))
         self.main_statements.is_in_trial = True
         shared.compare_workers(is_new=not self._is_compared)
         after = self._evidence[self.site] = shared.run(before, self._step_passes)

@@ -19,13 +19,12 @@ from orch_adapters.object_changes import SENT_BYTES, UNSENDABLE, can_send, is_eq
 from orch_adapters.outcomes import Outcome, Piece
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.api.training import (
+    AdapterSession,
     Generators,
     OtherRounding,
     Prepared,
-    Session,
     device_generator_state,
     has_used_compile,
-    seed_all,
     set_device_generator_state,
 )
 
@@ -97,7 +96,7 @@ class TrialPasses:
 
     def __init__(
         self,
-        session: Session,
+        session: AdapterSession,
         batches: Sequence[Sequence[Any]],
         make_piece: Callable[[Sequence[Any], int], Piece],
         run_pieces: RunPieces,
@@ -128,7 +127,7 @@ class TrialPasses:
             ConfigurationError: A pass changes parameters, which cannot be undone.
             torch.OutOfMemoryError: The device has no room for a pass, even without the step's gradient.
         """
-        self._session.steps.gradients.stop_watching()
+        self._session.allow_extra_passes()
         with contextlib.suppress(torch.OutOfMemoryError):  # leaving this block frees the failed pass's tensors
             return self._run(selection, rounding, intercepts=intercepts, offloads=False)
         return self._run(selection, rounding, intercepts=intercepts, offloads=True)
@@ -151,7 +150,9 @@ class TrialPasses:
 
 
 @contextlib.contextmanager
-def sandbox(session: Session, *, intercepts: bool = True, offloads: bool = False) -> Iterator[ConstantRandomness]:
+def sandbox(
+    session: AdapterSession, *, intercepts: bool = True, offloads: bool = False
+) -> Iterator[ConstantRandomness]:
     """Run the block with empty gradients and without stdout, then restore gradients and buffers.
 
     Args:
@@ -159,22 +160,22 @@ def sandbox(session: Session, *, intercepts: bool = True, offloads: bool = False
             operation.
         offloads: Whether the present gradients wait in host memory.
     """
-    gradients, prepared = session.steps.gradients, session.prepared
+    prepared = session.prepared
     buffers = [*map(set_aside, prepared.buffer_tensors())]
-    outside = gradients.take()
+    outside = session.take_gradients()
     if offloads:
         outside = [None if one is None else one.cpu() for one in outside]
     mode = ConstantRandomness()  # type: ignore[no-untyped-call]
     stance = getattr(torch.compiler, "set_stance", lambda name: contextlib.nullcontext())
-    seed_all(0, session.generator)
+    session.seed_generators(0)
     try:
         with contextlib.redirect_stdout(io.StringIO()), stance("force_eager"):
             with mode if intercepts else contextlib.nullcontext():
                 yield mode
     finally:
-        gradients.take()
+        session.take_gradients()
         pairs = zip(outside, prepared.parameters, strict=True)
-        gradients.put([None if one is None else one.to(parameter.device) for one, parameter in pairs])
+        session.put_gradients([None if one is None else one.to(parameter.device) for one, parameter in pairs])
         for buffer, value in zip(prepared.buffers, buffers, strict=True):
             buffer.put(value)
 

@@ -21,7 +21,7 @@ from orch_adapters.main_worker import sites
 from orch_adapters.script_variables import is_own_module
 from orch_adapters.variable_liveness import parsed
 from orch_core.contracts.errors import NeedsTorchrun
-from orch_runtime.api.training import current
+from orch_runtime.api.training import adapter_session
 
 SPLITTERS = ("DistributedSampler", "split_dataset_by_node", "shard")  # see the runtime's `split_by_rank`
 RANKS = ("global_rank", "process_index", "node_rank", "local_rank", "local_process_index", "RANK", "LOCAL_RANK")
@@ -56,7 +56,7 @@ def world_size_for(frame: FrameType, size: int) -> int:
         return 1
     if not (place := _computation_with_rank(frame.f_code.co_filename, len(sys.modules))):
         return size
-    if current()._session.loops.position.has_ended:
+    if adapter_session().has_ended:
         return 1  # so the main worker takes all data, and no training is thrown away
     raise NeedsTorchrun(
         f"the script reads the world size, and computes with the rank in {place}, so it may choose its data by rank, "
@@ -73,7 +73,7 @@ def _computation_with_rank(path: str, modules: int) -> str:
 
 
 def _ranks() -> int:
-    return current()._session.setting.spec.per_worker_batches
+    return adapter_session().spec.per_worker_batches
 
 
 @functools.cache

@@ -20,14 +20,10 @@ class Session(SimpleNamespace):
     waits = 0
     main_prepares = True
 
-    @property
-    def _session(self):
-        return self
-
     def sleep(self, seconds):
         self.waits, self.main_prepares = self.waits + 1, False
 
-    def tell_doing(self, activity):
+    def report_activity(self, activity):
         pass
 
 
@@ -37,9 +33,8 @@ def waits(tmp_path, monkeypatch):
 
     def run(script, *arguments):
         for number, argument in enumerate(arguments):
-            setting = SimpleNamespace(folder=tmp_path, started_at=1.0)
-            session = Session(is_main=not number, setting=setting, steps=SimpleNamespace(started=False))
-            monkeypatch.setattr(main_first, "current", lambda run=session: run)
+            session = Session(is_main=not number, folder=tmp_path, started_at=1.0, is_in_setup=True)
+            monkeypatch.setattr(main_first, "adapter_session", lambda session=session: session)
             monkeypatch.setattr(main_first, "time", session)
             monkeypatch.setattr(main_first, "_visits", Counter())
             script(argument)

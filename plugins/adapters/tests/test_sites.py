@@ -65,7 +65,7 @@ def test_only_main_only_code_that_is_still_to_come_counts(execute, source, expec
     ],
 )
 def test_a_script_sees_its_world_size_unless_it_would_lose_rows(execute, monkeypatch, source, expected):
-    monkeypatch.setattr(world_size, "current", lambda: MagicMock(**{"_session.loops.position.has_ended": False}))
+    monkeypatch.setattr(world_size, "adapter_session", lambda: MagicMock(has_ended=False))
     seen = []
 
     class Trainer:

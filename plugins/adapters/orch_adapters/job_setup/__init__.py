@@ -8,7 +8,7 @@ import functools
 from collections.abc import Callable
 
 from orch_adapters.job_setup import folders, log_files, timestamps, trackers
-from orch_runtime.api.training import Session
+from orch_runtime.api.training import AdapterSession
 
 
 @functools.cache
@@ -21,7 +21,7 @@ def install_setup(after_import: Callable[[str, Callable[[], object]], None]) -> 
     after_import("wandb", trackers.continue_wandb_runs)
 
 
-def end_setup(session: Session) -> None:
+def end_setup(session: AdapterSession) -> None:
     """Record that the script has reached its training loop."""
     folders.end_setup(session)
     log_files.end_setup()

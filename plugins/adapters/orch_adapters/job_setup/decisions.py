@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from orch_adapters.script_variables import is_own, is_own_module, scopes_of, script_frames
-from orch_runtime.api.training import Session, current
+from orch_runtime.api.training import AdapterSession, adapter_session
 
 T = TypeVar("T")
 
@@ -23,10 +23,10 @@ MOST_SETTINGS = 1000  # a larger dictionary holds data
 _visits: Counter[str] = Counter()
 
 
-def session_in_setup() -> Session | None:
+def session_in_setup() -> AdapterSession | None:
     """Return the worker's session if its script's own thread is in the set-up, and otherwise None."""
-    session = current()._session
-    if session.steps.started or session.setting.folder is None or session.pid != os.getpid():
+    session = adapter_session()
+    if not session.is_in_setup or session.folder is None or session.is_forked:
         return None
     return session if threading.current_thread() is threading.main_thread() else None
 
@@ -60,7 +60,7 @@ def decide(name: str, value: T) -> T:
 
 def is_from_earlier_release() -> bool:
     """Return whether the job began under a release up to 0.1.1, whose scripts always saw a world of one."""
-    return current()._session.decisions.is_from_earlier_release
+    return adapter_session().decisions.is_from_earlier_release
 
 
 def settle(owner: object, *attributes: str) -> None:

@@ -19,7 +19,7 @@ from orch_adapters.job_setup import timestamps
 from orch_adapters.job_setup.decisions import is_script_call, name_of_path, session_in_setup
 from orch_adapters.job_setup.patching import replace_function
 from orch_adapters.script_variables import script_frames
-from orch_runtime.api.training import Session
+from orch_runtime.api.training import AdapterSession
 
 WRAPS_FILE_CALLS = True  # the pinning of files skips the frames of this module when it looks for the caller
 CHECKPOINT = re.compile(r"(checkpoint|step|epoch)[-_]\d+")
@@ -46,7 +46,7 @@ def claim_folder(folder: Any) -> None:
         )
 
 
-def end_setup(session: Session) -> None:
+def end_setup(session: AdapterSession) -> None:
     session.decisions.record(SETUP_END, time.time())
 
 
@@ -116,5 +116,5 @@ def _rmtree(plain: Callable[..., None], path: Any, *args: Any, **options: Any) -
     plain(path, *args, **options)
 
 
-def _is_jobs(session: Session, path: Any) -> bool:
+def _is_jobs(session: AdapterSession, path: Any) -> bool:
     return any(session.decisions.get(name_of_path(kind, path)) for kind in (OUTPUT, CREATED))

@@ -14,7 +14,7 @@ from typing import IO, Any
 
 from orch_adapters.job_setup.decisions import is_script_call, name_of_path, session_in_setup
 from orch_adapters.job_setup.patching import replace_function
-from orch_runtime.api.training import Session
+from orch_runtime.api.training import AdapterSession
 
 WRAPS_FILE_CALLS = True  # the pinning of files skips the frames of this module when it looks for the caller
 LOG = "log"  # the kind of decision
@@ -42,7 +42,7 @@ def end_setup() -> None:
     _sizes.update([(path, size) for path in _opened if (size := _flushed_size(path)) is not None][:MOST])
 
 
-def flush(session: Session) -> None:
+def flush(session: AdapterSession) -> None:
     """Flush the open files, whose buffers would die with the process, and record which of them are logs."""
     grown = {path for path, size in _sizes.items() if _flushed_size(path) not in (None, size)}
     for path in (grown | _appended) - _logs:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from orch_adapters.job_setup import log_files
 from orch_adapters.script_variables import Path
-from orch_runtime.api.training import Session
+from orch_runtime.api.training import AdapterSession
 
 FILE = "main-progress"
 
@@ -33,19 +33,19 @@ class Journal:
         written_at: The Unix time of the predecessor's last entry.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: AdapterSession) -> None:
         self._session, self._experiment = session, session.decisions.began_at
         self.passed, self.hooks = -1, list[str]()
         self.variables: list[tuple[Path, Any]] = []
         self.written_at = math.inf
         self._step, self._done = -1, list[str]()
-        spec = session.setting.spec
-        self._program = repr((spec.code and spec.code.digest, spec.skip_steps, session.setting.generation))
+        spec = session.spec
+        self._program = repr((spec.code and spec.code.digest, spec.skip_steps, session.generation))
         self._furthest: tuple[int, list[str]] = -1, []  # `_step` and `_done` before lost steps were begun again
         self._counted_at, self._counts = -1, Counter[str]()
         self._file: int | None = None
-        if (folder := session.setting.folder) is not None and session.is_main:
-            shared = folder.with_name(session.setting.spec.name)  # each host has a folder of its own beside it
+        if (folder := session.folder) is not None and session.is_main:
+            shared = folder.with_name(session.spec.name)  # each host has a folder of its own beside it
             with suppress(OSError, ValueError):
                 self._file = os.open((shared if shared.is_dir() else folder) / FILE, os.O_RDWR | os.O_CREAT, 0o600)
                 weakref.finalize(self, os.close, self._file)
@@ -60,7 +60,7 @@ class Journal:
 
     def next_duty(self, label: str) -> Duty:
         """Return the name of the duty that falls due now."""
-        if (step := self._session.steps.global_step) != self._counted_at:
+        if (step := self._session.steps_applied) != self._counted_at:
             self._counted_at, self._counts = step, Counter()
         self._counts[label] += 1
         return Duty(step, f"{label} {self._counts[label]}")
@@ -85,7 +85,7 @@ class Journal:
     def pass_step(self) -> None:
         """Record that all code before the present step has run."""
         log_files.flush(self._session)
-        self.passed = self._session.steps.global_step
+        self.passed = self._session.steps_applied
         if self._step != self.passed:
             self._step, self._done = self.passed, []
         self.write()
@@ -99,5 +99,5 @@ class Journal:
 
 
 @functools.lru_cache(maxsize=1)
-def journal_of(session: Session) -> Journal:
+def journal_of(session: AdapterSession) -> Journal:
     return Journal(session)

@@ -8,7 +8,7 @@ from typing import Any
 
 from orch_adapters import object_changes
 from orch_adapters.main_worker.journal import Duty, journal_of
-from orch_runtime.api.training import Session
+from orch_runtime.api.training import AdapterSession
 
 MOST = 10_000  # reports; older ones are dropped
 REPORT_BYTES = 64 << 10
@@ -27,7 +27,7 @@ class MissedReports:
     changes_in_passes = False
     may_differ = True
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: AdapterSession) -> None:
         self._session, self._journal = session, journal_of(session)
         self.deliver: Callable[[Any], None] = lambda report: None
         self._reports: deque[tuple[Duty, Any]] = deque(maxlen=MOST)
@@ -39,12 +39,11 @@ class MissedReports:
 
         It does not if an earlier main worker has. Only small reports of plain data are kept for a successor.
         """
-        steps, loop = self._session.steps, self._session.loops.batch_loop
-        if steps.started and steps.repeats:
+        if not self._session.is_in_setup and self._session.is_fast_forwarding:
             yield False
             return
         self.catch_up()
-        is_before_passes = loop.batch is not None and not loop.inner_done
+        is_before_passes = self._session.is_before_exchange
         duty = self._journal.next_duty(f"{zlib.crc32(repr((sorted(map(str, names)), is_before_passes)).encode()):x}")
         if object_changes.can_send(report, REPORT_BYTES):
             self._reports.append((duty, object_changes.detached(report)))
@@ -53,13 +52,13 @@ class MissedReports:
             self._journal.complete(duty)
 
     def after_exchange(self) -> None:
-        if self._session.steps.main_worker is not None:
+        if self._session.main_worker is not None:
             self._reports.clear()
 
     def catch_up(self) -> None:
         """Send the reports that the trackers have missed, if this worker has replaced the main worker."""
         has_arrived, self._has_arrived = self._has_arrived, False
-        is_unknown = self._session.steps.resumed_at and self._journal.passed < 0  # these may be other trackers
+        is_unknown = self._session.resumed_at and self._journal.passed < 0  # these may be other trackers
         if has_arrived and self._session.is_main and not is_unknown:
             for duty, report in [one for one in self._reports if self._journal.is_missing(one[0])]:
                 self.deliver(report)

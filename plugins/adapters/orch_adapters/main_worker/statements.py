@@ -31,8 +31,8 @@ from orch_adapters.script_variables import Kind, Path, ScriptObjects, scope_name
 from orch_core.contracts.cluster_state import MainDuties
 from orch_core.contracts.errors import OrchError
 from orch_runtime.api.training import (
+    AdapterSession,
     Generators,
-    Session,
     device_generator_state,
     named_variables,
     set_device_generator_state,
@@ -105,7 +105,7 @@ class MainStatements:
     changes_in_passes = False
     may_differ = True
 
-    def __init__(self, session: Session, objects: ScriptObjects, state: ScriptState) -> None:
+    def __init__(self, session: AdapterSession, objects: ScriptObjects, state: ScriptState) -> None:
         self._session, self._objects, self._state, self._journal = session, objects, state, journal_of(session)
         self.sites = list[Site]()
         self.library_methods: Sequence[CodeType] = ()
@@ -126,7 +126,7 @@ class MainStatements:
         _active = self
         kinds = {kind for one in self._known_objects().values() for kind in type(one).__mro__}
         in_use = {"", *(kind.__name__ for kind in kinds)}
-        found = [] if self._session.setting.folder is None else sites.find(sys._getframe(), self.library_methods)
+        found = [] if self._session.folder is None else sites.find(sys._getframe(), self.library_methods)
         self.sites = [site for site in found if site.hook_of in in_use or (site.is_watched and not site.decorates)]
         self._at = {(site.file, line): site for site in self.sites if site.is_watched for line in site.lines}
         for site, kind in product(self.sites, kinds):
@@ -177,14 +177,13 @@ class MainStatements:
     @property
     def _is_between_steps(self) -> bool:
         """Whether the script is in code that a successor would not run by itself."""
-        loops = self._session.loops
-        is_in_step = loops.batch_loop.batch is not None and not loops.batch_loop.inner_done
-        return loops.position.in_epochs and not (is_in_step or self.is_in_trial or self.is_repeating)
+        session = self._session
+        return session.is_training and not (session.is_before_exchange or self.is_in_trial or self.is_repeating)
 
     def _keep(self, duty: Duty, site: Site, module: str, scope: str, variables: Mapping[str, Any]) -> None:
         modes = [model.training for model in self._session.prepared.models]
         context = {
-            "epoch": self._session.loops.position.epoch,
+            "epoch": self._session.epoch,
             "modes": modes,
             "has_gradients": torch.is_grad_enabled(),
         }
@@ -210,7 +209,7 @@ class MainStatements:
 
     def after_exchange(self) -> None:
         """Forget the statements before this step. If it had no main worker, nobody can run them any more."""
-        self._main = self._session.steps.main_worker
+        self._main = self._session.main_worker
         for noted in self._noted:
             self._skipped.setdefault(str(noted.site), [noted.duty.step, 0])[1] = noted.duty.step
         self._noted.clear()
@@ -229,7 +228,7 @@ class MainStatements:
     def state_dict(self) -> dict[str, Any]:
         if self._received is not None:
             return dict(self._received)
-        if not self.sites or self._session.is_main or (self._main and self._main == self._session.steps.main_worker):
+        if not self.sites or self._session.is_main or (self._main and self._main == self._session.main_worker):
             return {}
         return {"due": [*map(self._packed, self._noted)], "skipped": {**self._skipped}}
 
@@ -293,7 +292,7 @@ class MainStatements:
         """Run the statements that the last main worker has not completed, and `warn` of those that cannot run."""
         if self._received is None or not self._session.is_main:
             return
-        received, self._received, step = self._received, None, self._session.steps.global_step
+        received, self._received, step = self._received, None, self._session.steps_applied
         table = self._objects.table()
         own = [(tuple(path), value) for path, value in self._journal.variables if tuple(path) in table.entries]
         unshared = {path: (BIND, one) for path, one in own if self._state.is_original(path, table.entries[path].value)}

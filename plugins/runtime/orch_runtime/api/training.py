@@ -6,6 +6,7 @@ from orch_runtime.local.own_code import is_installed_file, is_orch_module
 from orch_runtime.protocol.sharding.sample_order import batches_in, check_batch, cut
 from orch_runtime.worker.accelerator import generator_state as device_generator_state
 from orch_runtime.worker.accelerator import set_generator_state as set_device_generator_state
+from orch_runtime.worker.adapter_session import AdapterLoop, AdapterSession
 from orch_runtime.worker.data.checksums import sample_checksum
 from orch_runtime.worker.data.indexed_loader import IndexedLoader
 from orch_runtime.worker.data.loader import Loader, data_checksum, moved
@@ -28,10 +29,9 @@ from orch_runtime.worker.internals.split_by_rank import as_zero as as_rank_zero
 from orch_runtime.worker.internals.torch_private import has_used_compile
 from orch_runtime.worker.internals.worker_info import WorkerInfo, swap_worker_info
 from orch_runtime.worker.loops.batch_loop import Batch
-from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, LoaderLoop
-from orch_runtime.worker.run import Run, current
-from orch_runtime.worker.seeds import Generators, seed_all, seed_of, seed_sample
-from orch_runtime.worker.session import Session
+from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage
+from orch_runtime.worker.run import Run, adapter_session, current
+from orch_runtime.worker.seeds import Generators, seed_of, seed_sample
 from orch_runtime.worker.sharded.local_shards import is_sharded, local, region
 from orch_runtime.worker.state.carried_values import Carried, decode, encode
 from orch_runtime.worker.state.history import PLENTY, Lane, Mark, Progress, Spread

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import torch
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.worker.adapter_session import AdapterSession
 from orch_runtime.worker.loops.batch_loop import Batches
 from orch_runtime.worker.loops.epoch_loop import Epochs
 from orch_runtime.worker.loops.evaluation_loop import Evaluation
@@ -50,6 +51,11 @@ def current() -> "Run":
     return _run
 
 
+def adapter_session(run: "Run | None" = None) -> AdapterSession:
+    """Return the interface for framework adapters to `run`, or else to this process's run."""
+    return (current() if run is None else run)._adapter_session
+
+
 def attach(session: Session) -> None:
     """Make :func:`init` return a run that is backed by `session`. A worker calls this before it starts the script."""
     global _run
@@ -78,7 +84,7 @@ class Run:
     """
 
     def __init__(self, session: Session) -> None:
-        self._session = session
+        self._session, self._adapter_session = session, AdapterSession(session)
 
     @property
     def name(self) -> str:

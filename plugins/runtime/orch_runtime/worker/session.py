@@ -223,7 +223,7 @@ class Session:
             return
         self._saver.save(path, obj, self.step if self.reporter.has_announced or self.steps.applied is not None else -1)
 
-    # ---------------------------------------------------------------- for framework adapters
+    # ---------------------------------------------------------------- for `AdapterSession`
 
     @property
     def main_prepares(self) -> bool:

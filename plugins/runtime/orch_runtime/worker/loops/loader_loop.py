@@ -242,6 +242,10 @@ class LoaderLoop:
         self._stage = IterationStage.AGAIN
         with suppress(Done), passes.watched(data):
             self._body.run(data, self._carried.give_variables())
+        self._put_replayed_gradients()
+
+    def _put_replayed_gradients(self) -> None:
+        """Put the gradients that a replay of the body has computed into `.grad`."""
         if self._computed:
             self._steps.gradients.put(self._computed)
             self._computed = []  # gradients to which anything else refers have to be copied

@@ -1,0 +1,262 @@
+"""The interface through which framework adapters use a worker beyond the public :class:`Run`.
+
+An adapter runs inside a script that knows nothing of orch. So it has to find out where that script is, and drives the
+loops on its behalf. This module is the only one that knows which parts of a :class:`Session` do that.
+"""
+
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TypedDict
+
+import torch
+from torch import Tensor
+
+from orch_core.contracts.cluster_state import MainDuties
+from orch_core.contracts.ids import GlobalStep, WorkerId
+from orch_runtime.worker.data.loader import Loader
+from orch_runtime.worker.loops.batch_loop import Batch
+from orch_runtime.worker.loops.loader_loop import Iteration, IterationStage, LoaderLoop
+from orch_runtime.worker.seeds import seed_all
+from orch_runtime.worker.session import Session
+from orch_runtime.worker.state.prepared import Prepared
+from orch_runtime.worker.step.step_driver import StepDriver
+
+
+class LoaderArguments(TypedDict):
+    """The arguments that a worker gives to the loader of a plugin, besides the script's own."""
+
+    steps: StepDriver
+    prepared: Prepared
+    seed: int
+    device: torch.device
+
+
+class AdapterSession:
+    """A framework adapter's access to its worker. Each run has one, which `adapter_session` returns.
+
+    Attributes:
+        spec: The job's settings.
+        folder: The job's folder on this host, or None under plain Python.
+        started_at: The Unix time at which the job started.
+        generation: See `WorkerStatus`.
+        is_main: Whether this process is the main worker.
+        prepared: The objects that were given to ``run.prepare`` and ``run.keep``.
+        decisions: The values on which the set-ups of all workers agree.
+        at_script_end: The functions to call if the script ends without an exception. An adapter may append to it.
+    """
+
+    def __init__(self, session: Session) -> None:
+        setting = session.setting
+        self.spec, self.folder, self.is_main = setting.spec, setting.folder, session.is_main
+        self.started_at, self.generation = setting.started_at, setting.generation
+        self.prepared, self.decisions, self.at_script_end = session.prepared, session.decisions, session.at_script_end
+        self._session, self._steps = session, session.steps
+        self._position, self._batch_loop = session.loops.position, session.loops.batch_loop
+
+    # ---------------------------------------------------------------- the set-up
+
+    def begin(self) -> None:
+        """Start the session as ``orch.init()`` does, but leave the script's random generators alone."""
+        self._session.begin(seeds=False)
+
+    @property
+    def is_in_setup(self) -> bool:
+        """Whether the script has yet to reach its training loop."""
+        return not self._steps.started
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether the caller runs in a child of the worker, such as a loader process."""
+        return self._session.pid != os.getpid()
+
+    @property
+    def is_late(self) -> bool:
+        """Whether other processes have run the script's set-up for this job before, and may have written files."""
+        return self._session.is_late
+
+    @property
+    def step(self) -> GlobalStep:
+        """The value of ``run.step``. In the set-up, that is the step at which this worker will join or resume."""
+        return self._session.step
+
+    @property
+    def device(self) -> torch.device:
+        """The device to which batches are moved."""
+        return self._session.device
+
+    def loader_arguments(self) -> LoaderArguments:
+        return LoaderArguments(steps=self._steps, prepared=self.prepared, seed=self.spec.seed, device=self.device)
+
+    # ---------------------------------------------------------------- the main worker
+
+    @property
+    def main_worker(self) -> WorkerId | None:
+        """The main worker, if it is a member of the present view."""
+        return self._steps.main_worker
+
+    @property
+    def main_prepares(self) -> bool:
+        """Whether the main worker's script has yet to reach its training loop."""
+        return self._session.main_prepares
+
+    def set_main_duties(self, duties: MainDuties) -> None:
+        """Report where the script needs its main worker. Call this in the set-up."""
+        self._session.set_main_duties(duties)
+
+    # ---------------------------------------------------------------- the loops
+
+    def epochs(self, count: int | None, steps: int | None, start: int, samples_read: int) -> Iterable[int]:
+        """Return the loop of ``run.epochs``. A new job begins in epoch `start`, after `samples_read` of its samples."""
+        return self._session.loops.make_epochs(count, steps, start, samples_read)
+
+    def batches(self, loader: Loader) -> Iterator[Batch]:
+        """Return the loop of ``run.batches`` over the remaining batches of `loader`."""
+        return self._batch_loop.batches(loader)
+
+    def allow_partial_values(self) -> None:
+        """Turn off the warnings about values that cover only a part of a batch, because the adapter merges those."""
+        self._session.loops.context.partial_values.is_wanted = False
+
+    # ---------------------------------------------------------------- the progress of training
+
+    @property
+    def is_training(self) -> bool:
+        """Whether the script is in the loop over epochs."""
+        return self._position.in_epochs
+
+    @property
+    def is_fast_forwarding(self) -> bool:
+        """Whether the script repeats the start of an epoch without its state, after joining or resuming within it."""
+        return self._steps.repeats
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether this worker has waited for the end of training, or is waiting for it."""
+        return self._position.has_ended
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether training has ended because the job was asked to stop."""
+        return self._steps.over == "stop"
+
+    @property
+    def epoch(self) -> int:
+        return self._position.epoch
+
+    @property
+    def steps_applied(self) -> GlobalStep:
+        """The number of training steps in this worker's state. It grows before a step's post-backward code."""
+        return self._steps.global_step
+
+    @property
+    def resumed_at(self) -> GlobalStep:
+        """The step of the checkpoint that this worker has restored, or 0."""
+        return self._steps.resumed_at
+
+    # ---------------------------------------------------------------- the present step
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether the script has a batch whose post-backward code has not ended."""
+        return self._batch_loop.batch is not None
+
+    @property
+    def is_before_exchange(self) -> bool:
+        """Whether the script has a batch whose gradient exchange has not ended."""
+        return self._batch_loop.batch is not None and not self._batch_loop.inner_done
+
+    @property
+    def is_in_passes(self) -> bool:
+        """Whether the step's passes have begun and not ended."""
+        return self._batch_loop.in_inner
+
+    @property
+    def batch_start(self) -> int:
+        """The position of the present batch in its loader."""
+        return self._position.start
+
+    @property
+    def pass_positions(self) -> range:
+        """The positions of the present pass's samples in the batch. Raises LoopError outside a pass."""
+        return self._batch_loop.part
+
+    # ---------------------------------------------------------------- passes that are not part of a step
+
+    def allow_extra_passes(self) -> None:
+        """Let backward passes reach the prepared parameters until the next step begins."""
+        self._steps.gradients.stop_watching()
+
+    def take_gradients(self) -> list[Tensor | None]:
+        """Return every prepared parameter's `.grad`, and set it to None."""
+        return self._steps.gradients.take()
+
+    def put_gradients(self, gradients: Sequence[Tensor | None]) -> None:
+        self._steps.gradients.put(gradients)
+
+    def seed_generators(self, seed: int) -> None:
+        """Seed the global random generators and ``run.generator``."""
+        seed_all(seed, self._session.generator)
+
+    # ---------------------------------------------------------------- reports
+
+    def report_activity(self, activity: str, *, in_trial: bool = False) -> None:
+        """Report what the script is doing, until the next step begins. For `in_trial`, see `WorkerStatus`."""
+        self._session.tell_doing(activity, in_trial=in_trial)
+
+    def record_with_step(self, values: Mapping[str, float | Tensor]) -> None:
+        """Add `values` to the curves of the present step, without waiting for a device."""
+        self._steps.curves.add_to_step(values)
+
+    def record_evaluation(self, values: Mapping[str, float], *, shown: Mapping[str, float]) -> None:
+        """Add results of the steps so far to the curves. The status, the summary and telemetry get `shown`, too."""
+        if shown:
+            self._steps.display_values(shown)
+        self._steps.curves.evaluation(self._steps.global_step, values)
+
+
+class AdapterLoop(LoaderLoop):
+    """The base class of an adapter's iterator for a loop that the script has written itself.
+
+    A subclass overrides `_compute`, and uses the methods here instead of the worker's parts that `LoaderLoop` holds.
+    """
+
+    saves_early_failures = False  # leaving the loop replaces the script's state from the start of the step
+
+    def __init__(self, session: AdapterSession, loader: Loader) -> None:
+        super().__init__(session._batch_loop, loader, session._session.variables, shares=True)
+
+    @property
+    def is_last(self) -> bool:
+        """Whether no batch follows the present one."""
+        return self._context.position.is_last_batch
+
+    def _forbid_joins_within_epochs(self) -> None:
+        self._steps.history.irregular = True
+
+    def _enter(self, iteration: Iteration) -> None:
+        """Begin the passes of the iteration's step."""
+        self._batch_loop.enter(iteration.batch)
+
+    def _run_undivided(self, iteration: Iteration, run: Callable[[], None], loss: Tensor | None) -> None:
+        """Run a step whose forward pass over the whole batch has given `loss`.
+
+        One shard holds all samples, and only the worker that is assigned that shard calls `run`, the backward pass.
+        """
+        passes, has_run = iteration.passes, False
+        for _ in passes.run_step():
+            assert self._steps.work.task is not None
+            if has_run:
+                self._steps.give_way("it would have to repeat a backward pass")
+            passes.count(iteration.began)
+            if not self._steps.work.task.rehearsal:
+                run()
+                has_run = True
+            elif loss is not None:
+                self._stage = IterationStage.OUTER
+                loss.backward(retain_graph=True)
+            iteration.watch(None)
+            passes.end()
+        iteration.watch(None)
+        self._carried.leave()
+        self._context.current_pass.end()
+        self._end(iteration)
