@@ -13,6 +13,7 @@ from orch_runtime.protocol.sharding.optimizer_holders import (
     value_senders,
 )
 from orch_runtime.protocol.worker.stepper import Stepper
+from orch_runtime.protocol.worker.stepper_state import StateShare
 
 MEMBERS = 4
 MEMBER_SETS = st.frozensets(st.integers(0, MEMBERS - 1), min_size=1)
@@ -65,7 +66,7 @@ def test_before_any_state_exists_nothing_has_to_move():
 
 
 def test_a_view_that_has_ended_settles_nothing():
-    machine = Stepper(1, owned=pack((0,), 1))
+    machine = Stepper(1, share=StateShare(owned=pack((0,), 1)))
     machine.close()
     machine.settle(settled=True)
     assert not machine.settled

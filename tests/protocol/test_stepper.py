@@ -43,7 +43,7 @@ def plan(positions, number=1, me=ME, *, fresh=False, min_workers=1):
 
 def enter(steps, positions=None, number=1, **options):
     """Make the stepper adopt a plan in which the other members have the given `positions`."""
-    mine = steps.position if steps.plan is None or steps.holds else steps.close()
+    mine = steps.position if steps.plan is None or steps.view.ready_in else steps.close()
     steps.offer(plan({ME: mine, **(positions or {})}, number, **options))
     assert isinstance(steps.next(0.0), EnterView)
     return steps
@@ -170,12 +170,12 @@ class TestAView:
     def test_is_held_once_everybody_behind_is_fed(self):
         steps = Stepper(SHARDS)
         steps.go_on_from(Step(4), stateful=False, over="")
-        steps.ended_in = 7
+        steps.last_step.ended_in = 7
         enter(steps, {OTHER: Position(Step(2), summed_in=7), WorkerId("w2.1"): Position()})
-        assert steps.holds is None
+        assert steps.view.ready_in is None
         assert steps.next(0.0) == Give(Step(4), (1,), (2,))
         steps.given()
-        assert steps.holds == 1
+        assert steps.view.ready_in == 1
         assert steps.next(0.0) == Open(Step(4))
 
     def test_feeds_who_is_one_step_behind_in_its_inner_loop(self):
@@ -185,9 +185,9 @@ class TestAView:
         assert steps.next(0.0) == Open(Step(4))
         steps.enter()
         assert steps.next(0.0) == Fetch(Step(4), 1, whole=True)
-        assert steps.holds is None
+        assert steps.view.ready_in is None
         assert steps.apply(Step(4), (), (0, 0), stop=False)
-        assert steps.holds == 1
+        assert steps.view.ready_in == 1
 
     def test_needs_no_sums_behind_a_barrier_in_which_it_took_part_and_passes_them_on(self, steps):
         compute(steps, *range(SHARDS))
@@ -196,7 +196,7 @@ class TestAView:
         enter(steps, {OTHER: Position(Step(4), ended_in=1), WorkerId("w2.1"): Position(Step(3))}, 2)
         assert steps.next(0.0) == Fetch(Step(4), 1, on_to=(2,))
         assert steps.apply(Step(4), (), (1,), stop=False, ended_in=1)
-        assert steps.holds == 2
+        assert steps.view.ready_in == 2
         assert (steps.position.ended_in, steps.position.summed_in) == (1, 0)
 
     def test_that_is_over_has_no_barrier(self, steps):
@@ -208,11 +208,11 @@ class TestAView:
 
     def test_in_which_strategy_state_is_lost_makes_the_sums_anew(self, steps):
         steps.strategy_advanced(stateful=True)
-        steps._shard_state = tuple(range(SHARDS))
+        steps.share.shards = tuple(range(SHARDS))
         compute(steps, *range(SHARDS))
         steps.next(0.0)
         steps.summed()
-        steps._shard_state = ()
+        steps.share.shards = ()
         enter(steps, number=2)
         assert steps.position.summed_in == 0
 
@@ -221,11 +221,11 @@ class TestAView:
         enter(steps, {OTHER: Position(Step(3))})
         assert steps.next(0.0) == Take(Step(4), 1)
         assert steps.take(Step(4), stateful=True, over="")
-        assert (steps.applied, steps.holds, steps.position.shard_state) == (3, 1, ())
+        assert (steps.applied, steps.view.ready_in, steps.position.shard_state) == (3, 1, ())
 
     def test_that_is_the_first_one_begins_with_the_scripts_own_state(self):
         steps = enter(Stepper(SHARDS), {OTHER: Position()}, fresh=True)
-        assert (steps.applied, steps.holds) == (BEFORE_FIRST_STEP, 1)
+        assert (steps.applied, steps.view.ready_in) == (BEFORE_FIRST_STEP, 1)
         assert steps.next(0.0) == Open(Step(0))
 
     def test_with_too_few_members_ends_its_step_and_waits(self, steps):
@@ -235,7 +235,7 @@ class TestAView:
         steps.apply(Step(4), (), (1,), stop=False)
         steps.begin()
         assert steps.next(0.0) == Wait(paused=True)
-        steps.stop_asked = True
+        steps.requests.stop = True
         assert steps.next(0.0) == Open(Step(5))
 
     def test_in_which_strategy_state_is_lost_says_whose(self):
@@ -323,7 +323,7 @@ class TestAJoiner:
 
 def test_no_driver_assigns_a_field_of_the_stepper():
     """The worker and the simulator share only those rules that are in the stepper's methods."""
-    field = re.compile(rf"(.*\.)?_?(stepper|steps|machine)\.({'|'.join(Stepper.__slots__)})")
+    field = re.compile(rf"(.*\.)?_?(stepper|steps|machine)\.({'|'.join(Stepper.__slots__)})(\.\w+)?")
     folders = Path(orch_runtime.__file__).parent, Path(__file__).parents[1] / "simulator"
     assigned = [
         f"{path}:{node.lineno}"

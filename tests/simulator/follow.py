@@ -85,7 +85,7 @@ class Feeds:
             if not backlog.waits:
                 continue
             script = self.worker.script
-            match need(backlog.had, step, kept=script.steps.keeps):
+            match need(backlog.had, step, kept=script.steps.last_step.keeps_sums):
                 case Need.STATE:
                     if snapshot is None:
                         continue
@@ -166,7 +166,7 @@ class Following:
             return
         steps = self.worker.script.steps
         members = [member.worker for member in cluster_state.feeders]
-        feeder = self.follower.ask(members, stateful=steps.stateful or steps.applied is None)
+        feeder = self.follower.ask(members, stateful=steps.share.stateful or steps.applied is None)
         if feeder is None:
             if self.follower.lost:
                 self.worker.report()  # no view should take it in now

@@ -61,7 +61,7 @@ class DutyChecks:
         folders = {member.setup.folder for member in members}
         hold(len(folders) == 1, f"a job decides once, and view {plan.view.number} has the folders {folders}")
         if self.swarm.duties is MainDuties.TRAINING and self.swarm.main_timeout_s and step % self.swarm.join_every == 0:
-            may_train = MAIN in plan.view.slots or worker.script.steps.stop_asked
+            may_train = MAIN in plan.view.slots or worker.script.steps.requests.stop
             hold(may_train, f"{worker.name} reduces step {step} without the main worker")
 
     def explains_failure(self, cluster_state: ClusterState) -> bool:

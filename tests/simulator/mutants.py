@@ -161,9 +161,9 @@ outer-body-not-applied: a step whose gradient went to the post-backward code cou
     worker.stepper.Stepper.position: applied=self.applied,
         => applied=Step(self.applied - 1) if self.stage is Stage.OUTER else self.applied,
 computing-unsaid: a hello names the shard that is being computed
-    worker.stepper.Stepper.position: self._computing => None
+    worker.stepper.Stepper.position: self._work.computing => None
 pass-while-greeting: while a view forms, the script starts no pass that its hello does not promise
-    worker.stepper.Stepper.position: self._ahead => ()
+    worker.stepper.Stepper.position: self._work.ahead => ()
 opens-before-own-hello: a group opens only when the member has delivered all hellos that it must send
     worker.member.Member._open_if_complete: or self._undelivered =>
 break-while-closing-forgotten: a link that breaks while the group is being closed breaks the view
@@ -241,17 +241,17 @@ fed-state-forgotten: a member that receives a step's results holds the strategy 
 
 # a step
 no-barrier: every member takes part in the barrier, with or without shards
-    worker.stepper.Stepper._next_in_view: step), plan.index) => step), plan.index) if self._held else Wait()
+    worker.stepper.Stepper._next_in_view: step), plan.index) => step), plan.index) if self._work.computed else Wait()
 sums-kept-after-a-loss: if strategy state was lost in the open step, all survivors recompute its sums
-    worker.stepper.Stepper._enter_view: plan.lost if self.stateful and => () if self.stateful and
+    worker.stepper.Stepper._enter_view: plan.lost if self.share.stateful and => () if self.share.stateful and
 another-feeder: if strategy state can be lost with its feeder, a joiner asks no other member
     worker.catch_up.Joiner.ask: stateful and self.had is not None => False
 end-kept-local: a member that does not know where training ended before still ends there with the others
-    worker.stepper.Stepper.ends: self.next_step + 1 >= self.end_at => False
+    worker.stepper.Stepper.ends: self.next_step + 1 >= self.requests.end_at => False
 stop-kept-local: the members end at the step that the barrier decides
-    worker.stepper.Stepper._leave_inner: if stop: => if stop and self.stop_asked:
+    worker.stepper.Stepper._leave_inner: if stop: => if stop and self.requests.stop:
 cut-by-own-order: the shard count changes only once all members have received the request
-    worker.stepper.Stepper._leave_inner: self.shards), cut, => self.shards), self.ordered,
+    worker.stepper.Stepper._leave_inner: self.shards), cut, => self.shards), self.requests.resharding,
 deal-by-own-clock: all members know the same costs
     worker.stepper.Stepper._leave_inner: applied(step, costs) => applied(step, (self.cost,) * len(costs))
 deal-flaps: the shard assignment changes only after several consecutive barriers favour it
@@ -421,7 +421,7 @@ begins-anew-without-a-look: if the last holder of the state dies, the others exi
 checkpoint-after-the-hello: a checkpoint is discarded if the worker's hello has already reported that it has no state
     worker.stepper.Stepper.restored: not self.takes_more or self.follows => False
 old-checkpoint-kept: a waiting worker that has restored a checkpoint exits when there is a newer one
-    worker.stepper.Stepper.is_outdated: self.looked not in checkpoints[-1:] => False
+    worker.stepper.Stepper.is_outdated: self._tried_checkpoint not in checkpoints[-1:] => False
 looks-for-ever: if no worker could read a checkpoint, training starts from scratch whatever happens to the first view
     leader.views.next_view: and not nobody_found_one =>
 resumed-from-nothing: a worker that starts a resumed job without its checkpoint does not hold State(0)
@@ -449,7 +449,7 @@ comes-back-without-looking: a worker that is taken back checks whether a newer s
 looks-in-a-fresh-view-only: that check also happens if another view has followed the one that took the worker back
     worker.member.Member._open_if_complete: returns=self.returns or => returns=(self.returns and view.fresh) or
 waits-for-the-dead-until-it-is-killed: a terminating worker finishes alone whatever keeps it from saving the state
-    worker.stepper.Stepper.is_held_up: not self._may_end => False
+    worker.stepper.Stepper.is_save_blocked: not self._boundary.may_end => False
 left-out-in-an-evaluation: a terminating worker also finishes alone if there is already a view without it
     worker.member.Member.is_open: and not self.is_left_out =>
 alone-without-a-store: a worker without a checkpoint store does not finish alone: others must take over its state
@@ -538,7 +538,7 @@ never-cuts-back: the full shard count returns with the missing worker
 tries-too-few-again: a shard count that has run out of memory is not requested again
     leader.recutting._rule_out: too_few=too_few, =>
 backlog-hides-shards: a joiner's hello has the shard count that follows from the results that it has yet to apply
-    worker.stepper.Stepper.position: shards = self._received_cut.shards => shards = 0
+    worker.stepper.Stepper.position: shards = self.catch_up.resharding.shards => shards = 0
 plan-ignores-fallback: a view's plan has the shard count to which a member falls back
     worker.view_plan._shards_of: if position.fallback is None else position.fallback.shards =>
 computes-with-own-shards: a member whose shard count is not the plan's falls back too
@@ -558,7 +558,7 @@ fallback-looks-like-training: a replacement need not catch up with members that 
 
 # passes
 another-shard-first: shards are computed in the order assigned, because a loop over run.loader has the first one ready
-    worker.stepper.Stepper._begin_pass: self._computing, => missing = missing[::-1]; self._computing,
+    worker.stepper.Stepper._begin_pass: self._work.computing, => missing = missing[::-1]; self._work.computing,
 
 # the end
 first-done-ends: the end is committed when all members are done
@@ -573,7 +573,7 @@ stop-of-a-follower-counts: a stop that a worker requested before it was a member
 moves-in-silence: a member waiting for optimizer state reports that it continues, because the holder may wait for that
     worker.optimizer_ownership.OptimizerOwnership.begin_step: machine.exchange(step) => pass
 wants-a-step-in-silence: a member waiting for strategy state reports that it continues, as the holder may wait for that
-    worker.stepper.Stepper.begun: self._exchanges if => None if
+    worker.stepper.Stepper.begun: self.share.moving_for if => None if
 end-not-taken-back: if all holders of the final state die, the job trains again
     leader.next_cluster_state._finish: and _end_is_lost(cluster_state) => and False
 end-taken-back-late: the end of training is not revoked once a worker has run the rest of the script

@@ -16,6 +16,7 @@ from orch_runtime.protocol.worker import stepper
 from orch_runtime.protocol.worker.lineage import copy_routes, source_of
 from orch_runtime.protocol.worker.optimizer_ownership import OptimizerOwnership
 from orch_runtime.protocol.worker.stepper import Stepper, Task
+from orch_runtime.protocol.worker.stepper_state import StateShare
 from orch_runtime.protocol.worker.tree_gather import TreeGather
 from orch_runtime.protocol.worker.view_plan import Plan
 from tests.simulator.bits import Contribution, Losses, Results, Snapshot, Sum
@@ -64,7 +65,7 @@ class Script:
         self.swarm = worker.simulation.swarm
         self.checks = worker.simulation.checks
         self.course = worker.simulation.course
-        self.steps = Stepper(self.swarm.shards, stateful=self.swarm.stateful)
+        self.steps = Stepper(self.swarm.shards, share=StateShare(stateful=self.swarm.stateful))
         sizes = SIZES if self.swarm.owners else ()
         self.weights = self.bits.weights(len(sizes))  # of parameters that have owners
         self.ownership = OptimizerOwnership(sizes)
@@ -153,7 +154,7 @@ class Script:
 
     def tell(self) -> None:
         """The keeper looks as soon as one of these changes."""
-        told = (self.steps.holds, self.steps.level, self.steps.settled)
+        told = (self.steps.view.ready_in, self.steps.level, self.steps.settled)
         if told != self._told:
             self._told = told
             self.worker.hop(self.worker.look)
@@ -188,7 +189,7 @@ class Script:
     def _stop(self) -> Incarnation:
         """The script has called run.stop() after its last step, and learns when training ends."""
         applied = self.steps.applied
-        if applied is None or self.steps.over or self.steps.end_at is not None:
+        if applied is None or self.steps.over or self.steps.requests.end_at is not None:
             return
         if not self.swarm.stops(self.worker.place, GlobalStep(self.course.number(applied + 1) - 1), outside=True):
             return
@@ -257,7 +258,7 @@ class Script:
         self.steps.leave_loops("steps")
         if self.swarm.save_every_s:
             snapshot = self._snapshot(to_write=self.ownership.to_write())
-            self.worker.saves.end(self.steps.next_step, snapshot, self.steps.ended_in)
+            self.worker.saves.end(self.steps.next_step, snapshot, self.steps.last_step.ended_in)
         self.phase = Phase.DONE
         self.worker.point("done")
         self.worker.hop(self.worker.report)
@@ -298,7 +299,7 @@ class Script:
                 yield from self._save_alone(step)
             case stepper.LookBack(step):
                 yield self.swarm.time(0.01)
-                if self.worker.saves.has_newer(step, self.steps.ended_in):
+                if self.worker.saves.has_newer(step, self.steps.last_step.ended_in):
                     self.worker.give_way("there is a newer checkpoint than its state")
                 self.steps.looked_back()
             case stepper.FallBack(step):
@@ -426,7 +427,7 @@ class Script:
         saves, values = self.worker.saves.saver.followed, tuple(self.weights.values)
         kept = tuple((index, self.weights.kept[index]) for index in to_write if index in self.weights.kept)
         return Snapshot(
-            *(self.state, decided, self.steps.over, cut, self.steps.stateful, self.losses, saves),
+            *(self.state, decided, self.steps.over, cut, self.steps.share.stateful, self.losses, saves),
             *(self._trip, values, kept, self.replica.said),
         )
 
@@ -518,9 +519,9 @@ class Script:
         """`total`: None in an exchange."""
         wanted = not self._trip and self.swarm.stops(self.worker.place, self.course.number(step))
         ends, saves = self.steps.ends(wanted=wanted), self.worker.saves
-        willing = saves.saver.willing(self.steps.save, free=not (saves.busy or saves.news.is_on_trial))
+        willing = saves.saver.willing(self.steps.requests.save, free=not (saves.busy or saves.news.is_on_trial))
         logged = tuple(self._contributions.values()) if self._trip else ()
-        mine = Part(ends, self.steps.cost, self.steps.ordered, willing, logged, self.replica.said)
+        mine = Part(ends, self.steps.cost, self.steps.requests.resharding, willing, logged, self.replica.said)
         parts = yield from self._gather("barrier", step, mine, point="barrier part sent")
         costs = tuple(parts[member].cost for member in sorted(parts))
         cut = min((part.cut for part in parts.values()), key=lambda cut: cut.number)

@@ -56,7 +56,7 @@ class Code:
     @property
     def has_no_step(self) -> bool:
         """Whether the version ends its loops now, without having trained."""
-        is_member = self.digest == ENDS_IN_A_VIEW and self.worker.script.steps.holds is not None
+        is_member = self.digest == ENDS_IN_A_VIEW and self.worker.script.steps.view.ready_in is not None
         return is_member or self.digest == "ends its loops"
 
     def run(self, place: str) -> Generator[float | None, None, None]:

@@ -130,7 +130,7 @@ class Worker(Client):
     def look(self) -> None:
         """The script holds a view's state, or has caught up with the members."""
         self.tell_what_was_fed()
-        holds = self.script.steps.holds
+        holds = self.script.steps.view.ready_in
         if holds is not None and holds != self.member.opened:
             self.feed(machine.StateHeld(holds))
         else:
@@ -311,7 +311,7 @@ class Worker(Client):
 
     def _demand_save(self) -> None:
         self.script.steps.demand_save(gives_up=self._leaderless.gives_up)
-        if self.script.steps.is_held_up:
+        if self.script.steps.is_save_blocked:
             self.feed(machine.GoAlone())
         self.wake()
 

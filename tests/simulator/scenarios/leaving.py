@@ -143,7 +143,7 @@ _stops_outside = partial(scenario, workers=2, steps=24, pass_s=0.02, outer_s=0.0
 def one_stops_where_strategy_state_changes_hands(play: Play) -> None:
     """Only B calls run.stop(). It is slow, so the step before has given some of its shards to A. A wants the next step,
     and waits for their state from B, which waits to learn whether A goes on."""
-    play.when(lambda: play.living("w0.1") and play.worker("w0.1").script.steps.reassigned, play.reached)
+    play.when(lambda: play.living("w0.1") and play.worker("w0.1").script.steps.last_step.reassigned, play.reached)
 
 
 @scenario(workers=3, shards=6, steps=60, pass_s=0.02, outer_s=0.01, start_up_s=0.1)

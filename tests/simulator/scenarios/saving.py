@@ -39,7 +39,7 @@ def _are_about_to_agree(play: Play) -> bool:
     if not play.living("w0.1") or not play.living("w1.1"):
         return False
     workers = play.worker("w0.1"), play.worker("w1.1")
-    heard = all(worker.script.steps.save == 1 and worker.saves.saver.followed == 0 for worker in workers)
+    heard = all(worker.script.steps.requests.save == 1 and worker.saves.saver.followed == 0 for worker in workers)
     return heard and all(play.is_at(worker.name, "contributed", "pass") for worker in workers)
 
 

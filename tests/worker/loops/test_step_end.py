@@ -57,7 +57,8 @@ class TestStrategyState:
         job = Job(["w0.1", "w1.1"], happened=happened, strategy=topk)
         same(job.finish(), alone(topk))
         carried = [
-            len(shards) for shards in job.workers[WorkerId("w0.1")].session.steps._stepper._deals.dealt(Step(STEPS))
+            len(shards)
+            for shards in job.workers[WorkerId("w0.1")].session.steps._stepper.view.assignments.dealt(Step(STEPS))
         ]
         assert carried == [4, 1]
 

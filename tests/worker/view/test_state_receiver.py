@@ -207,7 +207,7 @@ def test_it_is_not_level_while_more_arrives(members, follow):
     members[0].send_state(5)
     members[0].send_results(5)
     left = members[0].send_results(6, but=1)
-    wait_until(lambda: bridge._stepper._expected == 6)
+    wait_until(lambda: bridge._stepper.catch_up.expected == 6)
     install(bridge, 5)
     apply(bridge, 5)
     with bridge as stepper:
@@ -239,7 +239,7 @@ def test_a_script_that_takes_nothing_for_long_does_not_fill_the_memory(members, 
     members[0].send_state(5)
     for step in range(5, 9):
         members[0].send_results(step)
-    wait_until(lambda: bridge._stepper._expected == 7)
+    wait_until(lambda: bridge._stepper.catch_up.expected == 7)
     assert bridge.read().position.applied == 6, "step 7 waits outside"
     install(bridge, 5)
     for step in range(5, 9):

@@ -252,7 +252,7 @@ def _hand_over_state(session: Session, bridge: ControlBridge, error: BaseExcepti
     session.loops.batch_loop.note_failure(error)
     steps = session.steps
     if not steps.is_in_pass or (plan is not None and steps.lone_writer() is None):
-        error.add_note(NO_FALLBACK.format(shards=stepper.shards, full=stepper.full_shards))
+        error.add_note(NO_FALLBACK.format(shards=stepper.shards, full=stepper.requests.full_shards))
         return
     print(f"orch: {type(error).__name__} in step {steps.global_step}: {error}", file=sys.stderr, flush=True)
     session.reporter.note(None)

@@ -177,7 +177,7 @@ class Session:
         if not self._bridge.job_runs():
             return (), GlobalStep(0)
         with self._bridge as stepper:
-            return stepper.restore, self._bridge.stands_at
+            return stepper.requests.restore, self._bridge.stands_at
 
     @property
     def is_main(self) -> bool:

@@ -36,7 +36,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.code_update import Hold
@@ -44,8 +44,20 @@ from orch_core.contracts.cursor import NO_RESHARDING, Fallback, Resharding
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, Shard, Step, ViewNumber
 from orch_core.contracts.rollback import Rollback
 from orch_runtime.protocol.sharding.optimizer_holders import nothing
-from orch_runtime.protocol.sharding.shard_assignment import Move, Position, ShardAssignment, ShardAssignments
+from orch_runtime.protocol.sharding.shard_assignment import Move, Position, ShardAssignment
 from orch_runtime.protocol.sharding.summation_tree import maximal
+from orch_runtime.protocol.worker.stepper_state import (
+    Arrival,
+    CatchUp,
+    Departure,
+    LastStep,
+    Payload,
+    Requests,
+    StateShare,
+    StepBoundary,
+    StepProgress,
+    ViewProgress,
+)
 from orch_runtime.protocol.worker.view_plan import Plan
 
 PASSES_KEPT = 15  # recent passes whose median duration is the cost of a pass
@@ -53,8 +65,6 @@ FORMING_US = 20_000  # forming a view takes about this long: a hello promises pa
 APPROACH_S = 10.0  # after this long a joiner counts as caught up even if one step's results are in transit
 REHEARSED = Shard(0)
 WRITES_FROZEN = "@writes frozen"  # names the decision that joiners copy their frozen weights; "@": for this run only
-
-Payload: TypeAlias = Any  # opaque here: the driver's links, states and results
 
 
 class Stage(Enum):
@@ -295,15 +305,6 @@ class Instructions:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class _Arrived:
-    """Data received during catch-up: either State(`step`) or the results of `step`."""
-
-    step: Step
-    state: Payload = None
-    results: Payload = None
-
-
 @dataclass(slots=True)
 class Stepper:
     """One worker's step state machine, which tells the script's thread what to do next.
@@ -318,56 +319,22 @@ class Stepper:
     stage: Stage = Stage.BETWEEN
     applied: Step | None = None  # by the script; BEFORE_FIRST_STEP with State(0), None without a state
     over: str = ""  # "" | "steps" | "stop" | "left": why there are no more steps
+    ended: bool = False  # the end of training is committed
     plan: Plan | None = None  # the newest plan adopted
-    holds: ViewNumber | None = None  # the newest view whose State(step) it holds
-    ended_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended the step that was applied last
-    keeps: bool = False  # the driver keeps that step's sums for a joiner
-    stateful: bool = False  # the strategy keeps state for each shard
-    reassigned: bool = False  # the last applied step changed the shard assignment
-    level: bool = False  # as a joiner, it has caught up with the members at least once
-    held_back: bool = False  # as a joiner, it must not join yet
-    stop_asked: bool = False  # the members are to end at one step
-    ordered: Resharding = NO_RESHARDING  # the newest resharding request received
-    save: int = 0  # the newest checkpoint request received
-    restore: tuple[str, ...] = ()  # checkpoints to resume from
-    looked: str = ""  # the newest checkpoint at the time it tried to restore one
     cut: int = 0  # the number of the resharding request in effect
-    owned: str = ""  # of which parameters the optimizer state is here: see `Position`
-    settled: bool = True  # the present view's members have the optimizer state that they should have
-    end_at: int | None = None  # the step count at which to end: agreed by all, or to redo a lost end
-    must_go: bool = False  # this process ends soon, and no other worker can take over its state
-    gives_up: bool = False  # it ends for lack of a leader, so `must_go` also applies after the loops
-    ended: bool = False
-    full_shards: int = 0  # see `Instructions`
-    hold: Hold | None = None  # likewise
     fallback: Fallback | None = None  # set once the script can compute nothing more
 
-    _applied_shards: int = 0  # see `Position`
-    _held: set[Shard] = field(default_factory=set)  # shards whose contributions to the open step are here
-    _summed_in: ViewNumber = ViewNumber(0)  # the newest view in which it has all sums of the open step
-    _computing: Shard | None = None
-    _ahead: tuple[Shard, ...] = ()  # its shards in the open step that come after the most recently started pass
-    _shard_state: tuple[Shard, ...] = ()  # shards whose strategy state is here, as of State(applied + 1)
-    _took: deque[int] = field(default_factory=lambda: deque(maxlen=PASSES_KEPT))  # microseconds
-    _deals: ShardAssignments | None = None
-    _offered: tuple[Plan, Payload] | None = None
-    _open: bool = False  # the newest plan's group is open, whether adopted or only offered
-    _given: bool = False  # it has sent all that other members need from it in the current view
-    _exchanged: tuple[ViewNumber, Step] | None = None
-    _exchanges: Step | None = None
-    _arrived: deque[_Arrived] = field(default_factory=deque)
-    _received: Step | None = None  # during catch-up: the newest step whose results have arrived
-    _received_in: ViewNumber = ViewNumber(0)  # the view whose barrier has ended that step
-    _received_cut: Resharding = NO_RESHARDING  # the resharding that will be in effect after that step
-    _expected: Step = BEFORE_FIRST_STEP  # the newest one whose results are on their way
-    _frozen: bool = False  # a hello has reported the position, so no more catch-up data is accepted
-    _catching_up_since: float | None = None  # when it applied its first step as a joiner
-    _rehearsed: bool = False
-    _learns: bool = True  # the open step has gradients: else it is an evaluation or an update
-    _may_pause: bool = True
-    _may_end: bool = True
-    _stops: bool = False
-    _looks_back: bool = False
+    requests: Requests = field(default_factory=Requests)
+    view: ViewProgress = field(default_factory=ViewProgress)
+    last_step: LastStep = field(default_factory=LastStep)
+    share: StateShare = field(default_factory=StateShare)
+    catch_up: CatchUp = field(default_factory=CatchUp)
+    departure: Departure = field(default_factory=Departure)
+
+    _boundary: StepBoundary = field(default_factory=StepBoundary)
+    _work: StepProgress = field(default_factory=StepProgress)
+    _durations_us: deque[int] = field(default_factory=lambda: deque(maxlen=PASSES_KEPT))  # of recent passes
+    _tried_checkpoint: str = ""  # the newest checkpoint at the time it tried to restore one
 
     # ---------------------------------------------------------------- what may be read at any time
 
@@ -388,22 +355,30 @@ class Stepper:
         """
         if self.fallback is not None:
             return None  # it waits for no member
-        return self._exchanges if self.entered is None else self.entered
+        return self.share.moving_for if self.entered is None else self.entered
 
     @property
     def exchanges(self) -> bool:
         """Whether the worker is exchanging state for a step that its script has not entered, and may never enter."""
-        return self.entered is None and self._exchanges is not None
+        return self.entered is None and self.share.moving_for is not None
 
     @property
     def follows(self) -> bool:
         """Whether the worker received its state by catching up as a joiner."""
-        return self._received is not None
+        return self.catch_up.received is not None
+
+    @property
+    def level(self) -> bool:
+        return self.catch_up.level
+
+    @property
+    def settled(self) -> bool:
+        return self.share.settled
 
     @property
     def takes_more(self) -> bool:
         """Whether the worker still accepts catch-up data from outside a view."""
-        return not (self._frozen or self.ended)
+        return not (self.catch_up.is_closed or self.ended)
 
     def is_outdated(self, checkpoints: Sequence[str]) -> bool:
         """Return whether a worker that is not a member has tried to restore from checkpoints that are now outdated.
@@ -411,24 +386,24 @@ class Stepper:
         That is so if a newer checkpoint exists and no member has sent it a state. If all members then died, a new
         incarnation would resume from a newer state than this worker.
         """
-        return bool(self.looked) and not self.follows and self.looked not in checkpoints[-1:]
+        return bool(self._tried_checkpoint) and not self.follows and self._tried_checkpoint not in checkpoints[-1:]
 
     @property
     def has_to_catch_up(self) -> bool:
         """Whether any catch-up data has arrived that is not applied yet."""
-        return bool(self._arrived)
+        return bool(self.catch_up.queue)
 
     @property
     def has_offer(self) -> bool:
         """Whether the plan of a new view is waiting to be adopted."""
-        return self._offered is not None
+        return self.view.offered is not None
 
     @property
     def pass_us(self) -> int:
         """The lower median duration of recent passes in microseconds, or 0 before the second pass."""
-        if len(self._took) < 2:
+        if len(self._durations_us) < 2:
             return 0
-        return sorted(self._took)[(len(self._took) - 1) // 2]
+        return sorted(self._durations_us)[(len(self._durations_us) - 1) // 2]
 
     @property
     def cost(self) -> int:
@@ -437,27 +412,33 @@ class Stepper:
 
     @property
     def position(self) -> Position:
-        if self._received is not None and (self.applied is None or self._received > self.applied):
-            shards = self._received_cut.shards
-            return Position(self._received, cost=self.cost, shards=shards, ended_in=self._received_in, owned=self.owned)
-        subtrees = maximal(self._held, self.shards)
+        if self.catch_up.received is not None and (self.applied is None or self.catch_up.received > self.applied):
+            shards = self.catch_up.resharding.shards
+            return Position(
+                self.catch_up.received,
+                cost=self.cost,
+                shards=shards,
+                ended_in=self.catch_up.ended_in,
+                owned=self.share.owned,
+            )
+        subtrees = maximal(self._work.computed, self.shards)
         partials = tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
-        state, ahead = self._shard_state, self._ahead
+        state, ahead = self.share.shards, self._work.ahead
         return Position(
             applied=self.applied,
             partials=partials,
-            computing=self._computing,
+            computing=self._work.computing,
             shard_state=state,
             cost=self.cost,
             promised=ahead,
             shards=self.shards,
-            ended_in=self.ended_in,
-            summed_in=self._summed_in,
-            keeps=self.keeps,
-            owned=self.owned,
-            learns=self._learns,
+            ended_in=self.last_step.ended_in,
+            summed_in=self._work.summed_in,
+            keeps=self.last_step.keeps_sums,
+            owned=self.share.owned,
+            learns=self._work.learns,
             fallback=self.fallback,
-            applied_shards=self._applied_shards,
+            applied_shards=self.last_step.shards,
         )
 
     @property
@@ -467,13 +448,13 @@ class Stepper:
         This becomes false after a step in which the member had no shards, because their new members received the state
         before that step.
         """
-        return self.stateful and self.applied not in (None, BEFORE_FIRST_STEP) and bool(self._shard_state)
+        return self.share.stateful and self.applied not in (None, BEFORE_FIRST_STEP) and bool(self.share.shards)
 
     def dealt(self, step: Step) -> tuple[Shard, ...]:
         """Return this member's shards in the open step or a later one, according to the current plan."""
-        if self.plan is None or self._deals is None or step < max(self.plan.step, self.next_step):
+        if self.plan is None or self.view.assignments is None or step < max(self.plan.step, self.next_step):
             return ()
-        return self._deals.dealt(step)[self.plan.index]
+        return self.view.assignments.dealt(step)[self.plan.index]
 
     def reduce_after(self, shard: Shard) -> Reduce | None:
         """Return the Reduce task that follows the pass over `shard`, or None if that is not this member's last pass.
@@ -481,16 +462,16 @@ class Stepper:
         The result holds only if the view lasts until then.
         """
         step = self.next_step
-        if self.plan is None or self._deals is None or self.missing(step) != (shard,):
+        if self.plan is None or self.view.assignments is None or self.missing(step) != (shard,):
             return None
-        return Reduce(step, self._deals.dealt(step), self.plan.index)
+        return Reduce(step, self.view.assignments.dealt(step), self.plan.index)
 
     def missing(self, step: Step) -> tuple[Shard, ...]:
         """Return this member's shards in `step` that it has not computed yet."""
         mine = self.dealt(step)
-        if not self._held or step != self.next_step:
+        if not self._work.computed or step != self.next_step:
             return mine
-        return tuple(shard for shard in mine if shard not in self._held)
+        return tuple(shard for shard in mine if shard not in self._work.computed)
 
     def ends(self, *, wanted: bool) -> bool:
         """Return this member's vote, for the open step's barrier, on whether training ends with that step.
@@ -499,8 +480,8 @@ class Stepper:
         Some members may not know that step yet, so the barrier carries the decision, like everything that a step
         decides.
         """
-        last = wanted if self.end_at is None else self.next_step + 1 >= self.end_at
-        return last or self.stop_asked
+        last = wanted if self.requests.end_at is None else self.next_step + 1 >= self.requests.end_at
+        return last or self.requests.stop
 
     @property
     def _all(self) -> tuple[Shard, ...]:
@@ -510,28 +491,28 @@ class Stepper:
 
     def next(self, now: float) -> Task:
         """Return the next task for the script's thread."""
-        self._exchanges = None
+        self.share.moving_for = None
         if self.ended:
             return End()
-        if self.stage is Stage.BETWEEN and self._may_end and self.fallback is None and self._is_over():
+        if self.stage is Stage.BETWEEN and self._boundary.may_end and self.fallback is None and self._is_over():
             return Over()
-        if self._arrived:
+        if self.catch_up.queue:
             return self._go_on_beside()
-        if self.must_go and (self._may_be_saved or (self.gives_up and self.stage is Stage.DONE)):
-            self.must_go = False
+        if self.departure.must_save and (self._may_be_saved or (self.departure.gives_up and self.stage is Stage.DONE)):
+            self.departure.must_save = False
             return SaveAlone(self.next_step)
         self._check_caught_up(now)
-        if self._offered is not None:
+        if self.view.offered is not None:
             return self._enter_view()
-        if self._open and self.plan is not None:
+        if self.view.is_linked and self.plan is not None:
             # otherwise no worker could resume from there
-            is_through = self.plan.alone and self._may_be_saved and self._may_pause
+            is_through = self.plan.alone and self._may_be_saved and self._boundary.may_pause
             return Wait() if is_through else self._next_in_view(self.plan)
-        if self.stage is Stage.INNER and self._ahead:
-            return self._begin_pass(self._ahead)
-        if self.applied is None and self.restore and self.takes_more:
-            self.looked = self.restore[-1]
-            return Restore(self.restore)
+        if self.stage is Stage.INNER and self._work.ahead:
+            return self._begin_pass(self._work.ahead)
+        if self.applied is None and self.requests.restore and self.takes_more:
+            self._tried_checkpoint = self.requests.restore[-1]
+            return Restore(self.requests.restore)
         return Wait()
 
     def adopt(self, task: Task) -> Task:
@@ -545,10 +526,10 @@ class Stepper:
                 self.offer(plan, links)
                 return self._enter_view()
             case Reduce(step, _, index):
-                assert self._deals is not None
-                return Reduce(step, self._deals.dealt(step), index)
+                assert self.view.assignments is not None
+                return Reduce(step, self.view.assignments.dealt(step), index)
             case TakeBeside(step):
-                self._received = Step(step - 1)
+                self.catch_up.received = Step(step - 1)
             case Over():
                 self.over = self.over or "stop"
         return task
@@ -560,54 +541,56 @@ class Stepper:
         A checkpoint holds the state at the start of a batch. Passes do not change that state, but code between two
         iterations over the same batch does.
         """
-        return self.applied is not None and self._may_end and self.stage in (Stage.BETWEEN, Stage.INNER)
+        return self.applied is not None and self._boundary.may_end and self.stage in (Stage.BETWEEN, Stage.INNER)
 
     @property
-    def is_held_up(self) -> bool:
+    def is_save_blocked(self) -> bool:
         """Whether the worker must exit but cannot save its state until work that needs missing members is done."""
-        waits = self.must_go and not self._open and self.stage in (Stage.BETWEEN, Stage.INNER)
-        return waits and self.applied is not None and not self._may_end
+        waits = self.departure.must_save and not self.view.is_linked and self.stage in (Stage.BETWEEN, Stage.INNER)
+        return waits and self.applied is not None and not self._boundary.may_end
 
     def _is_over(self) -> bool:
-        if self.end_at is not None and self.applied is not None and self.next_step >= self.end_at:
+        if self.requests.end_at is not None and self.applied is not None and self.next_step >= self.requests.end_at:
             self.over = self.over or "stop"
         return bool(self.over)
 
     def _go_on_beside(self) -> Task:
-        arrived = self._arrived[0]
+        arrived = self.catch_up.queue[0]
         if arrived.state is not None:
-            return TakeBeside(arrived.step, self._arrived.popleft().state)
+            return TakeBeside(arrived.step, self.catch_up.queue.popleft().state)
         if self.stage is Stage.BETWEEN:
             return Open(arrived.step, arrived.results)
-        if self._learns and not self._rehearsed:
-            self._rehearsed = True
+        if self._work.learns and not self.catch_up.has_rehearsed:
+            self.catch_up.has_rehearsed = True
             return Pass(REHEARSED, rehearsal=True)
-        return ApplyBeside(arrived.step, self._arrived.popleft().results)
+        return ApplyBeside(arrived.step, self.catch_up.queue.popleft().results)
 
     def _enter_view(self) -> Task:
-        assert self._offered is not None
-        (plan, links), self._offered = self._offered, None
-        self._looks_back = plan.returns
-        self.plan, self._deals, self._given = plan, plan.shard_assignments(), False
+        assert self.view.offered is not None
+        (plan, links), self.view.offered = self.view.offered, None
+        self.view.must_look_back = plan.returns
+        self.plan, self.view.assignments, self.view.has_given = plan, plan.shard_assignments(), False
         mine = self.missing(self.next_step)
-        self._ahead = tuple(shard for shard in self._ahead if shard in mine)  # their strategy state is here
+        self._work.ahead = tuple(shard for shard in self._work.ahead if shard in mine)  # their strategy state is here
         if self.applied is None and plan.me not in plan.without_state:  # the script's own State(0)
             self.applied, self.shards = Step(plan.step - 1), plan.shards
-            self._shard_state = self._all
-        self._hold_if_complete()
-        lost = plan.lost if self.stateful and self.next_step == plan.step else ()
+            self.share.shards = self._all
+        self._note_if_ready()
+        lost = plan.lost if self.share.stateful and self.next_step == plan.step else ()
         if lost:
-            self._summed_in = ViewNumber(0)
-            self._shard_state = tuple(shard for shard in self._shard_state if shard not in lost)  # it came too late
+            self._work.summed_in = ViewNumber(0)
+            self.share.shards = tuple(shard for shard in self.share.shards if shard not in lost)  # it came too late
         return EnterView(plan, links, lost)
 
     def _next_in_view(self, plan: Plan) -> Task:
         """Return the next task in an open view: first serve other members, then catch up, then run the step."""
         step = self.next_step
-        if self._looks_back:
+        if self.view.must_look_back:
             return LookBack(step)
         if self._has_other_shards(plan):
-            return Open(step) if self._stops else self._fall_back(plan)  # a state is complete only at the next batch
+            return (
+                Open(step) if self._boundary.wants_stop else self._fall_back(plan)
+            )  # a state is complete only at the next batch
         if self._owes(plan):
             without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
@@ -619,21 +602,26 @@ class Stepper:
         if step < plan.step:
             return Open(step) if self.stage is Stage.BETWEEN else self._fetch(plan, step)
         is_paused = plan.paused and (step > plan.step or plan.falls_back)
-        if self.stage is Stage.BETWEEN and is_paused and self._may_pause and not self.stop_asked:
+        if self.stage is Stage.BETWEEN and is_paused and self._boundary.may_pause and not self.requests.stop:
             return Wait(paused=True)
-        if plan.view.awaits_main and self._may_pause and not self.stop_asked:
+        if plan.view.awaits_main and self._boundary.may_pause and not self.requests.stop:
             return Wait(paused=True)  # also within the step, so that the main worker runs the code that follows it
-        if self.stage is Stage.BETWEEN and self._stops and self.end_at is None and not self.stop_asked:
+        if (
+            self.stage is Stage.BETWEEN
+            and self._boundary.wants_stop
+            and self.requests.end_at is None
+            and not self.requests.stop
+        ):
             return Wait()
         if moves := self._moves(plan, step):
-            self._exchanges = step
+            self.share.moving_for = step
             return MoveState(step, moves)
         if self.stage is Stage.BETWEEN:
             return Open(step)
         if missing := self.missing(step):
             return self._begin_pass(missing)
-        assert self._deals is not None
-        return Reduce(step, self._deals.dealt(step), plan.index)
+        assert self.view.assignments is not None
+        return Reduce(step, self.view.assignments.dealt(step), plan.index)
 
     def _has_other_shards(self, plan: Plan) -> bool:
         is_there = self.applied is not None and self.next_step == plan.step
@@ -644,18 +632,18 @@ class Stepper:
         too_few = 0 if self.fallback is None else self.fallback.too_few
         self._abandon(Fallback(plan.shards, too_few, is_adopted=True))
         self._reshard(Step(plan.step - 1), plan.shards)
-        self._hold_if_complete()
+        self._note_if_ready()
         return FallBack(plan.step)
 
     def _abandon(self, fallback: Fallback) -> None:
         """Drop the work on the open step, and all catch-up data."""
-        self.fallback, self._held, self._computing, self._ahead = fallback, set(), None, ()
-        self._summed_in, self._frozen = ViewNumber(0), True
-        self._arrived.clear()
-        self._received = None if self._received is None else self.applied
+        self.fallback, self._work.computed, self._work.computing, self._work.ahead = fallback, set(), None, ()
+        self._work.summed_in, self.catch_up.is_closed = ViewNumber(0), True
+        self.catch_up.queue.clear()
+        self.catch_up.received = None if self.catch_up.received is None else self.applied
 
     def _owes(self, plan: Plan) -> bool:
-        if self._given or plan.me in plan.behind:
+        if self.view.has_given or plan.me in plan.behind:
             return False  # a member that was behind has passed on everything before it applied the step
         return bool(plan.informs) or (plan.me == plan.donor and bool(plan.without_state)) or plan.me == plan.feeder
 
@@ -667,27 +655,27 @@ class Stepper:
 
     def _moves(self, plan: Plan, step: Step) -> tuple[Move, ...]:
         """Return the transfers of strategy state that this member must send or receive before `step`."""
-        if not self.stateful or self._exchanged == (plan.view.number, step) or len(plan.view.members) == 1:
+        if not self.share.stateful or self.share.last_move == (plan.view.number, step) or len(plan.view.members) == 1:
             return ()
-        assert self._deals is not None
-        mine = [m for m in self._deals.moves(step) if plan.me in (m.source, m.target)]
+        assert self.view.assignments is not None
+        mine = [m for m in self.view.assignments.moves(step) if plan.me in (m.source, m.target)]
         return tuple(m for m in mine if m.source is not None and m.source != m.target)
 
     def _begin_pass(self, missing: Sequence[Shard]) -> Pass:
-        self._computing, self._ahead = missing[0], tuple(missing[1:])
+        self._work.computing, self._work.ahead = missing[0], tuple(missing[1:])
         return Pass(missing[0])
 
     # ---------------------------------------------------------------- results of tasks
 
     def looked_back(self) -> None:
         """Record that no checkpoint is newer than this worker's state, completing a :class:`LookBack` task."""
-        self._looks_back = False
-        self._hold_if_complete()
+        self.view.must_look_back = False
+        self._note_if_ready()
 
     def given(self) -> None:
         """Record that everything that the :class:`Give` task asked for has been sent."""
-        self._given = True
-        self._hold_if_complete()
+        self.view.has_given = True
+        self._note_if_ready()
 
     def take(
         self,
@@ -710,7 +698,7 @@ class Stepper:
         if not self._is_open():
             return False
         self.go_on_from(step, stateful=stateful, over=over, cut=cut, ended_in=ended_in)
-        self._hold_if_complete()
+        self._note_if_ready()
         return True
 
     def go_on_from(
@@ -731,12 +719,17 @@ class Stepper:
         """
         if cut is not None:
             self.cut, self.shards = cut.number, cut.shards
-        self.applied, self.stateful, self.over = Step(step - 1), stateful, over
-        self.ended_in, self.keeps, self._summed_in, self._applied_shards = ended_in, False, ViewNumber(0), 0
-        self._shard_state = shard_state if stateful else self._all
-        self._held, self._ahead = set(), ()
+        self.applied, self.share.stateful, self.over = Step(step - 1), stateful, over
+        self.last_step.ended_in, self.last_step.keeps_sums, self._work.summed_in, self.last_step.shards = (
+            ended_in,
+            False,
+            ViewNumber(0),
+            0,
+        )
+        self.share.shards = shard_state if stateful else self._all
+        self._work.computed, self._work.ahead = set(), ()
         if step > 0:  # before the first step no optimizer has a state
-            self.owned = owned or nothing(self.owned)
+            self.share.owned = owned or nothing(self.share.owned)
 
     def restored(
         self,
@@ -759,7 +752,7 @@ class Stepper:
 
     def found_no_checkpoint(self) -> bool:
         """Record that a :class:`Restore` task could read nothing. Return False if a member has appeared meanwhile."""
-        is_requested, self.restore = bool(self.restore), ()
+        is_requested, self.requests.restore = bool(self.requests.restore), ()
         return is_requested
 
     def exchange(self, step: Step) -> None:
@@ -767,7 +760,7 @@ class Stepper:
 
         See :attr:`begun`.
         """
-        self._exchanges = step
+        self.share.moving_for = step
 
     def exchanged(self, step: Step, shard_state: tuple[Shard, ...]) -> None:
         """Record that this member now holds the strategy state of the shards in `shard_state`.
@@ -775,7 +768,7 @@ class Stepper:
         This is allowed even after the view has ended, because a worker may hold more than its hello reports.
         """
         assert self.plan is not None
-        self._shard_state, self._exchanged = shard_state, (self.plan.view.number, step)
+        self.share.shards, self.share.last_move = shard_state, (self.plan.view.number, step)
 
     def enter(self, *, learns: bool = True) -> None:
         """Record that the script has entered the inner loop of the open step.
@@ -783,29 +776,29 @@ class Stepper:
         `learns` is false for a step without gradients, such as an evaluation or an update. Such a step has no rehearsal
         and leaves strategy state unchanged.
         """
-        self.stage, self._learns = Stage.INNER, learns
+        self.stage, self._work.learns = Stage.INNER, learns
 
     def passed(self, shard: Shard, took_us: int | None = None) -> None:
         """Record that the pass over `shard` has finished, taking `took_us` microseconds (None for an empty shard).
 
         This is allowed even after the view has ended, because the hello reports the shard as being computed.
         """
-        self._computing = None
-        self._held.add(shard)
+        self._work.computing = None
+        self._work.computed.add(shard)
         if took_us is not None:
-            self._took.append(max(1, took_us))
+            self._durations_us.append(max(1, took_us))
 
     @property
     def can_fall_back(self) -> bool:
         """Whether the open step has fewer shards than the job has while no worker is missing."""
-        return self.shards < self.full_shards
+        return self.shards < self.requests.full_shards
 
     def run_out_of_memory(self) -> None:
         """Record that a lack of memory has ended the script in a pass. Call this only if :attr:`can_fall_back`.
 
         The worker's hello may promise passes that it will never finish. Its status makes the leader end that view.
         """
-        self._abandon(Fallback(self.full_shards, too_few=self.shards))
+        self._abandon(Fallback(self.requests.full_shards, too_few=self.shards))
 
     def summed(self) -> bool:
         """Record that the open step's rounds are done, before joining its barrier.
@@ -815,7 +808,7 @@ class Stepper:
         if not self._is_open():
             return False
         assert self.plan is not None
-        self._summed_in = self.plan.view.number
+        self._work.summed_in = self.plan.view.number
         return True
 
     def apply(
@@ -845,9 +838,9 @@ class Stepper:
         """
         if not self._is_open():
             return False
-        self._shard_state, self.ended_in, self.keeps = shard_state, ended_in, keeps
+        self.share.shards, self.last_step.ended_in, self.last_step.keeps_sums = shard_state, ended_in, keeps
         self._leave_inner(step, costs, stop=stop, cut=cut)
-        self._hold_if_complete()
+        self._note_if_ready()
         return True
 
     def apply_beside(
@@ -864,44 +857,44 @@ class Stepper:
 
         This is always allowed, because the position already includes those results.
         """
-        if self._catching_up_since is None:
-            self._catching_up_since = now
-        self._shard_state, self.ended_in, self.keeps = (), ended_in, False
+        if self.catch_up.began_at is None:
+            self.catch_up.began_at = now
+        self.share.shards, self.last_step.ended_in, self.last_step.keeps_sums = (), ended_in, False
         self._leave_inner(step, costs, stop=stop, cut=cut)
 
     def strategy_advanced(self, *, stateful: bool) -> None:
         """Record whether the strategy keeps per-shard state, now that it has applied a step and any resharding."""
-        self.stateful = stateful
+        self.share.stateful = stateful
 
     def read_other_data(self) -> None:
         """Record that this joiner's rehearsal has read other data than the members, so it waits for the next epoch."""
-        self.held_back = True
+        self.catch_up.awaits_epoch = True
 
     def _leave_inner(self, step: Step, costs: Sequence[int], *, stop: bool, cut: Resharding | None) -> None:
         assert step == self.next_step, f"step {step} was applied after {self.applied}"
-        self.stage, self.applied, self._applied_shards = Stage.OUTER, step, self.shards
-        self._held, self._ahead, self._summed_in = set(), (), ViewNumber(0)
+        self.stage, self.applied, self.last_step.shards = Stage.OUTER, step, self.shards
+        self._work.computed, self._work.ahead, self._work.summed_in = set(), (), ViewNumber(0)
         if stop:
             self.over = "stop"
-        self.reassigned = self._deals is not None and self._deals.applied(step, costs)
-        cut = self._cut_after(Resharding(self.cut, self.shards), cut, learns=self._learns)
+        self.last_step.reassigned = self.view.assignments is not None and self.view.assignments.applied(step, costs)
+        cut = self._cut_after(Resharding(self.cut, self.shards), cut, learns=self._work.learns)
         self.cut = cut.number
         if cut.shards != self.shards:
             self._reshard(step, cut.shards)
 
     def _cut_after(self, present: Resharding, wanted: Resharding | None, *, learns: bool) -> Resharding:
         """Return the resharding in effect after a step that has `present`, and whose barrier has chosen `wanted`."""
-        if self.full_shards and not learns:
+        if self.requests.full_shards and not learns:
             return present  # `--shards` can repeat only a change that directly follows a training step
         return wanted if wanted is not None and wanted.number > present.number else present
 
     def _reshard(self, step: Step, shards: int) -> None:
         """Change the shard count after `step`, discarding the strategy state and pass durations of the old shards."""
-        self.shards, self.stateful, self.reassigned = shards, False, True
-        self._shard_state = self._all
-        self._took.clear()
-        if self._deals is not None:
-            self._deals.cut(step, shards)
+        self.shards, self.share.stateful, self.last_step.reassigned = shards, False, True
+        self.share.shards = self._all
+        self._durations_us.clear()
+        if self.view.assignments is not None:
+            self.view.assignments.cut(step, shards)
 
     def begin(
         self, *, entrance: bool = True, may_end: bool = True, stops: bool = False, starts_epoch: bool = False
@@ -913,10 +906,15 @@ class Stepper:
                 points, because that is where they receive their state.
             may_end: Whether training may end here, because the script has begun nothing that needs another step.
             stops: Whether the script wants no more steps, and waits to learn whether all other members agree.
-            starts_epoch: Whether the next step is the first of an epoch, at which a joiner is no longer held back.
+            starts_epoch: Whether the next step is the first of an epoch, which a joiner may be waiting for.
         """
-        self.held_back = self.held_back and not starts_epoch
-        self.stage, self._may_pause, self._may_end, self._stops = Stage.BETWEEN, entrance, may_end, stops
+        self.catch_up.awaits_epoch = self.catch_up.awaits_epoch and not starts_epoch
+        self.stage, self._boundary.may_pause, self._boundary.may_end, self._boundary.wants_stop = (
+            Stage.BETWEEN,
+            entrance,
+            may_end,
+            stops,
+        )
 
     def serve(self) -> Stage:
         """Record that the script begins no step for now and only serves its state. Return the stage that it was in."""
@@ -935,7 +933,7 @@ class Stepper:
         """Mark the view as ended because the driver found a broken link. Return True if it was open until now."""
         first = self._is_open()
         if first:
-            self._open = False
+            self.view.is_linked = False
         return first
 
     def settle(self, *, settled: bool) -> None:
@@ -943,14 +941,14 @@ class Stepper:
 
         This counts only while the view is open; otherwise the leader might let an owner leave too early.
         """
-        self.settled = settled and self._is_open()
+        self.share.settled = settled and self._is_open()
 
     def own(self, owned: str) -> None:
         """Extend this member's optimizer state to the packed set `owned`.
 
         This is allowed even after the view has ended, because a worker may hold more than its hello reports.
         """
-        self.owned = owned
+        self.share.owned = owned
 
     def disown(self, owned: str) -> bool:
         """Reduce this member's optimizer state to the packed set `owned`, before the driver drops the rest.
@@ -959,37 +957,41 @@ class Stepper:
         """
         if not self._is_open():
             return False
-        self.owned = owned
+        self.share.owned = owned
         return True
 
     def _is_open(self) -> bool:
-        return self._open and self._offered is None
+        return self.view.is_linked and self.view.offered is None
 
-    def _hold_if_complete(self) -> None:
+    def _note_if_ready(self) -> None:
         plan = self.plan
-        if plan is None or self.applied is None or self._looks_back or self._has_other_shards(plan):
+        if plan is None or self.applied is None or self.view.must_look_back or self._has_other_shards(plan):
             return
         if self.next_step == plan.step and not self._owes(plan):
-            self.holds = plan.view.number
+            self.view.ready_in = plan.view.number
 
     # ---------------------------------------------------------------- views
 
     def hear(self, orders: Instructions) -> None:
         """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
-        self.stop_asked = self.stop_asked or orders.stop
-        self.end_at, self.save, self.restore = orders.end_at, orders.save, orders.restore
-        self.ordered, self.full_shards, self.hold = orders.cut or self.ordered, orders.full_shards, orders.hold
+        self.requests.stop = self.requests.stop or orders.stop
+        self.requests.end_at, self.requests.save, self.requests.restore = orders.end_at, orders.save, orders.restore
+        self.requests.resharding, self.requests.full_shards, self.requests.update_hold = (
+            orders.cut or self.requests.resharding,
+            orders.full_shards,
+            orders.hold,
+        )
 
     def offer(self, plan: Plan, links: Payload = None) -> None:
         """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""
-        self._offered, self._open = (plan, links), True
+        self.view.offered, self.view.is_linked = (plan, links), True
 
     def close(self) -> Position:
         """End the current view, and return the frozen position for the next hello. See the module's invariants."""
         promised = max(1, FORMING_US // self.pass_us) if self.pass_us else 1
-        self._ahead = self._ahead[:promised]
-        self._open, self._frozen, self._offered = False, True, None
-        self.settled = not self.owned  # known when the next view has begun
+        self._work.ahead = self._work.ahead[:promised]
+        self.view.is_linked, self.catch_up.is_closed, self.view.offered = False, True, None
+        self.share.settled = not self.share.owned  # known when the next view has begun
         return self.position
 
     # ---------------------------------------------------------------- the end
@@ -997,13 +999,13 @@ class Stepper:
     def demand_save(self, *, gives_up: bool) -> None:
         """Ask for a :class:`SaveAlone` task, because the process ends soon and no other worker can take over its state.
 
-        `gives_up` means that it ends for lack of a leader. Check :attr:`is_held_up` afterwards.
+        `gives_up` means that it ends for lack of a leader. Check :attr:`is_save_blocked` afterwards.
         """
-        self.must_go, self.gives_up = True, gives_up
+        self.departure.must_save, self.departure.gives_up = True, gives_up
 
     def end_agreed(self, end_at: int) -> None:
         """Record that the members have agreed, without a leader, to end training after `end_at` steps."""
-        self.end_at = end_at
+        self.requests.end_at = end_at
 
     def end_committed(self) -> None:
         """Record that training is over for all workers, so that the only task from now on is :class:`End`."""
@@ -1020,16 +1022,11 @@ class Stepper:
         """
         if not self.takes_more:
             return False
-        self._received, self._received_in, self._received_cut = Step(step - 1), ended_in, cut
+        self.catch_up.received, self.catch_up.ended_in, self.catch_up.resharding = Step(step - 1), ended_in, cut
         if step > 0:
-            self.owned = nothing(self.owned)
-        self._arrived.append(_Arrived(step, state=state))
+            self.share.owned = nothing(self.share.owned)
+        self.catch_up.queue.append(Arrival(step, state=state))
         return True
-
-    @property
-    def received_cut(self) -> Resharding:
-        """The resharding that will be in effect once all catch-up data is applied."""
-        return self._received_cut
 
     def arrive_results(
         self,
@@ -1046,16 +1043,18 @@ class Stepper:
         """
         if not self.takes_more:
             return False
-        assert self._received is not None
-        assert step == self._received + 1, f"results of step {step} arrived after those of {self._received}"
-        self._received, self._received_in = step, ended_in
-        self._received_cut = self._cut_after(self._received_cut, cut, learns=learns)
-        self._arrived.append(_Arrived(step, results=results))
+        assert self.catch_up.received is not None
+        assert step == self.catch_up.received + 1, (
+            f"results of step {step} arrived after those of {self.catch_up.received}"
+        )
+        self.catch_up.received, self.catch_up.ended_in = step, ended_in
+        self.catch_up.resharding = self._cut_after(self.catch_up.resharding, cut, learns=learns)
+        self.catch_up.queue.append(Arrival(step, results=results))
         return True
 
     def expect(self, step: Step) -> None:
         """Record that the results of all steps up to `step` are in transit to this joiner."""
-        self._expected = max(self._expected, step)
+        self.catch_up.expected = max(self.catch_up.expected, step)
 
     def _check_caught_up(self, now: float) -> None:
         """Set `level` if this joiner has caught up with the members.
@@ -1064,7 +1063,12 @@ class Stepper:
         would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
         APPROACH_S one step's results are tolerated.
         """
-        if self.level or self.held_back or self._catching_up_since is None or self._received is None:
+        if (
+            self.catch_up.level
+            or self.catch_up.awaits_epoch
+            or self.catch_up.began_at is None
+            or self.catch_up.received is None
+        ):
             return
-        missing = self._expected - self._received
-        self.level = missing <= 0 or (missing == 1 and now >= self._catching_up_since + APPROACH_S)
+        missing = self.catch_up.expected - self.catch_up.received
+        self.catch_up.level = missing <= 0 or (missing == 1 and now >= self.catch_up.began_at + APPROACH_S)

@@ -34,9 +34,9 @@ def hold_of(stepper: Stepper, copied: int, steps: int) -> Hold | None:
         copied: The newest checkpoint request that the members had accepted when their state could last be saved.
         steps: The number of global steps that are done.
     """
-    hold = stepper.hold
+    hold = stepper.requests.update_hold
     if hold is None or stepper.plan is None or stepper.has_to_catch_up:
         return None
     if hold.is_trial:
         return hold if steps > hold.step else None
-    return hold if copied >= hold.order and not stepper.must_go else None
+    return hold if copied >= hold.order and not stepper.departure.must_save else None

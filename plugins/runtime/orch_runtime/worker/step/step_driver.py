@@ -309,7 +309,7 @@ class StepDriver:
             self.stop_wanted = True
         if not wanted or self.applied is None or self.applied < 0 or self.epoch.is_fast_forwarding:
             return False
-        if self._ranks.decided("run.stop()", lambda: self._stepper.end_at is not None):
+        if self._ranks.decided("run.stop()", lambda: self._stepper.requests.end_at is not None):
             return False
         self._bridge.tell_now(stops=self.applied)
         with self._bridge as stepper:
@@ -394,7 +394,9 @@ class StepDriver:
         if whole and self.history.irregular:
             return
         if over and (self.over or not whole):
-            self._checkpoints.stop(self._stepper.ended_in, lambda: replace(self._state.snapshot(cursor), over=""))
+            self._checkpoints.stop(
+                self._stepper.last_step.ended_in, lambda: replace(self._state.snapshot(cursor), over="")
+            )
             self._keep_last_state()
         elif not over:
             self._checkpoints.begin(self.next_step, lambda: self._state.snapshot(cursor), None)
@@ -735,7 +737,7 @@ class StepDriver:
             case SaveAlone():
                 self._save_alone()
             case LookBack():
-                look = partial(self._checkpoints.reader.newer_than, self.global_step, self._stepper.ended_in)
+                look = partial(self._checkpoints.reader.newer_than, self.global_step, self._stepper.last_step.ended_in)
                 if name := self._ranks.decided("looking for a newer checkpoint", look):
                     self.give_way(f"other workers have continued without it, and have saved {name}")
                 with self._bridge as stepper:
@@ -808,7 +810,7 @@ class StepDriver:
             stepper.leave_loops(why)
         self._state.leave_batches()
         self.gradients.stop_watching()
-        self._checkpoints.end(self._stepper.ended_in, self._state.snapshot)
+        self._checkpoints.end(self._stepper.last_step.ended_in, self._state.snapshot)
         self.history.cursor = self.cursor.entrance(self.cursor.epoch)  # a worker that joins now runs no more steps
         self._bridge.tell_now(done=self.finished(), left=self.applied)
         with suppress(Ended):

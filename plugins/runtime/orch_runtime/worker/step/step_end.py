@@ -127,7 +127,7 @@ class StepEnd:
         is_step, is_survey = kind is ExchangeKind.STEP, kind is ExchangeKind.SURVEY
         if is_step:
             self.slow_exchange.begin(work.passes_s)
-        may_save = stepper.hold is None and not (self._guard.holds_checkpoints or state.lineage.drifts)
+        may_save = stepper.requests.update_hold is None and not (self._guard.holds_checkpoints or state.lineage.drifts)
         is_scored = is_step and may_save and state.has_scored_weights
         return BarrierPart(
             is_scored=is_scored,
@@ -138,7 +138,7 @@ class StepEnd:
             stamp=state.lineage.stamp,
             cursor=state.cursor,
             slow_exchange=self.slow_exchange.report,
-            resharding=stepper.ordered,
+            resharding=stepper.requests.resharding,
             pass_us=stepper.cost,
             data_checksum=work.data_checksum,
             gradient_checksum=state.exactness.gradient_checksum,
@@ -146,7 +146,7 @@ class StepEnd:
             leftovers=self._prepared.leftovers.report if is_step else "",
             payload="\n".join(work.found) if is_step or is_survey else work.payload,
             saves=self._checkpoints.willing(
-                stepper.save,
+                stepper.requests.save,
                 state.global_step + is_step,
                 evaluates=kind is ExchangeKind.EVALUATION,
                 ends_epoch=is_step and work.ends_epoch and not irregular,
@@ -370,7 +370,7 @@ class StepEnd:
         return planned_resharding(self._spec.cuts, self._state.cursor, results.step, self._stepper.cut) or results.cut
 
     def _report_reassignment(self, results: Decision) -> None:
-        if self._stepper.reassigned:
+        if self._stepper.last_step.reassigned:
             if self._links.is_first:
                 telemetry.DEAL_CHANGES.add(1)  # one of all members counts it
             mine = len(self._stepper.dealt(self._stepper.next_step))

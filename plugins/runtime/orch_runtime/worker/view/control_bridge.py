@@ -195,7 +195,7 @@ class ControlBridge:
             self._waiting -= 1
 
     def _wake_if_there_is_news(self) -> None:
-        news = (self._stepper.holds, self._stepper.level, self._stepper.settled)
+        news = (self._stepper.view.ready_in, self._stepper.catch_up.level, self._stepper.share.settled)
         if news != self._news:
             if news[0] != self._news[0] and self._told.cursor is not None:
                 self._held_evaluations = self._told.cursor.evaluations
@@ -379,7 +379,7 @@ class ControlBridge:
         with self as stepper:
             self._sizes[step] = size
             if cursor is not None:
-                cut = planned_resharding(self._cuts, cursor, step, stepper.received_cut.number) or cut
+                cut = planned_resharding(self._cuts, cursor, step, stepper.catch_up.resharding.number) or cut
             if not stepper.arrive_results(step, results, ViewNumber(results.ended_in), cut, learns=learns):
                 return False
             if cursor is not None and learns:
@@ -445,7 +445,7 @@ class ControlBridge:
             return Reading(
                 position,
                 replace(self._told, cursor=self._received_cursor) if is_behind else self._told,
-                stepper.holds,
+                stepper.view.ready_in,
                 self._held_evaluations,
                 stepper.begun,
                 stepper.exchanges,

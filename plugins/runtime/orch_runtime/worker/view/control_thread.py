@@ -316,8 +316,8 @@ class ControlThread:
         """Make the script save its whole state, after it has finished alone whatever prevents that."""
         with self._bridge as stepper:
             stepper.demand_save(gives_up=self._leaderless.gives_up)
-            is_held_up = stepper.is_held_up
-        if is_held_up:
+            is_save_blocked = stepper.is_save_blocked
+        if is_save_blocked:
             self._handle(GoAlone())
 
     def _poll_leaderless(self, now: float, told: Told) -> None:

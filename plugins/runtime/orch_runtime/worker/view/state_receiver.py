@@ -123,7 +123,7 @@ class StateReceiver:
         while not (self._stopped or self.follower.lost):
             members = {member.worker: member for member in self._members()}
             with self._bridge as stepper:
-                stateful = stepper.stateful or stepper.applied is None
+                stateful = stepper.share.stateful or stepper.applied is None
             feeder = self.follower.ask(list(members), stateful=stateful)
             if feeder is not None:
                 try:
