@@ -538,7 +538,7 @@ never-cuts-back: the full shard count returns with the missing worker
 tries-too-few-again: a shard count that has run out of memory is not requested again
     leader.recutting._rule_out: too_few=too_few, =>
 backlog-hides-shards: a joiner's hello has the shard count that follows from the results that it has yet to apply
-    worker.stepper.Stepper.position: shards = self.catch_up.resharding.shards => shards = 0
+    worker.stepper.Stepper.position: shards = catch_up.resharding.shards => shards = 0
 plan-ignores-fallback: a view's plan has the shard count to which a member falls back
     worker.view_plan._shards_of: if position.fallback is None else position.fallback.shards =>
 computes-with-own-shards: a member whose shard count is not the plan's falls back too

@@ -412,15 +412,10 @@ class Stepper:
 
     @property
     def position(self) -> Position:
-        if self.catch_up.received is not None and (self.applied is None or self.catch_up.received > self.applied):
-            shards = self.catch_up.resharding.shards
-            return Position(
-                self.catch_up.received,
-                cost=self.cost,
-                shards=shards,
-                ended_in=self.catch_up.ended_in,
-                owned=self.share.owned,
-            )
+        catch_up, owned = self.catch_up, self.share.owned
+        if catch_up.received is not None and (self.applied is None or catch_up.received > self.applied):
+            shards = catch_up.resharding.shards
+            return Position(catch_up.received, cost=self.cost, shards=shards, ended_in=catch_up.ended_in, owned=owned)
         subtrees = maximal(self._work.computed, self.shards)
         partials = tuple(tuple(Shard(shard) for shard in range(one.lo, one.hi)) for one in subtrees)
         state, ahead = self.share.shards, self._work.ahead
@@ -435,7 +430,7 @@ class Stepper:
             ended_in=self.last_step.ended_in,
             summed_in=self._work.summed_in,
             keeps=self.last_step.keeps_sums,
-            owned=self.share.owned,
+            owned=owned,
             learns=self._work.learns,
             fallback=self.fallback,
             applied_shards=self.last_step.shards,
@@ -587,10 +582,8 @@ class Stepper:
         step = self.next_step
         if self.view.must_look_back:
             return LookBack(step)
-        if self._has_other_shards(plan):
-            return (
-                Open(step) if self._boundary.wants_stop else self._fall_back(plan)
-            )  # a state is complete only at the next batch
+        if self._has_other_shards(plan):  # a state is complete only at the next batch
+            return Open(step) if self._boundary.wants_stop else self._fall_back(plan)
         if self._owes(plan):
             without = plan.without_state if plan.me == plan.donor else ()
             lagging = plan.lagging if plan.me == plan.feeder else ()
@@ -606,12 +599,8 @@ class Stepper:
             return Wait(paused=True)
         if plan.view.awaits_main and self._boundary.may_pause and not self.requests.stop:
             return Wait(paused=True)  # also within the step, so that the main worker runs the code that follows it
-        if (
-            self.stage is Stage.BETWEEN
-            and self._boundary.wants_stop
-            and self.requests.end_at is None
-            and not self.requests.stop
-        ):
+        awaits_agreement = self._boundary.wants_stop and self.requests.end_at is None and not self.requests.stop
+        if awaits_agreement and self.stage is Stage.BETWEEN:
             return Wait()
         if moves := self._moves(plan, step):
             self.share.moving_for = step
@@ -720,14 +709,9 @@ class Stepper:
         if cut is not None:
             self.cut, self.shards = cut.number, cut.shards
         self.applied, self.share.stateful, self.over = Step(step - 1), stateful, over
-        self.last_step.ended_in, self.last_step.keeps_sums, self._work.summed_in, self.last_step.shards = (
-            ended_in,
-            False,
-            ViewNumber(0),
-            0,
-        )
+        self.last_step.ended_in, self.last_step.keeps_sums, self.last_step.shards = ended_in, False, 0
         self.share.shards = shard_state if stateful else self._all
-        self._work.computed, self._work.ahead = set(), ()
+        self._work.computed, self._work.ahead, self._work.summed_in = set(), (), ViewNumber(0)
         if step > 0:  # before the first step no optimizer has a state
             self.share.owned = owned or nothing(self.share.owned)
 
@@ -909,12 +893,8 @@ class Stepper:
             starts_epoch: Whether the next step is the first of an epoch, which a joiner may be waiting for.
         """
         self.catch_up.awaits_epoch = self.catch_up.awaits_epoch and not starts_epoch
-        self.stage, self._boundary.may_pause, self._boundary.may_end, self._boundary.wants_stop = (
-            Stage.BETWEEN,
-            entrance,
-            may_end,
-            stops,
-        )
+        self.stage = Stage.BETWEEN
+        self._boundary.may_pause, self._boundary.may_end, self._boundary.wants_stop = entrance, may_end, stops
 
     def serve(self) -> Stage:
         """Record that the script begins no step for now and only serves its state. Return the stage that it was in."""
@@ -976,11 +956,8 @@ class Stepper:
         """Adopt the stop, reshard, save and restore requests of a newly received cluster state."""
         self.requests.stop = self.requests.stop or orders.stop
         self.requests.end_at, self.requests.save, self.requests.restore = orders.end_at, orders.save, orders.restore
-        self.requests.resharding, self.requests.full_shards, self.requests.update_hold = (
-            orders.cut or self.requests.resharding,
-            orders.full_shards,
-            orders.hold,
-        )
+        self.requests.resharding = orders.cut or self.requests.resharding
+        self.requests.full_shards, self.requests.update_hold = orders.full_shards, orders.hold
 
     def offer(self, plan: Plan, links: Payload = None) -> None:
         """Queue the plan and links of a newly opened group, replacing any plan that was not adopted yet."""
@@ -1043,13 +1020,12 @@ class Stepper:
         """
         if not self.takes_more:
             return False
-        assert self.catch_up.received is not None
-        assert step == self.catch_up.received + 1, (
-            f"results of step {step} arrived after those of {self.catch_up.received}"
-        )
-        self.catch_up.received, self.catch_up.ended_in = step, ended_in
-        self.catch_up.resharding = self._cut_after(self.catch_up.resharding, cut, learns=learns)
-        self.catch_up.queue.append(Arrival(step, results=results))
+        catch_up = self.catch_up
+        assert catch_up.received is not None
+        assert step == catch_up.received + 1, f"results of step {step} arrived after those of {catch_up.received}"
+        catch_up.received, catch_up.ended_in = step, ended_in
+        catch_up.resharding = self._cut_after(catch_up.resharding, cut, learns=learns)
+        catch_up.queue.append(Arrival(step, results=results))
         return True
 
     def expect(self, step: Step) -> None:
@@ -1063,12 +1039,8 @@ class Stepper:
         would have to wait. If sending results takes nearly as long as a step, something is always in transit, so after
         APPROACH_S one step's results are tolerated.
         """
-        if (
-            self.catch_up.level
-            or self.catch_up.awaits_epoch
-            or self.catch_up.began_at is None
-            or self.catch_up.received is None
-        ):
+        catch_up = self.catch_up
+        if catch_up.level or catch_up.awaits_epoch or catch_up.began_at is None or catch_up.received is None:
             return
-        missing = self.catch_up.expected - self.catch_up.received
-        self.catch_up.level = missing <= 0 or (missing == 1 and now >= self.catch_up.began_at + APPROACH_S)
+        missing = catch_up.expected - catch_up.received
+        catch_up.level = missing <= 0 or (missing == 1 and now >= catch_up.began_at + APPROACH_S)

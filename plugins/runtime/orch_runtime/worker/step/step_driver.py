@@ -394,9 +394,8 @@ class StepDriver:
         if whole and self.history.irregular:
             return
         if over and (self.over or not whole):
-            self._checkpoints.stop(
-                self._stepper.last_step.ended_in, lambda: replace(self._state.snapshot(cursor), over="")
-            )
+            ended_in = self._stepper.last_step.ended_in
+            self._checkpoints.stop(ended_in, lambda: replace(self._state.snapshot(cursor), over=""))
             self._keep_last_state()
         elif not over:
             self._checkpoints.begin(self.next_step, lambda: self._state.snapshot(cursor), None)

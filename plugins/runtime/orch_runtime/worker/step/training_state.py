@@ -544,9 +544,8 @@ class TrainingState:
     def _first_shards(self, stored: Stored) -> int:
         """Return the shard count for the first step after a checkpoint. A resumed job may ask for another one."""
         spec, snapshot = self._spec, stored.snapshot
-        has_own_count = self._stepper.requests.resharding.number and (
-            spec.fixed_shards or spec.recut_after_s is not None
-        )
+        requested = self._stepper.requests.resharding
+        has_own_count = requested.number and (spec.fixed_shards or spec.recut_after_s is not None)
         if not (has_own_count and self._checkpoints.reader.is_foreign(stored)):
             return snapshot.cut.shards
         return next((count for at, count in reversed(spec.cuts) if at <= snapshot.global_step), spec.shards)
