@@ -1,0 +1,33 @@
+"""The guard of the runtime's interface finds unused names and paths behind a run."""
+
+import runpy
+from pathlib import Path
+
+import pytest
+
+GUARD = runpy.run_path(str(Path(__file__).parents[1] / ".ci" / "runtime_api.py"))
+
+
+@pytest.mark.parametrize(
+    ("exported", "code", "expected"),
+    [
+        ("", "self._session.prepared.models", None),
+        ("from orch_runtime.worker.run import current as now", "training.now()", None),
+        ("from orch_runtime.worker.run import current", "", "no distribution uses current"),
+        ("", "current()._session.steps", "current()._session is private"),
+        ("", "self.run._adapter_session", "self.run._adapter_session is private"),
+        ("", "self._session._steps.over", "self._session._steps is private"),
+        ("", "adapter_session(run)._steps", "adapter_session(run)._steps is private"),
+    ],
+)
+def test_distributions_use_the_runtime_only_through_the_names_that_it_exports(tmp_path, exported, code, expected):
+    files = {
+        "runtime/orch_runtime/worker/run.py": "run._session.begin()",
+        "runtime/orch_runtime/api/training.py": f"from orch_runtime.worker.run import Run\n{exported}",
+        "adapters/orch_adapters/loop.py": f"from orch_runtime.api.training import Run\n{code}",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True)
+        (tmp_path / name).write_text(text)
+    found = [message.split(": ")[1] for message in GUARD["problems"](tmp_path)]
+    assert found == ([expected] if expected else [])
