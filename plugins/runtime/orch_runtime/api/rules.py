@@ -5,7 +5,6 @@ from orch_runtime.protocol.agent.worker_restarts import (
     FIRST_DELAY_S,
     FORGIVING_STEPS,
     LONGEST_DELAY_S,
-    UNKILLABLE_S,
     WINDOW_S,
     Intent,
     Process,
