@@ -90,6 +90,7 @@ check: $(STAMP) $(BIN)/deno ## Lint, format, types, import rules, dependencies, 
 	@for example in examples/*; do $(BIN)/mypy $$example || exit 1; done
 	$(BIN)/lint-imports --no-logo --no-cache
 	$(PY) .ci/public_api.py
+	$(PY) .ci/runtime_api.py
 	@for dist in $(DISTS); do \
 		name=$$(sed -n '/^\[project\]/,/^$$/s/^name = "\(.*\)"/\1/p' $$dist/pyproject.toml | tr - _); \
 		echo "deptry $$dist ($$name)"; (cd $$dist && "$(CURDIR)/$(BIN)/deptry" $$name --no-ansi \
