@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from orch_core import __version__
-from orch_testing import template
+from orch_testing.templates import TEMPLATES
 
 pytestmark = pytest.mark.slow
 
@@ -100,11 +100,12 @@ def test_a_new_plugins_own_tests_pass(made: GeneratedPlugin) -> None:
     assert "11 passed" in done.stdout
 
 
-def test_a_new_plugin_is_in_our_own_style(tmp_path: Path, orch: Run) -> None:
+@pytest.mark.parametrize("kind", TEMPLATES)
+def test_a_new_plugin_is_in_our_own_style(tmp_path: Path, orch: Run, kind: str) -> None:
     """Both a short name and the longest allowed name are checked, because the generated lines must not be too long."""
     for name in ("x", LONG):
         folder = tmp_path / name
-        assert orch("plugins", "new", "sync", name, "--dir", str(folder))[0] == 0
+        assert orch("plugins", "new", kind, name, "--dir", str(folder))[0] == 0
         source = f'src = ["{folder}"]'
         for command in (["check"], ["format", "--check"]):
             config = ["--config", str(TREE / "pyproject.toml"), "--config", source, "--no-cache"]
@@ -194,6 +195,7 @@ def test_what_cannot_be_checked_is_one_sentence(orch: Run, argv: list[str], said
         ("my-own", "cannot be called 'my-own'"),
         ("../mine", "cannot be called '../mine'"),
         (f"{LONG}s", "at most 40 characters"),
+        ("none", "that word is reserved"),
         ("tensor", "its class Tensor would hide one of orch's"),
         ("allreduce", f"(orch-sync-allreduce {__version__}) is installed already"),
     ],
@@ -209,6 +211,13 @@ def test_a_bad_name_is_one_sentence(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(("kind", "said"), [("gaurd", "choose one of sync, checkpoint"), ("guard", "is reserved")])
+def test_an_unknown_kind_and_a_guard_called_off_are_refused(orch: Run, kind: str, said: str, tmp_path: Path) -> None:
+    code, _, err = orch("plugins", "new", kind, "off", "--dir", str(tmp_path / "off"))
+    assert (code, list(tmp_path.iterdir())) == (2, [])
+    assert said in err
+
+
 def test_no_folder_is_written_over(orch: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     there = tmp_path / "orch-sync-mine"
@@ -222,8 +231,7 @@ def test_no_folder_is_written_over(orch: Run, tmp_path: Path, monkeypatch: pytes
 
 
 def test_all_is_written_or_nothing(orch: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    files = dict(template.FILES) | {"README.md/below-a-file": ""}
-    monkeypatch.setattr(template, "FILES", files)
+    monkeypatch.setitem(TEMPLATES["sync"].modules, "plugin.py/below-a-file", "")
     code, _, err = orch("plugins", "new", "sync", "mine", "--dir", str(tmp_path / "a" / "mine"))
     assert code == 2
     assert "cannot be written" in err

@@ -2,5 +2,5 @@
 
 COMMANDS = {
     "plugins.check": "Check that a gradient strategy survives failures.",
-    "plugins.new": "Create a package with a gradient strategy of your own.",
+    "plugins.new": "Create a package with a plugin of your own.",
 }

@@ -1,5 +1,6 @@
 """The `orch plugins new KIND NAME` subcommand, which generates a working plugin package as a starting point."""
 
+import keyword
 import os
 import re
 import shlex
@@ -10,6 +11,7 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_testing.templates import ALIASES, TEMPLATES
 
 NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 LONGEST = 40
@@ -18,7 +20,7 @@ TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Te
 
 
 @click.command("new")
-@click.argument("kind", metavar="sync|panel")
+@click.argument("kind")
 @click.argument("name")
 @click.option(
     "--dir",
@@ -30,25 +32,25 @@ TAKEN = frozenset({"Bucket", "Comm", "GradientSync", "Mapping", "SyncSuite", "Te
 def command(kind: str, name: str, folder: Path | None) -> None:
     """Create a package with a working plugin and a README.
 
-    sync is a gradient strategy with an option and tests, for orch run --sync NAME. panel is a live card of the
-    dashboard.
+    \b
+    KIND is one of:
+      sync        a gradient strategy, for --sync NAME
+      checkpoint  a checkpoint store, for --checkpoint NAME://...
+      telemetry   an exporter, for --telemetry NAME
+      guard       a rule against bad steps, for --guard NAME
+      panel       a live card of the dashboard
     """
-    from orch_testing.template import FILES, PANEL_FILES, fill
-
-    if kind not in ("sync", "panel"):
-        raise ConfigurationError(f"orch can write sync and panel plugins only: orch plugins new sync {name}")
+    kind = ALIASES.get(kind, kind)
+    if (template := TEMPLATES.get(kind)) is None:
+        raise ConfigurationError(f"there is no template for the kind {kind!r}: choose one of {', '.join(TEMPLATES)}")
     class_name = _check(kind, name)
-    files, what, module = (FILES, "strategy", "strategy.py") if kind == "sync" else (PANEL_FILES, "card", "plugin.py")
     folder = Path(f"orch-{kind}-{name}") if folder is None else folder
-    _write(folder, {fill(path, name, class_name): fill(text, name, class_name) for path, text in files.items()})
-    where = shlex.quote(str(folder))
-    click.echo(f"the {what} is in {folder / f'orch_{kind}_{name}' / module}, and works as it is. Next:\n")
+    _write(folder, template.files(name, class_name))
+    where, module = shlex.quote(str(folder)), folder / f"orch_{kind}_{name}" / next(iter(template.modules))
+    click.echo(f"the {template.noun} is in {module}, and works as it is. Next:\n")
     click.echo(f"  pip install -e {where if folder.is_absolute() else f'./{where}'}")
-    if kind == "panel":
-        click.echo("  orch run --dashboard train.py")
-        return
-    click.echo(f"  orch plugins check {kind}:{name}")
-    click.echo(f"  orch run --{kind} {name} train.py")
+    for line in template.commands:
+        click.echo(f"  {line.replace('NAME', name)}")
 
 
 def _check(kind: str, name: str) -> str:
@@ -63,6 +65,8 @@ def _check(kind: str, name: str) -> str:
     class_name = "".join(part.capitalize() for part in name.split("_"))
     if kind == "sync" and class_name in TAKEN:
         raise ConfigurationError(f"a plugin cannot be called {name!r}: its class {class_name} would hide one of orch's")
+    if (kind, name) == ("guard", "off") or (kind == "sync" and keyword.iskeyword(class_name)):
+        raise ConfigurationError(f"a {kind} plugin cannot be called {name!r}: that word is reserved, so choose another")
     if known := [found for found in plugins.installed().available() if (found.kind, found.name) == (kind, name)]:
         raise ConfigurationError(f"{known[0]} is installed already: choose another name, or uninstall {known[0].dist}")
     return class_name

@@ -1,0 +1,8 @@
+"""The packages that `orch plugins new KIND NAME` generates, with one module for each kind."""
+
+from orch_testing.templates import checkpoint, guard, panel, sync, telemetry
+
+TEMPLATES = {
+    one.kind: one for one in (sync.TEMPLATE, checkpoint.TEMPLATE, telemetry.TEMPLATE, guard.TEMPLATE, panel.TEMPLATE)
+}
+ALIASES = {"store": "checkpoint", "exporter": "telemetry"}
