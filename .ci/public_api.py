@@ -1,10 +1,13 @@
 """Fail if a name that docs/reference/api.md lists has disappeared or changed incompatibly.
 
+Also fail if a plugin uses a name of the core that neither that page nor unstable_imports.toml lists.
+
     public_api.py [--update]
 
 public_api.json records the interface. --update adds what is new to it, and refuses to record a break.
 """
 
+import ast
 import dataclasses
 import enum
 import importlib
@@ -12,13 +15,16 @@ import inspect
 import json
 import re
 import sys
+import tomllib
 import typing
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from itertools import zip_longest
 from pathlib import Path
 
 RECORD = Path(__file__).with_suffix(".json")
-PAGE = Path(__file__).parents[1] / "docs/reference/api.md"
+UNSTABLE = RECORD.with_name("unstable_imports.toml")
+ROOT = Path(__file__).parents[1]
+PAGE = ROOT / "docs/reference/api.md"
 ABSTRACT = "abstract"
 HOOKS = "orch_core.hookspecs.orch_"
 
@@ -70,6 +76,42 @@ def breaks(recorded: Interface, present: Interface) -> list[str]:
     return found + [f"{name} now, which breaks subclasses" for name in added if name.rpartition(".")[0] in recorded]
 
 
+def unlisted_imports(plugins: Path, public: Collection[str], unstable: Mapping[str, list[str]]) -> list[str]:
+    """Return a line for each name of the core that a plugin in the folder `plugins` uses without permission."""
+    found = []
+    for file in sorted(plugins.glob("*/orch_*/**/*.py")):
+        if (plugin := file.relative_to(plugins).parts[0]) != "runtime":  # it implements the core's contracts
+            allowed = {*public, *(f"orch_core.{name}" for name in unstable.get(plugin, ()))}
+            found += [f"{file.relative_to(plugins)}: {name}" for name in sorted(core_names(file.read_text()) - allowed)]
+    return found
+
+
+def core_names(source: str) -> set[str]:
+    """Return the dotted names of the core that `source` imports, or reads from a module that it imports."""
+    nodes, imports = [*ast.walk(ast.parse(source))], list[tuple[str, str]]()  # (local name, dotted name)
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom):
+            imports += [(one.asname or one.name, f"{node.module}.{one.name}") for one in node.names]
+        elif isinstance(node, ast.Import):
+            imports += [(one.asname or one.name, one.name) for one in node.names]
+    imports = [(local, dotted) for local, dotted in imports if dotted.partition(".")[0] == "orch_core"]
+    paths = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute)} if imports else set()
+    found = set()
+    for local, dotted in imports:
+        read = {dotted + path.removeprefix(local) for path in paths if path.startswith(f"{local}.")}
+        found |= set(filter(_is_in_module, read)) or {dotted}
+    return found - {"orch_core"}
+
+
+def _is_in_module(dotted: str) -> bool:
+    """Return whether `dotted` names an attribute of a module, and no submodule."""
+    module, _, name = dotted.rpartition(".")
+    try:
+        return getattr(getattr(importlib.import_module(module), name), "__name__", "") != dotted
+    except (ModuleNotFoundError, AttributeError):  # a member of a class, or of a variable that hides the module
+        return False
+
+
 def _offers(now: list[str], before: list[str]) -> bool:
     """Return whether a hook still has all its arguments. It may gain more: plugins take those that they name."""
     return {*before} <= {*now}
@@ -111,6 +153,8 @@ def main() -> None:
         RECORD.write_text(json.dumps(present, indent=0, sort_keys=True) + "\n")
     elif present != recorded:
         sys.exit("the public API has grown: record that with .venv/bin/python .ci/public_api.py --update")
+    if found := unlisted_imports(ROOT / "plugins", present, tomllib.loads(UNSTABLE.read_text())):
+        sys.exit("\n".join([f"use public names instead of these, or list them in {PAGE.name} or {UNSTABLE}:", *found]))
     print(f"public API: {len(present)} names and members are compatible")
 
 

@@ -40,3 +40,26 @@ def test_a_class_may_lose_no_method_and_gain_no_abstract_one():
     assert breaks(before, contract()) == ["name.read is gone"]
     [found] = breaks(before, contract(read=lambda self: 0, write=abc.abstractmethod(lambda self: 0)))
     assert found.startswith("name.write is abstract")
+
+
+def test_a_hook_may_gain_an_argument_but_lose_none():
+    hook = "orch_core.hookspecs.orch_make_consensus"
+    assert not GUARD["breaks"]({hook: "spec"}, {hook: "spec options"})
+    assert GUARD["breaks"]({hook: "spec options"}, {hook: "spec"})
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from orch_core.contracts.codec import encode as dump",
+        "def later():\n    from orch_core.contracts import codec\n    codec.encode(1).hex()",
+        "import orch_core.contracts.codec\norch_core.contracts.codec.encode",
+        "import orch_core as orch\norch.contracts.codec.encode",
+    ],
+)
+def test_a_plugin_may_use_only_listed_names_of_the_core(tmp_path, source):
+    (tmp_path / "mine/orch_mine").mkdir(parents=True)
+    (tmp_path / "mine/orch_mine/plugin.py").write_text(source)
+    unlisted, name = GUARD["unlisted_imports"], "contracts.codec.encode"
+    assert unlisted(tmp_path, [], {"other": [name]}) == [f"mine/orch_mine/plugin.py: orch_core.{name}"]
+    assert unlisted(tmp_path, [f"orch_core.{name}"], {}) == unlisted(tmp_path, [], {"mine": [name]}) == []
