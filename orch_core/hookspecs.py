@@ -103,7 +103,8 @@ def orch_make_checkpoint_store(url: str) -> CheckpointStore | None:
     Called in each process that writes or reads checkpoints, possibly several times.
 
     Args:
-        url: The location of the checkpoints. Its scheme selects the plugin of that name.
+        url: The location of the checkpoints. Its scheme selects the plugin of that name. The key KEY in the store at
+            URL/JOB must be the key JOB/KEY in the store at URL.
 
     Returns:
         The store, or None if the plugin does not handle this URL, which is an error.
@@ -135,7 +136,7 @@ def orch_make_dashboard(job: JobSpec, folder: Path, port: int, host: str, url: s
     Args:
         job: The job's settings.
         folder: The job's folder.
-        port: The port to listen on; if it is taken, use the next free one. 0 means any free port.
+        port: The port to listen on; if it is taken, prefer the next free one. 0 means any free port.
         host: The address to listen on.
         url: The URL at which a proxy publishes the page, or "".
 

@@ -51,6 +51,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "orch demo": "the tests of plugins/demo run all of them",
     "ORCH_HOME=orch-demo": "it opens the page of an ended job, as tests/integration/test_dashboard.py does",
     "cd orch-demo": "test_night.py of plugins/dashboard_panel asks that job",
+    "vault://": "it needs packages that pip installs; tests/integration/test_outside_plugins.py has them",
     "sync largest": "it needs a package that pip installs; the fixture `author` does without pip",
     "sync:largest": "it needs a package that pip installs; the fixture `author` does without pip",
 }

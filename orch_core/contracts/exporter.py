@@ -48,7 +48,7 @@ class Exporter(ABC):
 
 
 class Dashboard(ABC):
-    """A plugin object that serves a job's live web page from a separate process."""
+    """A plugin object that serves a job's live web page. It lives in the agent, so heavy work needs a process."""
 
     #: A message to show the user after `start`, for example that the requested port was taken.
     note: str = ""
@@ -115,4 +115,4 @@ class Dashboard(ABC):
 
     @abstractmethod
     def close(self) -> None:
-        """Stop serving the page."""
+        """Stop serving the page. Also called if `start` has failed."""

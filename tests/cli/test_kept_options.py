@@ -141,6 +141,7 @@ def test_errors_name_their_remedy():
     for line, text in [
         ("--procs-per-worker 2", "does not work with .* taken over: --sync topk .--without"),
         ("--without dashbord", "'dashbord' names no option"),
+        ("--dashboard panel", "use --dashboard --dashboard-plugin panel"),
         ("--dashboard --no-dashboard", "exclude each other"),
     ]:
         with pytest.raises(click.UsageError, match=text):
@@ -173,6 +174,14 @@ def test_a_missing_strategy_falls_back_with_a_warning_about_the_weights():
     options = resume()
     assert (options.asked.sync, options.asked.sync_options) == ("allreduce", {})
     assert options.messages[0].endswith("the default applies, which may change the weights")
+
+
+def test_a_job_whose_dashboard_plugin_is_missing_resumes_without_a_page():
+    run("--dashboard --dashboard-plugin panel")
+    (FOLDER / "job.json").write_text((FOLDER / "job.json").read_text().replace('"panel"', '"gone"'))
+    assert resume().dashboard_port is None
+    assert "no dashboard plugin is called 'gone'" in resume().messages[0]
+    assert resume("--dashboard-plugin panel").dashboard_port == 8080
 
 
 def test_a_scaled_job_keeps_its_size_also_in_the_printed_command():

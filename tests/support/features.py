@@ -20,6 +20,7 @@ PROMISES = (
     "no single point of failure",
     "a split brain does no damage",
     "a custom sync strategy",
+    "plugins of others",
     "true reports",
     "low cost",
     "same result or a message",

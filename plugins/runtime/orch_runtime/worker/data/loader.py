@@ -1,6 +1,7 @@
 """The interface through which the loops read any kind of data, and the handling of collated batches.
 
-The runtime's own loader reads map-style data sets. Plugins add others with the hook ``orch_make_loader``.
+The runtime's own loader reads map-style data sets. Plugins add others with the hook ``orch_make_loader``. Most need
+only ``orch_open_dataset``, which is public and does not involve this interface.
 """
 
 import copy

@@ -1,0 +1,57 @@
+"""The data sets that loader plugins open. This module is also such a plugin."""
+
+from importlib.metadata import EntryPoint, entry_points
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import IterableDataset
+
+from orch_core import plugins
+from orch_core.contracts.errors import ConfigurationError, LoopError
+from orch_core.hookspecs import hookimpl
+
+
+class Counting(IterableDataset):
+    def __iter__(self):
+        info = torch.utils.data.get_worker_info()
+        return iter(range(8) if info is None else range(info.id, 8, info.num_workers))
+
+
+@hookimpl
+def orch_open_dataset(source):
+    return {"indexed": range(8), "stream": Counting(), "generator": (one for one in range(8))}.get(source)
+
+
+@pytest.fixture(autouse=True)
+def _installed(monkeypatch):
+    own = [entry for kind in ("sync", "loader") for entry in entry_points(group=f"orch.{kind}")]
+    registry = plugins.Plugins([*own, EntryPoint("counting", __name__, "orch.loader")])
+    monkeypatch.setattr(plugins, "installed", lambda: registry)
+
+
+@pytest.mark.parametrize("source", ["indexed", "stream"])
+def test_every_loop_reads_each_sample_of_an_opened_source_once(alone, source):
+    run, model, trained = alone(shards=2), torch.nn.Linear(1, 1), []
+    run.prepare(model)
+    for _ in run.epochs(1):
+        for batch in run.batches(source, 4):
+            for x in batch:
+                model(x[:, None].float()).mean().backward()
+                trained += x.tolist()
+            model.zero_grad()
+        evaluated = [one for x in run.evaluate("indexed", 4) for one in x.tolist()]
+    with torch.no_grad():
+        loaded = [one for x in run.loader(source, 4) for one in x.tolist()]
+    assert sorted(trained) == sorted(evaluated) == loaded == [*range(8)]
+
+
+@pytest.mark.parametrize("source", ["rows.csv", Path("rows.csv")], ids=["str", "Path"])
+def test_a_path_that_no_plugin_opens_is_refused(alone, source):
+    with pytest.raises(ConfigurationError, match=r"no loader plugin opens 'rows\.csv'"):
+        alone().loader(source, 2)
+
+
+def test_a_generator_is_refused_because_it_cannot_be_read_again(alone):
+    with pytest.raises(LoopError, match="a generator is not a map-style data set"):
+        alone().loader("generator", 2)
