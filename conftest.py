@@ -34,6 +34,7 @@ def pytest_configure() -> None:
     hypothesis.settings.load_profile("orch")
     # On some CPUs, peft's import of bitsandbytes would download a kernel and run it.
     os.environ["LOCAL_KERNELS"] = f"kernels-community/quantization-bitsandbytes={os.devnull}"
+    os.environ.pop("ORCH_NOTIFY", None)  # or the developer would get a message for each test
     warm.install()
     open_sockets.install()
 

@@ -33,6 +33,7 @@ from orch_core.contracts.exporter import Dashboard, Exporter, ProcessResource
 from orch_core.contracts.guard import Guard
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
+from orch_core.contracts.observer import Observer
 from orch_core.contracts.options import Option, OptionValue
 from orch_core.contracts.summary import Summary
 from orch_core.contracts.sync import GradientSync
@@ -93,6 +94,14 @@ def orch_make_guard(options: Mapping[str, OptionValue]) -> Guard | None:
 
     Returns:
         The guard. None is an error.
+    """
+
+
+@hookspec(firstresult=True)
+def orch_make_observer(options: Mapping[str, OptionValue]) -> Observer | None:
+    """Create a receiver of a job's events (group ``orch.observer``, `--observer NAME`). None is an error.
+
+    Called in the observer's own process, and before that by the command line to check the converted `options`.
     """
 
 

@@ -29,6 +29,7 @@ from orch_core.contracts.exporter import Dashboard, Exporter, ProcessResource
 from orch_core.contracts.guard import DEFAULT_GUARD, Guard
 from orch_core.contracts.job import JobSpec
 from orch_core.contracts.launch import AgentCommand, Launcher
+from orch_core.contracts.observer import Observer
 from orch_core.contracts.options import Option, OptionValue, convert
 from orch_core.contracts.sync import GradientSync
 from orch_core.contracts.wrapper import Unwrapped
@@ -51,6 +52,7 @@ FACTORIES: Mapping[str, str] = {  # kind -> the hook that each plugin of the kin
     "loader": "orch_open_dataset",
     "guard": "orch_make_guard",
     "wrapper": "orch_unwrap_command",
+    "observer": "orch_make_observer",
 }
 #: The hooks that a plugin may implement instead.
 OTHER_FACTORIES: Mapping[str, str] = {"panel": "orch_make_live_panel", "loader": "orch_make_loader"}
@@ -165,6 +167,9 @@ class Plugins:
         if not name or (name == DEFAULT_GUARD and not given and not self.has("guard", name)):
             return None
         return cast("Guard", self._make("guard", name, options=self.convert("guard", name, given)))
+
+    def make_observer(self, name: str, given: Mapping[str, str]) -> Observer:
+        return cast("Observer", self._make("observer", name, options=self.convert("observer", name, given)))
 
     def make_checkpoint_store(self, url: str) -> CheckpointStore:
         return cast("CheckpointStore", self._make("checkpoint", scheme_of(url) or LOCAL, url=url))

@@ -6,7 +6,7 @@ resharding and "made" for global step.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from functools import cached_property, lru_cache
 from itertools import pairwise
@@ -453,6 +453,7 @@ class ClusterState:
     setup_failures: tuple[SetupFailure, ...] = ()  # the newest one of each slot
     deferred_failure: Failure | None = None  # the job stops in order to save its state, and then fails with this
     warnings: tuple[str, ...] = ()  # see `Summary.warnings`
+    observers: str = field(default="", repr=False)  # `JobFile.observers`, for the agents of other hosts
 
     @property
     def reached_step(self) -> GlobalStep:

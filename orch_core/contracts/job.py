@@ -214,6 +214,7 @@ class JobFile:
     founder: str = ""  # if the coordinators move: the one that founds their group, until another one has joined it
     revision: int = 0  # if the coordinators move: that of the cluster state from which `coordinators` are taken
     credentials: tuple[str, ...] = ()  # as secret as the token; see `certificate_authority.adopt`
+    observers: str = field(default="", repr=False)  # their names and secret options as JSON; "" if there are none
 
     @property
     def tls_token(self) -> str:

@@ -92,6 +92,7 @@ class Outcome:
     summary: Summary
     failure: Failure | None
     exit_code: int
+    is_own: bool = True  # false if it was read from another agent's output
 
 
 class Agent:
@@ -184,6 +185,8 @@ class Agent:
         self._leaderless = LeaderlessWatch(
             folder.path, self._host, lambda: self._reporter.read_steps(), self.in_background
         )
+        self.identity = part.agent, self._host
+        self.viewers: list[Callable[[JobSnapshot], None]] = [display.show]  # none of them may block
         self._reported_deaths: set[WorkerId] = set()
         self._wakeup = asyncio.Event()
         self._wanted = job.spec.workers
@@ -345,7 +348,8 @@ class Agent:
         if (self._code.is_ready and self._reporter.health == "") or intent is not Intent.RUN:
             dues.append(workers.reconcile(situation, now))
         self._report(now)
-        self._display.show(self._snapshot())
+        for show in self.viewers:
+            show(self._snapshot())
         return [due for due in dues if due is not None]
 
     def _report_without_leader(self, now: float) -> None:

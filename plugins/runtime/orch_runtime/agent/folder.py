@@ -95,6 +95,7 @@ class JobFolder:
         insecure: bool = False,
         on: str = "",
         started_at: float | None = None,
+        observers: str = "",
     ) -> JobFile:
         """Reserve ports for the coordinators, write ``job.json`` with a new token, and return its contents.
 
@@ -117,6 +118,7 @@ class JobFolder:
             again=again,
             directory=directory,
             on=on,
+            observers=observers,
             founder="c0" if spec.coordinators_move else "",
             credentials=tuple(part.decode() for part in identity(token)),
         )

@@ -14,6 +14,7 @@ import signal
 import socket
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -36,6 +37,7 @@ from orch_runtime.coordinator.service import Service
 from orch_runtime.local.priority import raise_priority, use_all_cores
 from orch_runtime.local.resource_limits import raise_file_limit
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.protocol.leader.next_cluster_state import initial_cluster_state
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.folder_transfer import fetch_code
 from orch_runtime.rpc.tls_mismatch import check_tls_mode
@@ -122,7 +124,7 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             replaces_lost_replicas=job.agent_pid != 0 and not moves,
             alone=is_founder if moves else len(job.coordinators) == 1,
             rules=rules,
-            first=_read(ClusterState, folder.parent / SAVED_STATE, "the cluster state in") if is_founder else None,
+            first=_first_state(job, folder.parent / SAVED_STATE if is_founder else None),
         )
         service = Service(job, consensus, board, leader, folder.parent, wire.link_mode(row.address, job.tls_token))
         stack.push_async_callback(consensus.close)  # also if the start fails halfway
@@ -147,6 +149,14 @@ async def serve(job: JobFile, me: CoordinatorId, folder: Path) -> ClusterState |
             for task in tasks:
                 task.cancel()
         return service.cluster_state
+
+
+def _first_state(job: JobFile, saved: Path | None) -> ClusterState:
+    """Return the cluster state with which an empty log begins. It brings the job's observers to other hosts."""
+    first = (
+        _read(ClusterState, saved, "the cluster state in") if saved else initial_cluster_state(job.spec, job.started_at)
+    )
+    return first if job.spec.cluster is None else replace(first, observers=job.observers or first.observers)
 
 
 async def _keep_code(service: Service, job: JobFile, job_folder: Path) -> None:

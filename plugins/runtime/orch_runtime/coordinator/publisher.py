@@ -141,7 +141,7 @@ class Publisher:
 
 
 def for_workers(cluster_state: ClusterState) -> ClusterState:
-    """Return the short form of the cluster state that workers receive, which omits history and alert settings."""
+    """Return the short form of the cluster state that workers receive, which omits history and secrets."""
     return replace(
         cluster_state,
         views=cluster_state.views[-1:],
@@ -152,6 +152,7 @@ def for_workers(cluster_state: ClusterState) -> ClusterState:
         setup_failures=(),
         silent_hosts=(),
         dashboard=None,
+        observers="",
     )
 
 

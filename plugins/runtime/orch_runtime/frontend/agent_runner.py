@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import logging.handlers
+import os
 import queue
 import sys
 from collections.abc import Callable, Coroutine, Iterator, Sequence
@@ -17,6 +18,7 @@ from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.local.bounded_log import BoundedLog
 from orch_runtime.local.resource_limits import raise_file_limit
 from orch_runtime.mode_traits import traits_of
+from orch_runtime.observers.settings import NOTIFY_VARIABLE
 
 if TYPE_CHECKING:
     from orch_core.contracts.cluster_state import Failure
@@ -117,8 +119,17 @@ def supervise(
     exporter = plugins.make_exporter(job.spec, name, "agent")
     sys.setswitchinterval(SWITCH_S)
     raise_file_limit()
+    os.environ.pop(NOTIFY_VARIABLE, None)  # scripts and launchers may record their environment
     agent = make_agent()
-    with plugins.exporting(exporter, FLUSH_S):
+    with plugins.exporting(exporter, FLUSH_S), contextlib.ExitStack() as stack:
+        outcome: Outcome | None = None
+        if job.observers:
+            from orch_runtime.frontend.output.end_event import describe_end
+            from orch_runtime.observers.job_observers import JobObservers
+
+            observers = JobObservers(folder, job, agent)
+            agent.viewers.append(observers.look)
+            stack.callback(lambda: observers.close(outcome, partial(describe_end, folder.path, job)))
         if (outcome := run(agent.run())) is None:
             return None
         outcome = replace(outcome, summary=with_counts(outcome.summary, folder.path))

@@ -10,6 +10,7 @@ from orch_torchrun.settings import SIGNALS
 OF_RUN = (
     *("job", "summary", "coordinators", "consensus", "consensus_options", "telemetry", "health_check"),
     *("dashboard", "dashboard_plugin", "dashboard_port", "dashboard_host", "dashboard_url"),
+    *("notify", "stall_after", "observer", "observer_opt"),
     *("on", "on_options", "spare_hosts", "send_folder", "detach", "host", "dry_run"),
 )
 GROUPS = {

@@ -19,7 +19,7 @@ from orch_core.contracts.address import joined, split
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import NEWEST, CoordinatorAddress, JobFile
-from orch_runtime.frontend.options import launcher_options
+from orch_runtime.frontend.options import launcher_options, observer_options
 from orch_runtime.frontend.options.network_options import check_addresses, option, token, token_options
 from orch_runtime.frontend.options.run_options import RunCommand
 from orch_runtime.frontend.output import resume_command
@@ -39,6 +39,7 @@ EXCLUDED_OPTIONS = (
     "dashboard_host",
     "dashboard_url",
     *RESUME_OPTIONS,
+    *observer_options.NAMES,
     *launcher_options.NAMES,
 )  # options of `orch run` that are not inherited
 LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s %(message)s"

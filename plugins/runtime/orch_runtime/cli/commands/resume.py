@@ -31,11 +31,12 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
     missing_marks.write(path.parent, None, path.name, "")
     described = resume_command.continued(path)
     words = ("attach", "--job", path.name) if folder.is_unattended(path) else resume_command.words_of(described)
+    shown = shlex.join(["orch", *resume_command.without_secrets(described, words)])
     if dry_run:
-        click.echo(shlex.join(["orch", *words]))
+        click.echo(shown)
         return 0
     _enter_directory(described, path)
-    click.echo(f"orch: {shlex.join(['orch', *words])}", err=True)
+    click.echo(f"orch: {shown}", err=True)
     return ctx.find_root().command.main([*words], prog_name="orch", standalone_mode=False, obj=words)
 
 
@@ -56,7 +57,7 @@ def _enter_directory(job: JobFile, path: Path) -> None:
     try:
         os.chdir(job.directory)
     except OSError as error:
-        words = shlex.join(["orch", *resume_command.words_of(job)])
+        words = shlex.join(["orch", *resume_command.without_secrets(job, resume_command.words_of(job))])
         raise ConfigurationError(
             f"job {path.name} ran in {job.directory} ({error.strerror}): go to its script's directory, and run {words}"
         ) from error

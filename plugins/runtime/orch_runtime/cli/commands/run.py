@@ -73,7 +73,9 @@ def execute(options: RunOptions) -> int:
         started_at = time.time()
         if options.resumed is not None:  # first, so that the folder never has options for a start that the store lacks
             old_checkpoints.record_start(store_of(folder.path, spec), spec, started_at, options.resumed)
-        job = folder.describe(spec, options.coordinators, continued, os.getcwd(), started_at=started_at)
+        job = folder.describe(
+            spec, options.coordinators, continued, os.getcwd(), started_at=started_at, observers=options.observers
+        )
         if options.detach:
             local_daemon.leave_terminal(folder)
         with log_to(folder.path / "agent.log"), show_dashboard(options, folder, job) as shown:

@@ -156,7 +156,8 @@ async def _fetch_files(job: JobFile, path: Path, *, has_script: bool) -> None:
 def describe_host(spec: JobSpec, cluster_state: ClusterState, secret: str, *, insecure: bool) -> JobFile:
     """Return the job.json of this command's agent, without coordinators. Repeating the command joins again."""
     again = resume_command.as_typed()
-    return JobFile(spec.name, os.getpid(), (), secret, spec, cluster_state.started_at, insecure, again, os.getcwd())
+    job = JobFile(spec.name, os.getpid(), (), secret, spec, cluster_state.started_at, insecure, again, os.getcwd())
+    return replace(job, observers=cluster_state.observers)
 
 
 def _description(wanted: Joining, cluster_state: ClusterState) -> JobFile:

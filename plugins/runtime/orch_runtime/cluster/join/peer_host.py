@@ -131,6 +131,7 @@ class PeerHost:
                 spec, words = code_pinning.pin(self.spec, claimed.path)
             state = found or _first_state(replace(spec, cluster=cluster), Replica(FOUNDER, agent, name, *ports))
             job = self._description(spec, state, founds=found is None)
+            job = replace(job, observers=options.observers or job.observers)
             claimed.write(job)
             if spec.code is not None:
                 runner.run(fetch_code(job, claimed.path, spec.code.digest))

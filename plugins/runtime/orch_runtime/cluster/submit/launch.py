@@ -153,7 +153,9 @@ def _describe_new_job(claimed: JobFolder, options: RunOptions, on: On, spec: Job
         warn()
     typed = resume_command.resumed("run", options, spec.name)
     here = options.coordinators if on.counts_coordinators and not spec.coordinators_move else 1
-    return claimed.describe(spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on))
+    return claimed.describe(
+        spec, here, typed, os.getcwd(), host=host, insecure=on.insecure, on=str(on), observers=options.observers
+    )
 
 
 def _launcher(spec: JobSpec, on: On, path: Path, host: str) -> Launcher:

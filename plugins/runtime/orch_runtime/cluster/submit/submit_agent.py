@@ -129,4 +129,4 @@ class SubmitAgent(ClusterAgent):
             return None
         if (ended := self._found_end) is None:
             return super()._outcome()
-        return Outcome(ended, ended.failure, exit_code(ended.status, ended.failure))
+        return Outcome(ended, ended.failure, exit_code(ended.status, ended.failure), is_own=False)

@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from orch_core.contracts.cluster_state import Failure
+from orch_runtime.frontend.options.observer_options import hide_secrets
 from orch_runtime.frontend.options.run_flags import declared
 from orch_runtime.frontend.options.run_options import RunOptions, script_words
 from orch_runtime.frontend.options.wrapped_commands import is_console_script
@@ -57,7 +58,7 @@ def _hint(options: RunOptions, is_meant: Callable[[str], bool]) -> list[str]:
             kept.append(words.pop(0))
     if not moved:
         return []
-    script, sent = options.asked.script, shlex.join(moved)
+    script, sent = options.asked.script, shlex.join(hide_secrets(moved))
     own = script_words(script, kept, module=options.asked.module, wrapper=options.asked.wrapper)
-    typed = shlex.join(["orch", "run", *options.typed, *moved, *own])
+    typed = shlex.join(["orch", "run", *hide_secrets([*options.typed, *moved]), *own])
     return [f"{sent} went to {script}, because it comes after it; if orch is meant, type: {typed}"]

@@ -18,7 +18,7 @@ GROUPS = {
     "Failures": "--max-restarts --step-timeout --main-timeout --check-every --health-check --grace --coordinators "
     "--consensus --consensus-opt",
     "Monitoring": "--summary --telemetry --dashboard-plugin --dashboard-port --dashboard-host --dashboard-url "
-    "--no-dashboard",
+    "--no-dashboard --stall-after --observer --observer-opt",
     "Other hosts": "--on-opt --per-host --spare-hosts --send-folder --host --interface --insecure --token-file "
     "--dry-run",
 }

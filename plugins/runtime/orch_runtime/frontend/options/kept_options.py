@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from orch_core.contracts.guard import DEFAULT_GUARD
 from orch_runtime.frontend.options.machine_fit import misfit
+from orch_runtime.frontend.options.observer_options import hide_secrets
 from orch_runtime.frontend.options.option_words import KEYED, Options, as_words, shown, without
 from orch_runtime.frontend.options.recorded_options import RecordedOptions
 from orch_runtime.frontend.options.run_flags import DEFAULTS
@@ -16,6 +17,7 @@ from orch_runtime.frontend.options.run_flags import DEFAULTS
 DEPENDENTS = {
     "--sync": ("--sync-opt",),
     "--guard": ("--guard-opt",),
+    "--observer": ("--observer-opt",),
     "--consensus": ("--consensus-opt",),
     "--dashboard": ("--dashboard-plugin", "--dashboard-port", "--dashboard-host", "--dashboard-url"),
     "--on": ("--on-opt", "--per-host", "--spare-hosts", "--send-folder", "--interface", "--host", "--insecure"),
@@ -62,7 +64,7 @@ class KeptOptions:
         here = f"job {job} ran with --on, but now runs on this machine, without its earlier options"
         options = dict.fromkeys(recorded.missing, ("...",)) | recorded.options
         options |= {flag: values for flag, values in self._given.items() if flag == "--checkpoint"}
-        words = as_words(without(options, {"--insecure"} & {*recorded.missing}))
+        words = hide_secrets(as_words(without(options, {"--insecure"} & {*recorded.missing})))
         return f"{here}; to run it as before: {shlex.join(['orch', 'run', '--resume', '--job', job, *words, *script])}"
 
     def _override(self) -> None:

@@ -7,11 +7,12 @@ from functools import cache
 
 import click
 
+from orch_runtime.frontend.options.observer_options import hide_secrets
 from orch_runtime.frontend.options.run_flags import declared
 
 Options = dict[str, tuple[str, ...]]  # "--workers": ("3",). A flag has no value, and only repeatable options several
 
-KEYED = ("--sync-opt", "--guard-opt", "--consensus-opt", "--on-opt")  # their values are KEY=VALUE
+KEYED = ("--sync-opt", "--guard-opt", "--observer-opt", "--consensus-opt", "--on-opt")  # their values are KEY=VALUE
 SECRET = re.compile(r"(token|secret|passw|credential|key)\w*=|://[^/]*@", re.IGNORECASE)
 
 
@@ -52,7 +53,7 @@ def as_words(options: Options) -> tuple[str, ...]:
 
 def shown(options: Options) -> str:
     """Format options for a message, without the values that look like secrets."""
-    return shlex.join("..." if SECRET.search(word) else word for word in as_words(options))
+    return shlex.join("..." if SECRET.search(word) else word for word in hide_secrets(as_words(options)))
 
 
 def without(options: Options, flags: Iterable[str]) -> Options:

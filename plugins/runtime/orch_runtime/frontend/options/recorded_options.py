@@ -41,6 +41,9 @@ PRIVATE = (
     "--consensus-opt",
     "--host",
     "--insecure",
+    "--notify",
+    "--observer",
+    "--observer-opt",
 )
 _FLAG = re.compile(r"--?[A-Za-z]")
 OF_OLD_SPECS = {

@@ -16,6 +16,7 @@ from orch_core.contracts.ids import JobName
 from orch_core.contracts.job import JobSpec
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.launcher_options import on_options
+from orch_runtime.frontend.options.observer_options import observer_options
 from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PORT
 
 DEFAULTS = JobSpec(JobName(""))
@@ -292,6 +293,7 @@ def declared() -> list[click.Parameter]:
             "Where a reverse proxy shows the web page: https://cluster.example/jobs/demo/",
             callback=_checked_by(checks.page_url),
         ),
+        *observer_options(),
         *on_options(),
         click.Option(["-m", "module"], metavar="MODULE", help="Run a module, as in python -m.", expose_value=False),
     ]

@@ -7,7 +7,7 @@ the chosen plugins validate their options. Each error is one sentence that quote
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import On
 from orch_runtime.frontend.options.launcher_options import read as read_on
+from orch_runtime.frontend.options.observer_options import hide_secrets, read_observers
 from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
 from orch_runtime.frontend.options.shared import (
     DASHBOARD_HOST,
@@ -77,6 +78,7 @@ class RunOptions(DashboardOptions):
     implied: tuple[str, ...] = ()  # further options, from the resumed job and from the environment
     messages: tuple[str, ...] = ()  # about the options of the resumed job
     detach: bool = False  # the command returns once training has begun
+    observers: str = field(default="", repr=False)  # see `JobFile.observers`
 
     def spec(self, name: str) -> JobSpec:
         """Return the `JobSpec` that these options give a job with this name."""
@@ -145,7 +147,7 @@ class RunCommand(JobCommand):
                 typed = next((word for word in words if _with_dashes(word) == error.option_name), error.option_name)
                 checks.refuse(
                     f"{typed} is an option of torchrun: for a script written for torchrun, use "
-                    f"`{torchrun_hint.for_arguments(args)}`; with `orch run`, {instead}"
+                    f"`{torchrun_hint.for_arguments(hide_secrets(args))}`; with `orch run`, {instead}"
                 )
             raise
         except click.BadParameter as error:
@@ -374,6 +376,7 @@ def _checked(ctx: click.Context, split: Split, script: str, resumed: "Resumed | 
         resumed=resumed,
         auto_resume=given.get("auto_resume", False),
         on=on,
+        observers=read_observers(given),
         detach=given.get("detach", False),
     ).with_dashboard(given)
     asked = options.asked

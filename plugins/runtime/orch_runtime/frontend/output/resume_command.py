@@ -16,6 +16,7 @@ from orch_runtime.agent import scaled_workers
 from orch_runtime.agent.folder import job_of, read_description
 from orch_runtime.checkpoints import manifests
 from orch_runtime.frontend.options import recorded_options
+from orch_runtime.frontend.options.observer_options import hide_secrets
 from orch_runtime.frontend.options.run_options import RunOptions, script_words, split_own
 from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.local import code_versions
@@ -77,11 +78,20 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> st
         words = (words[0], *own, *more, *words[1 + len(own) :])
     if not resumes:
         words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
+    printable = without_secrets(job, words)
+    is_repeatable = words[0] == job.spec.mode and (job.spec.cluster is None or job.on)  # it is the job's only command
+    words = ("resume", job.job) if printable != words and is_repeatable else printable
     program = _program()
     if job.directory in ("", os.getcwd()):
         return shlex.join([program, *words])
     program = os.path.abspath(program) if os.sep in program else program
     return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
+
+
+def without_secrets(job: JobFile, words: Sequence[str]) -> tuple[str, ...]:
+    """Return arguments after `orch` for printing. `orch run --resume` takes secret options from the job's folder."""
+    own = len(words) - len(job.spec.args) if words[0] in ("run", job.spec.mode) else 0
+    return (*hide_secrets(words[:own], drops=tuple(words[:2]) == ("run", RESUME)), *words[own:])
 
 
 def updated(job: JobFile, folder: Path, run_folder: Path | None = None) -> JobFile:

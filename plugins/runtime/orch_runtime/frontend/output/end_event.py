@@ -1,0 +1,29 @@
+"""The event that tells observers why a job has ended, and which command the user should run next."""
+
+import logging
+from pathlib import Path
+
+from orch_core.contracts import codec
+from orch_core.contracts.job import JobFile
+from orch_core.contracts.observer import JobEnded
+from orch_core.contracts.summary import Summary
+from orch_runtime.frontend.options.option_words import SECRET
+from orch_runtime.frontend.output import job_outcome
+
+logger = logging.getLogger(__name__)
+
+
+def describe_end(path: Path, job: JobFile, summary: Summary) -> JobEnded:
+    """Return the last event of the job in the folder `path`.
+
+    Its command resumes the job. It is `orch status`, which prints that command, if only the submitting host knows the
+    command or if an argument looks like a secret, because observers pass events on to other services.
+    """
+    status = f"orch status --job {job.job}"
+    try:
+        end = job_outcome.read(path, codec.to_json(summary))
+    except Exception:  # whatever the folder contains, the event must be sent
+        logger.exception("event=outcome-unreadable")
+        return JobEnded(summary, summary.failure.message if summary.failure else "", status)
+    is_usable = end.command and job.again[:1] != ("agent",) and not SECRET.search(end.command.replace(" ", "="))
+    return JobEnded(summary, end.why, end.command if is_usable else status)

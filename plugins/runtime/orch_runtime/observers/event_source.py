@@ -1,0 +1,134 @@
+"""The state machine with which an agent derives the observers' events, and decides whether it sends them.
+
+Every agent derives the same events, and all but the *sender* discard them. A new sender therefore repeats nothing,
+without a commit that records what was sent. In exchange, events are lost in the seconds that it takes to notice the
+loss of a sender.
+
+* The sender is the submitting host while it manages the fleet, because it most likely reaches the user's services.
+* Otherwise it is the leader's host, which is alive when the leader commits the job's end.
+* Without a leader no host knows which others are alive, so a few are senders, and an event may be sent twice.
+"""
+
+from collections.abc import Collection
+
+from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.ids import MAIN, SUBMITTER, AgentId
+from orch_core.contracts.job import JobStatus
+from orch_core.contracts.observer import JobEvent, JobStalled
+from orch_core.contracts.status import Progress
+from orch_core.contracts.summary import Summary
+
+ELECTION_S = 10.0  # events wait this long for a new leader
+SUSPENDED_S = 5.0  # of a longer time between two looks, the rest does not count: the agent could not see any step
+EARLIER_S = 2.0  # the cause of a stall may be recorded this long before its last step is
+CAUSES = frozenset({"died", "host-silent", "partition", "removed", "slow", "stuck", "waiting"})  # kinds of events
+
+
+class EventSource:
+    """One agent's source of events.
+
+    Args:
+        agent: The agent's ID, or None if the job has no other agent.
+        host: The agent's name.
+        stall_after_s: The time without a step, beyond that of a usual one, after which the job has stalled.
+        is_first: Whether the agent has started the job. Otherwise another one has sent the events so far.
+    """
+
+    def __init__(self, agent: AgentId | None, host: str, stall_after_s: float, *, is_first: bool) -> None:
+        self.leaderless_steps: Collection[tuple[float, int]] = ()  # each host's last step: Unix time and count
+        self._agent, self._host, self._stall_after_s, self._is_first = agent, host, stall_after_s, is_first
+        self._state: ClusterState | None = None
+        self._leader: str | None = None  # the last one
+        self._looked_at: float | None = None
+        self._step_times: Collection[float] = ()
+        self._idle_s = self._leaderless_s = self._usual_step_s = 0.0
+        self._step = self._next_event = 0
+        self._has_stalled = False
+
+    @property
+    def is_sender(self) -> bool:
+        state = self._state
+        if self._agent is None or state is None:
+            return self._agent in (None, SUBMITTER)
+        if self._leaderless_s >= ELECTION_S and not state.status.final:
+            return self._sends_without_leader(state)
+        if state.manager == SUBMITTER:
+            return self._agent == SUBMITTER
+        return any((one.id, one.agent) == (self._leader, self._agent) for one in state.coordinators)
+
+    def look(
+        self, state: ClusterState, progress: Progress | None, leader: str | None, now: float, wall: float
+    ) -> list[JobEvent]:
+        """Return the events that this agent must send now. `now` is monotonic time, and `wall` is Unix time."""
+        if self._state is not None and self._state.status.final:
+            return []  # a later leader does not change the sender of the end
+        if self._state is None and not self._is_first:
+            self._next_event = state.events_total
+            self._idle_s = max(0.0, wall - state.reached_at) if state.reached_at else 0.0
+            self._has_stalled = self._idle_s > self._stall_after_s
+        passed_s = 0.0 if self._looked_at is None else min(now - self._looked_at, SUSPENDED_S)
+        self._state, self._leader, self._looked_at = state, leader or self._leader, now
+        self._leaderless_s = 0.0 if leader else self._leaderless_s + passed_s
+        self._idle_s += 0.0 if state.first_step_at is None else passed_s
+        if progress is not None:
+            self._count_steps(state, progress)
+        if leader is None and self._leaderless_s < ELECTION_S and not state.status.final:
+            return []
+        events: list[JobEvent] = [*state.numbered_events(self._next_event)]
+        self._next_event = max(self._next_event, state.events_total)
+        if self._idle_s > self._stall_after_s + self._usual_step_s and not (self._has_stalled or state.is_ending):
+            self._has_stalled = True
+            events.append(self._stall(state))
+        return events if self.is_sender else []
+
+    def sends_end(self, summary: Summary) -> bool:
+        """Return whether this agent, which exits with its own `summary`, must send the job's end."""
+        state = self._state
+        if state is None or state.status.final:
+            return self.is_sender
+        if self._agent in (None, SUBMITTER):
+            return True  # it has ended the job itself
+        if summary.left or not self._leaderless_s or _gives_up(summary.failure):
+            return False
+        if summary.status is JobStatus.FINISHED:  # only the main worker runs the whole script
+            return any((slot.id, slot.host) == (MAIN, self._host) for slot in state.places)
+        return self._sends_without_leader(state)
+
+    def last_events(self, summary: Summary) -> list[JobEvent]:
+        """Return a stall if this agent gives up on a job without a leader, which may continue on other hosts."""
+        if self._state is None or self._state.status.final or self._has_stalled or not _gives_up(summary.failure):
+            return []
+        return [self._stall(self._state)] if self._leaderless_s and self.is_sender else []
+
+    def _count_steps(self, state: ClusterState, progress: Progress) -> None:
+        """Restart the idle time if there is a new time of a step. Those are on other hosts' clocks."""
+        steps = dict(self.leaderless_steps if self._leaderless_s else ())
+        steps |= {} if progress.stepped_at is None else {progress.stepped_at: progress.step}
+        is_known = not self._step_times and progress.step <= state.reached_step and not self._is_first
+        if steps.keys() - self._step_times:
+            self._usual_step_s = progress.usual_step_s or self._usual_step_s
+            if not is_known:  # an agent that joins has counted from the last committed step
+                self._idle_s, self._has_stalled = 0.0, False
+        self._step_times = steps.keys() or self._step_times
+        self._step = max(steps.values(), default=progress.step)
+
+    def _sends_without_leader(self, state: ClusterState) -> bool:
+        if self._agent == SUBMITTER or any(one.agent == self._agent for one in state.coordinators):
+            return True
+        coordinating = {one.host for one in state.coordinators}
+        others = (slot.host for slot in state.places if slot.host and slot.host not in coordinating)
+        return len(state.coordinators) <= 1 and next(others, None) == self._host
+
+    def _stall(self, state: ClusterState) -> JobStalled:
+        recent = [one for one in state.events if one.kind in CAUSES and one.at >= state.reached_at - EARLIER_S]
+        if self._leaderless_s:
+            cause, verb = f"{self._host} reaches no leader; if only that host is cut off, the job continues", "status"
+        elif recent:
+            cause, verb = recent[-1].text, "status"
+        else:
+            cause, verb = "the script may be evaluating, saving or hung", "stacks"
+        return JobStalled(self._step, round(self._idle_s, 1), cause, f"orch {verb} --job {state.job.name}")
+
+
+def _gives_up(failure: Failure | None) -> bool:
+    return failure is not None and failure.worker == "agent"
