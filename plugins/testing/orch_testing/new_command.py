@@ -38,6 +38,7 @@ def command(kind: str, name: str, folder: Path | None) -> None:
       checkpoint  a checkpoint store, for --checkpoint NAME://...
       telemetry   an exporter, for --telemetry NAME
       guard       a rule against bad steps, for --guard NAME
+      observer    a receiver of a job's events, for --observer NAME
       panel       a live card of the dashboard
     """
     kind = ALIASES.get(kind, kind)

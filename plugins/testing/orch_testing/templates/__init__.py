@@ -1,8 +1,16 @@
 """The packages that `orch plugins new KIND NAME` generates, with one module for each kind."""
 
-from orch_testing.templates import checkpoint, guard, panel, sync, telemetry
+from orch_testing.templates import checkpoint, guard, observer, panel, sync, telemetry
 
 TEMPLATES = {
-    one.kind: one for one in (sync.TEMPLATE, checkpoint.TEMPLATE, telemetry.TEMPLATE, guard.TEMPLATE, panel.TEMPLATE)
+    one.kind: one
+    for one in (
+        sync.TEMPLATE,
+        checkpoint.TEMPLATE,
+        telemetry.TEMPLATE,
+        guard.TEMPLATE,
+        observer.TEMPLATE,
+        panel.TEMPLATE,
+    )
 }
 ALIASES = {"store": "checkpoint", "exporter": "telemetry"}
