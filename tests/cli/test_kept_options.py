@@ -266,3 +266,60 @@ def test_the_history_has_the_resumed_run_and_failed_attempts_but_not_another_exp
     assert [one.name for one in job_history.continued(FOLDER)] == ["previous", "previous-1"]
     (FOLDER / "previous-2/job.json").write_text("damaged")
     assert [one.name for one in job_history.continued(FOLDER)] == ["previous", "previous-1"]
+
+
+def configure(**options) -> None:
+    lines = (f"{key} = {json.dumps(value)}" for key, value in options.items())
+    Path("orch.toml").write_text("\n".join(["[run]", *lines]))
+
+
+@pytest.mark.parametrize("way", ["--resume", "--auto-resume", "--resume-from 10"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"sync": "quantized"}, {"sync_opt": "ratio=0.5"}, {"seed": 5}, {"shards": 7}, {"guard_opt": "spikes=skip"},
+        {"skip_steps": 70}, {"workers": 1}, {"checkpoint": "other"}, {"checkpoint": "off"}, {"on": "ssh:h1"},
+    ],
+    ids=str,
+)  # fmt: skip
+def test_a_changed_file_does_not_change_a_resumed_job(change, way):
+    before = {"workers": 3, "sync": "topk", "checkpoint": "bucket"}
+    configure(**before)
+    first = run("")
+    configure(**before | change)
+    options = parse_run([*way.split(), "train.py"])
+    assert (replace(options.asked, resume=(), is_repeated=False), options.on) == (first.asked, None)
+    [(key, value)] = change.items()
+    assert options.resumed.step == 10
+    assert options.messages[1].endswith(f"apply only as flags: --{key.replace('_', '-')} {value}")
+
+
+def test_a_file_adds_to_a_resumed_job_what_cannot_change_its_weights(orch):
+    configure(auto_resume=True, job="mine", sync="topk")
+    run("")
+    configure(auto_resume=True, job="mine", keep_last=9)
+    rows = {" ".join(line.split()) for line in orch("run", "--show-config", "train.py")[1].splitlines()}
+    assert rows >= {"sync topk resumed job", "keep-last 9 orch.toml"}
+    assert resume().asked.keep_last == 9
+
+
+def test_the_command_that_resumes_a_job_does_not_need_its_file():
+    Path("big.toml").write_text("[profile.big]\nworkers = 5\nauto-resume = true")
+    run("--config big.toml --profile big")
+    Path("big.toml").unlink()
+    assert parse_run(folders.read_description(FOLDER).again[1:]).asked.workers == 5
+
+
+def test_the_file_finds_a_job_without_a_folder_and_the_checkpoint_wins():
+    configure(checkpoint="bucket", sync="topk")
+    run("")
+    shutil.rmtree(FOLDER)
+    configure(checkpoint="bucket", sync="quantized", seed=5)
+    assert (resume().asked.sync, resume().asked.seed) == ("topk", 0)
+
+
+def test_a_submitted_job_keeps_its_hosts_when_the_file_changes():
+    configure(on="ssh:h1", workers=4, on_opt="Port=22", checkpoint="bucket", auto_resume=True)
+    first = run("")
+    configure(on="slurm", workers=2, on_opt="partition=gpu", checkpoint="other", auto_resume=True, seed=5)
+    assert settings(parse_run(["train.py"])) == settings(first)

@@ -62,7 +62,7 @@ def _job(setup: Setup) -> list[str]:
     return [
         *(sys.executable, "-P", "-m", "orch_core.cli.main", "run", "--job", "check", "--seed", str(setup.seed)),
         *("--workers", "2", "--min-workers", "2", "--deal", "equal", "--check-every", "1"),
-        *("--coordinators", "1", "--checkpoint", "off", *setup.run_options, *setup.script),
+        *("--coordinators", "1", "--checkpoint", "off", "--config", "off", *setup.run_options, *setup.script),
     ]
 
 

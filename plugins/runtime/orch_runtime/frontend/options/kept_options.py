@@ -1,7 +1,7 @@
 """The choice of the options that a resumed job takes over from its earlier run.
 
-The command line and the environment come first, then the earlier run, then the defaults. Every option of that run is
-named in a message, unless the user has repeated it or switched it off.
+The command line and the environment come first, then the earlier run, then the configuration file. Every option of that
+run is named in a message, unless the user has repeated it or switched it off.
 """
 
 import shlex
@@ -40,10 +40,13 @@ class KeptOptions:
     def __init__(self, given: Options, switched_off: Sequence[str]) -> None:
         self.options: Options = {}
         self.messages: list[str] = []
+        self.recorded: RecordedOptions | None = None
+        self.dropped: list[str] = []  # flags that no longer fit
         self._given, self._switched_off = given, switched_off
 
     def take_over(self, recorded: RecordedOptions | None, job: str, script: Sequence[str], processes: int) -> None:
         """Choose among the `recorded` options of `job`. `script` is the end of the command line."""
+        self.recorded = recorded
         if recorded is None:
             self.messages.append(UNKNOWN)
             return
@@ -51,7 +54,8 @@ class KeptOptions:
             self.messages.append(self._how_to_submit(recorded, job, script))
             return
         self.options = without(recorded.options, self._switched_off)
-        self._override()
+        if replaced := self._override():
+            self.messages.append(f"options replaced by new values: {shown(replaced)}")
         self._drop_misfits(recorded, processes)
         self._drop_dependents(recorded.options)
         self._drop_contradicted_counts()
@@ -60,6 +64,13 @@ class KeptOptions:
         if self.options:
             self.messages.insert(0, f"options taken over: {shown(self.options)} (--without NAME leaves one out)")
 
+    def fill_in(self, offered: Options) -> None:
+        """Choose those of a configuration file's options that the given ones neither replace nor contradict."""
+        self.options = without(offered, self._switched_off)
+        self._override()
+        self._drop_dependents(offered)
+        self._drop_contradicted_counts()
+
     def _how_to_submit(self, recorded: RecordedOptions, job: str, script: Sequence[str]) -> str:
         here = f"job {job} ran with --on, but now runs on this machine, without its earlier options"
         options = dict.fromkeys(recorded.missing, ("...",)) | recorded.options
@@ -67,8 +78,8 @@ class KeptOptions:
         words = hide_secrets(as_words(without(options, {"--insecure"} & {*recorded.missing})))
         return f"{here}; to run it as before: {shlex.join(['orch', 'run', '--resume', '--job', job, *words, *script])}"
 
-    def _override(self) -> None:
-        """Remove the options that are given anew. Those with KEY=VALUE are replaced key by key."""
+    def _override(self) -> Options:
+        """Remove the options that are given anew, and return them. Those with KEY=VALUE are replaced key by key."""
         replaced: Options = {}
         for flag in [flag for flag in self.options if flag in self._given]:
             old, new = self.options.pop(flag), self._given[flag]
@@ -77,8 +88,7 @@ class KeptOptions:
                 self.options[flag] = kept
             if flag != "--checkpoint" and (lost := tuple(value for value in old if value not in (*kept, *new))):
                 replaced[flag] = lost
-        if replaced:
-            self.messages.append(f"options replaced by new values: {shown(replaced)}")
+        return replaced
 
     def _drop_misfits(self, recorded: RecordedOptions, processes: int) -> None:
         is_local = "--on" not in self._given
@@ -93,17 +103,21 @@ class KeptOptions:
         before, now = IMPLIED | recorded, IMPLIED | self.options | self._given
         for flag, dependents in DEPENDENTS.items():
             if flag in before and before[flag] != now.get(flag):
-                same_launcher = flag == "--on" and before[flag][0].partition(":")[0] == now[flag][0].partition(":")[0]
+                same_launcher = (
+                    flag == "--on" and before[flag][0].partition(":")[0] == now.get(flag, ("",))[0].partition(":")[0]
+                )
                 self._drop(OF_HOSTS if same_launcher else dependents, f"it belongs to {shown({flag: before[flag]})}")
 
     def _drop_contradicted_counts(self) -> None:
         for at, lower in enumerate(ASCENDING):
             for upper in ASCENDING[at + 1 :]:
                 now = self.options | self._given
-                if lower in now and upper in now and int(now[lower][0]) > int(now[upper][0]):
+                is_given = lower in self._given or upper in self._given
+                if is_given and lower in now and upper in now and int(now[lower][0]) > int(now[upper][0]):
                     kept, given = (lower, upper) if lower in self.options else (upper, lower)
                     self._drop([kept], f"it contradicts {shown({given: now[given]})}")
 
     def _drop(self, flags: Sequence[str], why: str) -> None:
         if dropped := {flag: self.options.pop(flag) for flag in flags if flag in self.options}:
+            self.dropped += dropped
             self.messages.append(f"{shown(dropped)} is not taken over: {why}")

@@ -30,7 +30,7 @@ from orch_runtime.protocol.checkpoint.names import run_id
 
 NEVER_KEPT = (
     "--resume", "--resume-from", "--auto-resume", "--job", "--summary", "--detach", "--dry-run", "--without",
-    "--no-dashboard", "-m",
+    "--no-dashboard", "-m", "--config", "--profile", "--show-config",
 )  # fmt: skip
 PRIVATE = (
     "--health-check",

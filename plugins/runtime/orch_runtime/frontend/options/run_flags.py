@@ -295,6 +295,14 @@ def declared() -> list[click.Parameter]:
         ),
         *observer_options(),
         *on_options(),
+        _option(
+            "--config",
+            "FILE|off",
+            "TOML file whose table [run] sets options. Default: orch.toml or pyproject.toml in the working directory.",
+            type=click.Path(readable=False),
+        ),
+        _option("--profile", "NAME", "Also apply the table [profile.NAME] of that file."),
+        click.Option(["--show-config"], is_flag=True, help="Print each setting with its origin, and start nothing."),
         click.Option(["-m", "module"], metavar="MODULE", help="Run a module, as in python -m.", expose_value=False),
     ]
 

@@ -23,13 +23,14 @@ from orch_core.contracts.wrapper import Unwrapped, Wrapper
 from orch_core.extras import install_command
 from orch_runtime import torchrun_hint
 from orch_runtime.agent.folder import CHECKPOINTS, home, newest_first, read_description
-from orch_runtime.frontend.options import option_words, wrapped_commands
+from orch_runtime.frontend.options import config_file, option_words, wrapped_commands
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import On
 from orch_runtime.frontend.options.launcher_options import read as read_on
 from orch_runtime.frontend.options.observer_options import hide_secrets, read_observers
 from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
+from orch_runtime.frontend.options.setting_origins import ENVIRONMENT, RESUMED, SettingOrigins
 from orch_runtime.frontend.options.shared import (
     DASHBOARD_HOST,
     DASHBOARD_PORT,
@@ -75,10 +76,12 @@ class RunOptions(DashboardOptions):
     auto_resume: bool = False  # start a new job if there is nothing to resume
     on: On | None = None  # where the workers run; None means on this host
     pins_code: bool = True  # false if workers start another program than orch's Python, which cannot load stored code
-    implied: tuple[str, ...] = ()  # further options, from the resumed job and from the environment
-    messages: tuple[str, ...] = ()  # about the options of the resumed job
+    implied: tuple[str, ...] = ()  # further options, from the configuration file, the resumed job and the environment
+    messages: tuple[str, ...] = ()  # about those options
     detach: bool = False  # the command returns once training has begun
     observers: str = field(default="", repr=False)  # see `JobFile.observers`
+    has_config: bool = False  # a configuration file was read
+    origins: SettingOrigins | None = field(default=None, compare=False, repr=False)
 
     def spec(self, name: str) -> JobSpec:
         """Return the `JobSpec` that these options give a job with this name."""
@@ -157,45 +160,71 @@ class RunCommand(JobCommand):
         return []
 
     def checked(self, ctx: click.Context) -> RunOptions:
-        """Return the validated options, including those that a resumed job takes over."""
+        """Return the validated options, including those of the configuration file and of a resumed job."""
         split: Split = ctx.meta["split"]
+        if split.script is None and ctx.params.get("show_config") and not _ways_to_resume(ctx.params):
+            return self._merged(ctx, split, "")
         found = wrapped_commands.unwrap(_script(split) or "", split.args, module=split.module)
         script = checks.script_to_run(found.script, module=found.module)
         if found.wrapper is not None and VISIBLE_GPUS in found.wrapper.environment:
             os.environ[VISIBLE_GPUS] = found.wrapper.environment[VISIBLE_GPUS]  # for the default number of workers
-        options = self._with_kept(ctx, Split(split.own, script, found.module, found.args, found.wrapper), script)
+        options = self._merged(ctx, Split(split.own, script, found.module, found.args, found.wrapper), script)
         _check_command(found, options, is_local="on" in ctx.params and options.on is None)
         return replace(options, messages=(*found.messages, *_wrapped_batches(options.asked), *options.messages))
 
-    def _with_kept(self, ctx: click.Context, split: Split, script: str) -> RunOptions:
+    def _merged(self, ctx: click.Context, split: Split, script: str) -> RunOptions:
+        from orch_runtime.frontend.options.file_options import FileOptions, with_selectors
+        from orch_runtime.frontend.options.kept_options import KeptOptions
+
         params = ctx.params
         if "resume" not in params:  # `orch coordinator` needs the same options on each host, so it takes none over
             return _checked(ctx, split, script, None)
         if params["dashboard"] and params["no_dashboard"]:
             checks.refuse("--dashboard and --no-dashboard exclude each other: give one of them")
-        location = _location(params["checkpoint"])
-        resumed = None if params["on"] else _resumed(params, params["job"], script, split.args, location)
-        typed = option_words.parse(split.own)
-        variables = option_words.without(option_words.of_environment(os.environ), [*typed, "--summary"])
-        if resumed is None and not (params["on"] and (params["resume"] or params["auto_resume"])):
-            return replace(_checked(ctx, split, script, None), implied=option_words.as_words(variables))
-        kept = _kept_options(ctx, split, script, resumed, variables | typed)
-        implied = (*option_words.as_words(kept.options), *option_words.as_words(variables))
+        typed, environment = option_words.parse(split.own), option_words.of_environment(os.environ)
+        variables = option_words.without(environment, [*typed, "--summary"])
+        switched_off = [*params["without"], *["--dashboard"] * params["no_dashboard"]]
+        tables = config_file.load(params["config"], params["profile"])
+        file = FileOptions(tables, environment | typed, switched_off)
+        for selectors in file.searches(script, split.args):
+            params = with_selectors(ctx.params, selectors)
+            location = _location(params["checkpoint"])
+            resumed = None if params["on"] else _resumed(params, params["job"], script, split.args, location)
+            if resumes := resumed is not None or bool(params["on"] and (params["resume"] or params["auto_resume"])):
+                break
+        kept = KeptOptions(selectors | variables | typed, switched_off)
+        if resumes:
+            _take_over(kept, params, split, resumed, is_default(ctx, "procs_per_worker"))
+        chosen = file.choose(selectors, kept, is_resumed=resumed is not None or kept.recorded is not None)
+        implied = tuple(word for layer in (chosen, kept.options, variables) for word in option_words.as_words(layer))
         try:
             with self.make_context(ctx.command_path, [*implied, *split.own]) as merged:
                 options = _checked(merged, split, script, resumed)
         except (click.UsageError, ConfigurationError) as error:
-            if not kept.options:
+            if not (sources := file.messages[: bool(chosen)] + kept.messages[: bool(kept.options)]):
                 raise
-            checks.refuse(f"{error}; {kept.messages[0]}")
-        changed = _other_arguments(params, options.asked, resumed)
-        messages = (*kept.messages, *_other_shards(options), *filter(None, [changed]))
+            checks.refuse("; ".join([str(error), *sources]))
+        changed = _other_arguments(params, options.asked, resumed) if resumes else ""
+        offered = {"command line": typed, ENVIRONMENT: environment, RESUMED: kept.options}
+        offered |= {table.origin: table.options for table in reversed(tables)}
         return replace(
-            options, asked=replace(options.asked, other_arguments=changed), implied=implied, messages=messages
+            options,
+            asked=replace(options.asked, other_arguments=changed),
+            implied=implied,
+            messages=(*file.messages, *kept.messages, *_other_shards(options), *filter(None, [changed])),
+            has_config=bool(tables),
+            origins=SettingOrigins(environment | option_words.parse([*implied, *split.own]), offered),
         )
 
     def invoke(self, ctx: click.Context) -> int:
-        return self._execute(self.checked(ctx))
+        options = self.checked(ctx)
+        if not ctx.params["show_config"]:
+            return self._execute(options)
+        assert options.origins is not None
+        for message in options.messages:
+            click.echo(f"orch: {message}", err=True)
+        click.echo(options.origins.table(_derived(options)))
+        return 0
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
         return ["[OPTIONS]", "SCRIPT | -m MODULE", "[ARGS]..."]
@@ -305,17 +334,32 @@ def _other_arguments(params: Mapping[str, Any], asked: JobSpec, resumed: "Resume
     return "; ".join(filter(None, [arguments, wrapped_commands.differences(earlier.wrapper, asked.wrapper)]))
 
 
-def _kept_options(
-    ctx: click.Context, split: Split, script: str, resumed: "Resumed | None", given: option_words.Options
-) -> "KeptOptions":
+def _derived(options: RunOptions) -> dict[str, tuple[object, str]]:
+    """Return the defaults that depend on this machine, on other options or on the checkpoint, with their origins."""
+    spec, resumed = options.asked, options.resumed
+    origin = "default" if resumed is None else RESUMED
+    names = ("workers", "min_workers", "max_workers", "keep_older", "telemetry")
+    keeps_shards = resumed is not None and spec.recut_after_s is None
+    return {
+        **{f"--{_with_dashes(name)}": (str(getattr(spec, name)) or "-", "default") for name in names},
+        "--shards": (resumed.shards if resumed and keeps_shards else "-" if spec.resume else spec.shards, origin),
+        "--seed": (spec.seed, origin),
+        "--procs-per-worker": (spec.procs_per_worker, origin),
+        "--per-worker-batches": (str(spec.per_worker_batches > 0).lower(), origin),
+    }
+
+
+def _take_over(
+    kept: "KeptOptions", params: Mapping[str, Any], split: Split, resumed: "Resumed | None", keeps_processes: bool
+) -> None:
     """Choose the options to take over from the job that `resumed` names, or else from the one that `--on` resumes."""
     from orch_runtime.frontend.options import recorded_options
-    from orch_runtime.frontend.options.kept_options import UNKNOWN, KeptOptions
+    from orch_runtime.frontend.options.kept_options import UNKNOWN
 
-    params, program = ctx.params, script_words(script, split.args, module=split.module, wrapper=split.wrapper)
-    kept = KeptOptions(given, [*params["without"], *["--dashboard"] * params["no_dashboard"]])
+    script = split.script or ""
+    program = script_words(script, split.args, module=split.module, wrapper=split.wrapper)
     if resumed is not None:
-        processes = resumed.procs_per_worker if is_default(ctx, "procs_per_worker") else params["procs_per_worker"]
+        processes = resumed.procs_per_worker if keeps_processes else params["procs_per_worker"]
         recorded = recorded_options.of_checkpoint(resumed)
         kept.take_over(recorded, resumed.job, program, processes)
     elif (earlier := earlier_submission(params["job"], script, split.args, is_auto=params["auto_resume"])) is None:
@@ -324,7 +368,6 @@ def _kept_options(
         path = home() / earlier.name
         recorded = recorded_options.of_folder(path, read_description(path))
         kept.take_over(recorded, earlier.name, program, earlier.procs_per_worker)
-    return kept
 
 
 def _other_shards(options: RunOptions) -> list[str]:
@@ -454,6 +497,10 @@ def _script(split: Split) -> str | None:
     return split.script
 
 
+def _ways_to_resume(given: Mapping[str, Any]) -> list[str]:
+    return [way for way in WAYS_TO_RESUME if given.get(way.removeprefix("--").replace("-", "_"))]
+
+
 def _resumed(
     given: Mapping[str, Any], job: str | None, script: str, args: tuple[str, ...], location: str
 ) -> "Resumed | None":
@@ -461,7 +508,7 @@ def _resumed(
 
     `location` is where new checkpoints are written. It is also searched if it was given with `--checkpoint`.
     """
-    ways = [way for way in WAYS_TO_RESUME if given.get(way.removeprefix("--").replace("-", "_"))]
+    ways = _ways_to_resume(given)
     if not ways:
         return None
     if len(ways) > 1:

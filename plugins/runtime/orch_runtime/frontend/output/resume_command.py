@@ -29,13 +29,17 @@ REPLACED = {"--resume": 0, "--auto-resume": 0, "--resume-from": 1, "--job": 1}  
 def resumed(subcommand: str, options: RunOptions, job: str) -> tuple[str, ...]:
     """Return the arguments after `orch` that resume a job started with these options.
 
-    They include `--job`, because the same script may have a newer job by the time they are used.
+    They include `--job`, because the same script may have a newer job by the time they are used. The options of a
+    configuration file are spelled out, because the file may change or vanish.
     """
     if traits_of(options.asked.mode).script_saves:
         return as_typed()  # the script finds its own checkpoint
     spec = options.asked
     script = script_words(spec.script, spec.args, module=spec.module, wrapper=spec.wrapper)
-    return (subcommand, RESUME, "--job", job, *options.implied, *_kept(options.typed), *script)
+    own = tuple(_kept((*options.implied, *options.typed)))
+    if options.has_config:
+        own = ("--config", "off", *_kept(own, {"--config": 1, "--profile": 1}))
+    return (subcommand, RESUME, "--job", job, *own, *script)
 
 
 def as_typed() -> tuple[str, ...]:

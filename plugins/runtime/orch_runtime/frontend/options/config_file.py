@@ -1,0 +1,192 @@
+"""The reader of `orch.toml`, and of the tables under `tool.orch` in `pyproject.toml`.
+
+Each key becomes the words of its flag, so the file and the command line share all checks. An error names the line but
+never quotes it, because it may hold a secret.
+"""
+
+import codecs
+import difflib
+import os
+import re
+import tomllib
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.frontend.options.option_words import KEYED, Options, as_words, by_flag
+
+OWN, PYPROJECT, OFF = "orch.toml", "pyproject.toml", "off"
+RUN, PROFILE = "run", "profile"
+ONLY_TYPED = (
+    "--resume", "--resume-from", "--without", "--no-dashboard", "--dry-run", "--config", "--profile", "--show-config",
+)  # fmt: skip
+
+Keys = tuple[str, ...]  # the path of a value in the document
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """The options of `[run]` or of a profile, and the flags that it sets to false or to an empty value."""
+
+    origin: str
+    options: Options = field(default_factory=dict)
+    switched_off: list[str] = field(default_factory=list)
+
+
+def load(file: str | None, profile: str | None) -> list[Table]:
+    """Return `[run]` and then the profile, from `file` or the working directory. Raises ConfigurationError."""
+    name = _find() if file is None else file
+    if name != OFF:
+        return _Document(name).tables(profile)
+    if profile is not None:
+        raise ConfigurationError(f"--profile {profile} needs {OWN} in the working directory, or --config FILE")
+    return []
+
+
+def _find() -> str:
+    if os.path.lexists(OWN):
+        return OWN
+    with suppress(OSError):  # a pyproject.toml that does not concern orch may be in any state
+        text = _decode(Path(PYPROJECT).read_bytes())
+        try:
+            tools = tomllib.loads(text).get("tool")
+            is_ours = isinstance(tools, dict) and "orch" in tools
+        except tomllib.TOMLDecodeError:
+            is_ours = re.search(r"tool\.orch\b", text) is not None
+        return PYPROJECT if is_ours else OFF
+    return OFF
+
+
+def _decode(data: bytes) -> str:
+    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return re.sub(r"\r\n?", "\n", data.decode("utf-16" if is_wide else "utf-8-sig", errors="replace"))
+
+
+class _Document:
+    def __init__(self, name: str) -> None:
+        self._name, self._text = name, ""
+
+    def tables(self, profile: str | None) -> list[Table]:
+        """Check the keys and types of all tables, and the values of those that apply."""
+        document = self._parse()
+        root = ("tool", "orch") if "tool" in document and RUN not in document else ()
+        for key in self._mapping(document, root):
+            if key not in (RUN, PROFILE):
+                above = "".join(f"{part}." for part in root)
+                self._refuse(
+                    (*root, key), f"{key!r} is unknown here: options go under [{above}run] or [{above}profile.NAME]"
+                )
+        tables = [self._table(document, (*root, RUN), self._name, applies=True)]
+        profiles = self._mapping(document, (*root, PROFILE))
+        for name in profiles:
+            table = self._table(
+                document, (*root, PROFILE, name), f"{self._name}, profile {name}", applies=name == profile
+            )
+            tables += [table] if name == profile else []
+        if profile is not None and profile not in profiles:
+            advice = _nearest(profile, profiles) or f"it has {', '.join(profiles) or 'none'}"
+            raise ConfigurationError(f"{self._name} has no profile {profile!r}; {advice}")
+        return tables
+
+    def _parse(self) -> dict[str, Any]:
+        if not os.path.isfile(self._name):  # a pipe could not be read again for --detach
+            raise ConfigurationError(f"there is no file {self._name!r}: give --config a TOML file, or {OFF}")
+        try:
+            self._text = _decode(Path(self._name).read_bytes())
+            return tomllib.loads(self._text)
+        except OSError as error:
+            raise ConfigurationError(f"{self._name} cannot be read: {error.strerror}") from error
+        except tomllib.TOMLDecodeError as error:
+            why = str(error).replace("end of document", f"line {len(self._text.splitlines())}, the last one")
+            advice = '; put text in straight quotes, as in sync = "topk"' * why.startswith(
+                ("Invalid value", "Expected newline")
+            )
+            raise ConfigurationError(f"{self._name} is not valid TOML: {why}{advice}") from error
+
+    def _mapping(self, document: dict[str, Any], keys: Keys) -> dict[str, Any]:
+        for depth, key in enumerate(keys, 1):
+            document = document.get(key, {})
+            if not isinstance(document, dict):
+                self._refuse(keys[:depth], f"{key} must be a table here, as in [run] or [profile.NAME]")
+        return document
+
+    def _table(self, document: dict[str, Any], keys: Keys, origin: str, *, applies: bool) -> Table:
+        table = Table(origin)
+        for key, value in self._mapping(document, keys).items():
+            try:
+                option = _option(key)
+                if (flag := option.opts[0]) in (*table.options, *table.switched_off):
+                    raise click.UsageError(f"{key} is set twice: remove one")
+                if (values := _values(option, key, value)) is None:
+                    table.switched_off.append(flag)
+                    continue
+                table.options[flag] = values
+                if applies:
+                    click.Command(RUN, params=[option]).make_context(RUN, [*as_words({flag: values})])
+            except click.UsageError as error:
+                self._refuse((*keys, key), error.format_message())
+        return table
+
+    def _refuse(self, keys: Keys, why: str) -> NoReturn:
+        raise ConfigurationError(f"{self._name}, line {_line_of(self._text, keys)}: {why}")
+
+
+def _option(key: str) -> click.Option:
+    flag = f"--{key.replace('_', '-')}"
+    if key in (PROFILE, "profiles"):
+        raise click.UsageError("a profile is a table [profile.NAME] beside [run], and --profile NAME selects it")
+    if flag in ONLY_TYPED:
+        raise click.UsageError(f"{key} cannot be set in a file: give {flag} on the command line")
+    if flag not in by_flag():
+        known = [name[2:] for name in by_flag() if name not in ONLY_TYPED]
+        raise click.UsageError(f"{key!r} is not an option; {_nearest(flag[2:], known) or 'see orch run --help'}")
+    return by_flag()[flag]
+
+
+def _values(option: click.Option, key: str, value: object) -> tuple[str, ...] | None:
+    """Return a TOML value as the values of its flag, or None if it switches the option off."""
+    if option.is_flag:
+        if not isinstance(value, bool):
+            raise click.UsageError(f"{key} must be true or false, without quotes")
+        return () if value else None
+    if value in ("", [], {}):
+        return None
+    if isinstance(value, dict) and option.opts[0] in KEYED:
+        plain = {name: str(one).lower() if isinstance(one, bool) else one for name, one in value.items()}
+        return tuple(f"{name}={_word(f'{key}.{name}', one)}" for name, one in plain.items())
+    return tuple(_word(key, one) for one in (value if isinstance(value, list) and option.multiple else [value]))
+
+
+def _word(key: str, value: object) -> str:
+    if isinstance(value, bool) or not isinstance(value, str | int | float):
+        raise click.UsageError(f"{key} needs a number, or text in quotes, as you would type it after the flag")
+    if "\N{REPLACEMENT CHARACTER}" in (word := str(value)) or "\0" in word:
+        raise click.UsageError(f"{key} has a character that cannot be read: save the file as UTF-8")
+    return os.path.expanduser(word) if word.startswith("~/") else word
+
+
+def _nearest(name: str, known: Iterable[str]) -> str:
+    return "".join(f"did you mean {near}?" for near in difflib.get_close_matches(name.lower(), known, n=1))
+
+
+def _line_of(text: str, keys: Keys) -> int:
+    """Return the line that defines a key. tomllib has no positions, so this parses ever longer beginnings of `text`."""
+    lines, start = text.split("\n"), 0
+    for number, line in enumerate(lines, 1):
+        if start := start or (number if keys[-1] in line else 0):
+            try:
+                found = tomllib.loads("\n".join(lines[:number]))
+                for key in keys:
+                    found = found[key]
+            except tomllib.TOMLDecodeError:
+                continue  # the value has further lines
+            except KeyError:
+                start = 0
+            else:
+                return start
+    return 1
