@@ -33,7 +33,8 @@ def test_a_nan_sample_stops_the_job_and_the_printed_command_gets_past_it(tmp_pat
     assert (ended.code, failure["kind"]) == (1, "guard"), ended.output
     assert BAD in failure["samples"]
     assert f"in step {failure['step']} the loss is nan, because of shard {failure['shard']}" in ended.output
-    assert str(BAD) in ended.output.splitlines()[-3]
+    named, more = ", ".join(map(str, failure["samples"][:5])), len(failure["samples"]) - 5
+    assert f"with samples {named} and {more} more" in ended.output.splitlines()[-3]
     assert "in the last good checkpoint" in ended.output
     _, *words = shlex.split(ended.output.splitlines()[-1].partition("to continue: ")[2])
     job.command = [sys.executable, "-m", "orch_core.cli.main", *words]

@@ -20,7 +20,7 @@ from orch_runtime.worker.data.samples import ShardSamples
 from orch_runtime.worker.data.sampling import BatchOrder
 from orch_runtime.worker.sharded.slicing import UNSLICED
 
-SAMPLES_NAMED = 256  # in a message
+SAMPLES_NAMED = 5  # in a message
 
 
 class Loader(ABC):
