@@ -109,6 +109,11 @@ class SaveReport:
     warnings: tuple[str, ...] = ()
     refusal: str = ""  # why the job must end without a restart
 
+    @property
+    def last_error(self) -> str:
+        """The error of the save with which training has ended, or "" if there was no time for that attempt."""
+        return self.error if self.is_parked or not self.can_save else ""
+
     @staticmethod
     def newest(reports: "Iterable[SaveReport]") -> "SaveReport":
         """Return the newest of several ranks' reports. Only a refusal may come from a single rank."""

@@ -1,9 +1,9 @@
 """Real jobs whose scripts save for orch. `framework_scripts/disturbances.py` explains their files and variables."""
 
+import json
 import os
 from pathlib import Path
 
-from tests.support.frameworks import result_in
 from torchrun_jobs import THEIRS, Command, run
 
 HERE = Path(__file__).parent
@@ -18,17 +18,21 @@ def variables_for(*words):
         ["torch._dynamo"] if LOOP in words else ["transformers.trainer", "transformers.models.llama.modeling_llama"]
     )
     modules += ["trl.trainer.grpo_trainer"] * ("grpo" in words)
-    paths = [os.environ.get("TRANSFORMERS"), str(HERE / "preload"), str(HERE / "framework_scripts")]
+    paths = [os.environ.get("TRANSFORMERS"), str(HERE / "preload")]
     variables = {"PRELOAD": " ".join(modules), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
     return variables | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 
 def undisturbed(folder, *words):
     """Return the result of a script on two ranks of PyTorch's own torchrun."""
-    flags = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2", "--start-method=fork", "--run-path"
+    flags = "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2"
     code, output = run(THEIRS, folder, *flags, *words, **variables_for(*words))
     assert code == 0, output[-4000:]
     return result_in(folder)
+
+
+def result_in(folder):
+    return json.loads((folder / "result.json").read_text())
 
 
 def steps_in(folder):

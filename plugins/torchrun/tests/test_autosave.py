@@ -6,8 +6,7 @@ import signal
 
 import pytest
 
-from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, steps_in, undisturbed, variables_for
-from tests.support.frameworks import result_in
+from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, result_in, steps_in, undisturbed, variables_for
 from tests.support.small_disk import fill, make_room, small_disk
 from torchrun_jobs import DDP, OURS, PATIENCE_S, Here, ask, events, run, summary
 
@@ -130,6 +129,7 @@ def test_a_full_disk_and_a_late_save_are_reported_and_leave_the_previous_save(tm
             "a save has failed, and earlier ones are kept",
             "the script has ended with 3 unsaved steps",
         ]
+        assert "did not fit into 4 s" in summary(tmp_path)["failure"]["message"]
         (tmp_path / "trap").unlink(missing_ok=True)
         train(tmp_path, *AUTOSAVE, *script)
         assert len([*disk.glob("*-step-*")]) == 2

@@ -13,8 +13,7 @@ import pytest
 
 from cluster import Cluster
 from orch_testing.netns import Hosts, why_not
-from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, steps_in, undisturbed, variables_for
-from tests.support.frameworks import result_in
+from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, result_in, steps_in, undisturbed, variables_for
 from torchrun_jobs import IN_NAMESPACES, PATIENCE_S
 
 pytestmark = [
@@ -87,7 +86,7 @@ class Site:
         self.job.step_until(lambda: not psutil.pid_exists(pid))
         self.job.allow(99)
         assert [job.end() for job in self.jobs.values()] == [0, 0], self.job.output()
-        assert steps_in(self.folder) == [*before, *range(before[-1] + 1, 41)]
+        assert steps_in(self.folder) == [*before, *range(before[-1] + 1, 61)]
         leaving.end()
 
 

@@ -136,7 +136,10 @@ def script_objects(trainer: Any, frame: FrameType) -> RankObjects:
     large = [buffer for buffer in model.buffers() if buffer.nbytes > BUFFER_BYTES]
     objects.extend(
         {"": {"trainer": trainer, "callbacks": callbacks}},
-        [("", "trainer", name) for name in (*IGNORED, *DATA)],
+        [
+            ("", "trainer", name)
+            for name in (*IGNORED, *DATA, *["model_wrapped"] * (trainer.model_wrapped is not model))
+        ],
         [trainer, trainer.args, *callbacks],
         [*model.modules(), *model.parameters(), *large],
     )

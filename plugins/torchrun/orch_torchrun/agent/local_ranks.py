@@ -214,9 +214,7 @@ class LocalRanks:
             if now < self._saves_until:
                 return self._saves_until
         if self._saves_until is not None and not self._local.group.is_ending and self._local.has_unsaved_steps:
-            message = (
-                f"the script's last steps are not saved: {self._local.saves.error or 'it is ended before its save'}"
-            )
+            message = f"the script's last steps are not saved: {self._local.saves.last_error or 'it must end now'}"
             self._host.supervisor.announce(message)
             if situation.intent is Intent.END and now < situation.until:  # a stop, and no leader reports that
                 self._host.supervisor.failed(Failure(WorkerId("agent"), "checkpoint", message), own=True)

@@ -41,8 +41,8 @@ def _request_save(cluster_state: ClusterState) -> ClusterState:
     generation = state_of(cluster_state).generation
     if not (settings_of(cluster_state.job).autosave or (generation is not None and generation.saves.can_save)):
         raise ConfigurationError(
-            "this script writes its own checkpoints, and orch can request one only with --autosave, or once the "
-            "script has called should_save()"
+            "under orch torchrun a checkpoint can be requested only with --autosave, or once the script has called "
+            "should_save()"
         )
     return replace(cluster_state, save=cluster_state.save + 1)
 

@@ -57,10 +57,11 @@ def report_unsaved(draft: Draft) -> None:
         return
     if all(rank.exit is not None and rank.exit.code == 0 and not rank.exit.was_asked for rank in draft.ranks()):
         return  # the script has completed within the grace period
-    why = f"a step, any evaluation and a save did not fit into {draft.cluster.job.grace_s:g} s, so raise --shutdown-timeout"
+    why = f"a step, any evaluation and a save did not fit into {draft.cluster.job.grace_s:g} s"
+    why += ", so raise --shutdown-timeout"
     if any(rank.exit is not None and rank.exit.is_own_failure for rank in draft.ranks()):
         why = "a rank has failed"
-    text = f"the script has ended with {unsaved} unsaved step{'s' * (unsaved > 1)}: {saves.error or why}"
+    text = f"the script has ended with {unsaved} unsaved step{'s' * (unsaved > 1)}: {saves.last_error or why}"
     draft.tell("checkpoint-failed", text, cause="unwritten")
     if draft.cluster.stop:
         _fail(draft, "checkpoint", text, exit_code=1)

@@ -145,7 +145,8 @@ class Autosave:
         try:
             result = act()
         except (Exception, CheckpointException) as error:  # noqa: BLE001 - each library has its own for a full disk
-            failure = f"rank {self.rank} raised {type(error).__name__}: {str(error).strip()[-ERROR_SHOWN:]}"
+            cause = next(iter(error.failures.values()))[0] if isinstance(error, CheckpointException) else error
+            failure = f"rank {self.rank} raised {type(cause).__name__}: {str(cause).strip()[:ERROR_SHOWN]}"
         results, failures = zip(*self.votes.gather((result, failure)), strict=True)
         if any(failures):
             raise _RankFailed(next(filter(None, failures)))

@@ -82,6 +82,7 @@ class SaveVotes:
             self._sigterm.begin()
             self._schedule()
             self.send(can_save=True)
+        self._shared[counters.HAS_VOTED] = 1
         wish, is_due = int(self._shared[counters.WISH]), insists or time.monotonic() >= self._due
         if self._sigterm.has_arrived:
             wish = Wish.LEAVE

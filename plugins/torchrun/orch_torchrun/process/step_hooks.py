@@ -76,7 +76,8 @@ class StepHooks:
     def after_step(self, optimizer: Optimizer, *_: object) -> None:
         if torch.compiler.is_compiling() or self._first is None:
             return
-        if id(optimizer) in self._stepped or not self._stepped:
+        if id(optimizer) in self._stepped or not self._stepped or self._shared[counters.HAS_VOTED]:
+            self._shared[counters.HAS_VOTED] = 0
             self._stepped.clear()
             self._end_step()
         self._stepped.add(id(optimizer))

@@ -25,7 +25,7 @@ SETTINGS = {
     "only-model": {"save_only_model": True, "save_total_limit": 1},
     "early": {"eval_strategy": "steps", "eval_steps": 1, "eval_on_start": True, "metric_for_best_model": "loss"},
     "adafactor": {"optim": "adafactor"},
-    "long": {"max_steps": 40},
+    "long": {"max_steps": 60, "save_steps": 30},
     "no-skip": {"ignore_data_skip": True},
     "grpo": {"num_generations": 2, "max_completion_length": 3, "num_iterations": 2, "bf16": False, "beta": 0.1},
     "reference": {"sync_ref_model": True, "ref_model_sync_steps": 2},
@@ -102,7 +102,7 @@ def allow_fsdp_on_cpus():
 
 
 def make_model():
-    sizes = {"vocab_size": 64, "hidden_size": 8, "intermediate_size": 10, "num_hidden_layers": 1}
+    sizes = {"vocab_size": 64, "hidden_size": 8, "intermediate_size": 12, "num_hidden_layers": 1}
     sizes |= {"num_attention_heads": 2, "num_key_value_heads": 2, "attention_dropout": 0.1 * ("dropout" in FEATURES)}
     config = (transformers.MixtralConfig if "experts" in FEATURES else transformers.LlamaConfig)(**sizes)
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained("base")

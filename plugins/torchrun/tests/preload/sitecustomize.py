@@ -5,7 +5,7 @@ import importlib
 import os
 import sys
 
-if {"orch_torchrun.process.fork_server", "torch.distributed.run"} & {*sys.orig_argv}:
+if "orch_torchrun.process.fork_server" in sys.orig_argv:
     gc.disable()
     os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # a process with threads is not forked
     for name in os.environ["PRELOAD"].split():
