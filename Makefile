@@ -25,6 +25,7 @@ HAS_PIP := $(PY) -m pip --version >/dev/null 2>&1
 EXAMPLE ?= digits
 WORKERS ?= 3
 SEEDS   ?= 10000
+SITE    ?= build/docs
 ARGS    ?=
 
 PYTEST   := OMP_NUM_THREADS=1 PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH:$(CURDIR)/$(BIN)" $(PY) -m pytest
@@ -58,6 +59,11 @@ wheels: $(BUILDS) ## Build the wheels of all distributions into dist/
 	rm -rf dist
 	@for dist in $(DISTS); do $(PY) -m build --wheel --no-isolation --outdir dist $$dist >/dev/null || exit 1; done
 	@ls -1 dist
+
+# Sphinx does not notice a changed command, or a removed anchor, unless it reads all pages again.
+docs: $(STAMP) ## Build the manual as a searchable site in build/docs, and check its links
+	$(PY) -m sphinx --quiet --fresh-env --fail-on-warning --conf-dir docs/site . "$(SITE)"
+	@echo "open $(SITE)/index.html in a browser"
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^##@/ { print "\n" substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-28s %s\n", $$1, $$2 }' Makefile

@@ -163,6 +163,10 @@ def test_the_guide_can_be_read_in_half_an_hour() -> None:
     assert sum(len(page.read_text().split()) for page in TREE.glob("docs/guide/*.md")) <= 30 * words_per_minute
 
 
+def test_the_reference_has_at_most_40_000_words() -> None:
+    assert sum(len(page.read_text().split()) for page in TREE.glob("docs/reference/**/*.md")) <= 40_000
+
+
 def headings(page: Path) -> set[str]:
     """As links name them: lower case, without punctuation, with dashes for spaces."""
     prose = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)  # comments are no headings

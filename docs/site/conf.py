@@ -1,0 +1,27 @@
+"""Sphinx's settings for `make docs`. The source folder is the repository, so links work as in a checkout."""
+
+import sys
+from pathlib import Path
+
+from orch_core import __version__
+
+sys.path.insert(0, str(Path(__file__).parent))
+
+project = "orch"
+extensions = ["myst_parser", "generated_pages"]
+root_doc = "docs/README"
+include_patterns = [
+    "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md",
+    "docs/**.md", "benchmarks/README.md", "examples/*/README.md", "plugins/*/README.md",
+]  # fmt: skip
+exclude_patterns = [".*", "build"]
+
+myst_enable_extensions = ["deflist"]
+myst_heading_anchors = 4
+highlight_language = "text"
+smartquotes = False  # they would turn an option's two hyphens into a dash
+
+html_theme = "furo"
+html_title = f"orch {__version__}"
+html_extra_path = ["index.html"]
+html_copy_source = html_show_copyright = html_use_index = False

@@ -1,0 +1,84 @@
+"""The site of `make docs` is complete, can be searched, and needs no other host."""
+
+import html
+import re
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import unquote, urlsplit
+
+import pytest
+from playwright.sync_api import expect
+
+from browser import CHROMIUM, MISSING, WAIT_MS, chromium
+from orch_core.cli.main import subcommands
+
+TREE = Path(__file__).parents[1]
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+def make_docs(site: Path, source: Path = TREE) -> subprocess.CompletedProcess[str]:
+    """Run the Makefile's recipe in `source`, with this Python and without installing anything."""
+    command = ["make", "-f", TREE / "Makefile", "docs", f"SITE={site}", f"PY={sys.executable}", "STAMP="]
+    return subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("site")
+    done = make_docs(folder)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return folder
+
+
+def test_every_link_and_anchor_of_the_site_exists_and_nothing_is_loaded_from_elsewhere(site: Path) -> None:
+    pages = {page: page.read_text() for page in site.rglob("*.html")}
+    assert len(pages) > 80
+    for page, text in pages.items():
+        for tag, address in set(re.findall(r'<(\w+)[^<>]* (?:href|src)="([^"]*)"', text)):
+            link = urlsplit(address)
+            if link.netloc:
+                assert tag == "a", (page, address)
+                continue
+            file = (page.parent / unquote(link.path)).resolve() if link.path else page
+            assert file.exists(), (page, address)
+            assert not link.fragment or f'id="{link.fragment}"' in pages[file], (page, address)
+
+
+def test_the_reference_has_every_command_and_the_whole_help_of_run(site: Path) -> None:
+    page = (site / "docs/reference/commands.html").read_text()
+    assert set(re.findall(r"<h2>orch ([\w -]+)", page)) >= {*subcommands(), "checkpoint export", "plugins new"}
+    section = page.partition("<h2>orch run<")[2].partition("<h2>")[0]
+    text = html.unescape(re.sub(r"<[^>]*>", "", section))
+    shown = subprocess.check_output([sys.executable, "-m", "orch_core.cli.main", "run", "--help-all"], text=True)
+    options = set(re.findall(r"^  (--[\w-]+)", shown, re.MULTILINE))
+    assert len(options) > 40
+    assert options <= set(re.findall(r"^--[\w-]+", text, re.MULTILINE))
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
+def test_a_search_leads_to_the_page_without_a_server(site: Path) -> None:
+    with chromium() as browser:
+        page, requested = browser.new_page(), []
+        page.set_default_timeout(WAIT_MS)
+        page.on("request", lambda request: requested.append(request.url))
+        page.goto((site / "docs/README.html").as_uri())
+        page.get_by_placeholder("Search").fill("--keep-best")
+        page.keyboard.press("Enter")
+        expect(page.locator(".search-summary")).to_contain_text("Search finished")
+        page.locator("#search-results").get_by_role("link", name="Checkpoints", exact=True).click()
+        expect(page.get_by_role("main")).to_contain_text("--keep-best accuracy")
+    assert {urlsplit(url).scheme for url in requested} == {"file"}
+
+
+def test_a_broken_link_or_anchor_fails_the_build(tmp_path: Path) -> None:
+    for name in ("README.md", "docs/README.md", "plugins/one/README.md", "examples/one/README.md"):
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text("# Title\n")
+    (tmp_path / "docs/site").symlink_to(TREE / "docs/site")
+    (tmp_path / "README.md").write_text("# Title\n\n[one](no-page.md), [two](docs/README.md#no-heading)\n")
+    done = make_docs(tmp_path / "build", tmp_path)
+    assert done.returncode != 0
+    assert done.stderr.count("WARNING") == 2, done.stderr
+    assert "no-page" in done.stderr and "no-heading" in done.stderr
