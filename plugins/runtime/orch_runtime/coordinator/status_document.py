@@ -52,7 +52,7 @@ def status_json(
         "by": consensus.id,
         **_cluster_state(cluster_state),
         "checkpoint": _checkpoint(cluster_state, wall),
-        **_progress(
+        **_progress(  # type: ignore[typeddict-item]  # mypy suspects that ** hides the optional keys
             progress if progress is not None and _has_position(progress) else unheard(cluster_state, progress),
             cluster_state,
         ),
