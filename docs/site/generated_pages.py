@@ -1,4 +1,4 @@
-"""A Sphinx extension that generates the navigation from the manual's index, and the reference of commands from click."""
+"""A Sphinx extension that generates the navigation from the index, and the reference of commands from click."""
 
 import re
 from collections.abc import Iterable, Iterator
