@@ -15,6 +15,7 @@ from orch_core.contracts import codec
 from orch_core.contracts.job import CodeVersion
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import scaled_workers
+from orch_runtime.checkpoints import manifests
 from orch_runtime.cluster.submit import launch
 from orch_runtime.frontend.options import option_words, recorded_options, run_checks
 from orch_runtime.frontend.options.kept_options import UNKNOWN
@@ -66,7 +67,15 @@ def run(line: str, *args: str, saves: int = 10, status: str = "stopped") -> RunO
     if saves:
         store = LocalStore(Path(spec.checkpoint_url(str(folders.home()))))
         header = {"cuts": [[0, spec.shards]], "origins": spec.resume[-1:]}
-        write_empty(store, job.started_at, saves, header, seed=spec.seed, start_options=codec.to_json(start))
+        write_empty(
+            store,
+            job.started_at,
+            saves,
+            header,
+            seed=spec.seed,
+            args=manifests.digest(args),
+            start_options=codec.to_json(start),
+        )
     return options
 
 
