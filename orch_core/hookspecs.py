@@ -184,7 +184,7 @@ def orch_integrate(after_import: Callable[[str, Callable[[], object]], None]) ->
     """
 
 
-@hookspec
+@hookspec(firstresult=True)
 def orch_autosave(after_import: Callable[[str, Callable[[], object]], None], autosave: Any) -> None:
     """Make a framework save and resume under `orch torchrun --autosave` (group ``orch.integration``).
 
