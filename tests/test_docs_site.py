@@ -1,6 +1,5 @@
 """The site of `make docs` is complete, can be searched, and needs no other host."""
 
-import html
 import re
 import subprocess
 import sys
@@ -20,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 def make_docs(site: Path, source: Path = TREE) -> subprocess.CompletedProcess[str]:
     """Run the Makefile's recipe in `source`, with this Python and without installing anything."""
-    command = ["make", "-f", TREE / "Makefile", "docs", f"SITE={site}", f"PY={sys.executable}", "STAMP="]
+    command = ["make", "docs", f"SITE={site}", f"PY={sys.executable}", "STAMP="]
     return subprocess.run(command, cwd=source, capture_output=True, text=True, check=False)
 
 
@@ -50,11 +49,10 @@ def test_the_reference_has_every_command_and_the_whole_help_of_run(site: Path) -
     page = (site / "docs/reference/commands.html").read_text()
     assert set(re.findall(r"<h2>orch ([\w -]+)", page)) >= {*subcommands(), "checkpoint export", "plugins new"}
     section = page.partition("<h2>orch run<")[2].partition("<h2>")[0]
-    text = html.unescape(re.sub(r"<[^>]*>", "", section))
     shown = subprocess.check_output([sys.executable, "-m", "orch_core.cli.main", "run", "--help-all"], text=True)
     options = set(re.findall(r"^  (--[\w-]+)", shown, re.MULTILINE))
     assert len(options) > 40
-    assert options <= set(re.findall(r"^--[\w-]+", text, re.MULTILINE))
+    assert options <= set(re.findall(r"<dt>(?:<[^>]*>)*(--[\w-]+)", section))
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
@@ -76,8 +74,9 @@ def test_a_broken_link_or_anchor_fails_the_build(tmp_path: Path) -> None:
     for name in ("README.md", "docs/README.md", "plugins/one/README.md", "examples/one/README.md"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text("# Title\n")
-    (tmp_path / "docs/site").symlink_to(TREE / "docs/site")
-    (tmp_path / "README.md").write_text("# Title\n\n[one](no-page.md), [two](docs/README.md#no-heading)\n")
+    for name in ("Makefile", "docs/site"):
+        (tmp_path / name).symlink_to(TREE / name)
+    (tmp_path / "README.md").write_text("# Title\n\n[one](no-page.md), [two](plugins/one/README.md#no-heading)\n")
     done = make_docs(tmp_path / "build", tmp_path)
     assert done.returncode != 0
     assert done.stderr.count("WARNING") == 2, done.stderr
