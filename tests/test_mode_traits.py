@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 RUNTIME = Path(__file__).parents[1] / "plugins/runtime/orch_runtime"
-MODE = re.compile(r"(.*\.)?(spec|job|asked|summary)\.mode|status(\[|\.get\()'mode'.*")
+MODE = re.compile(r"(\S*\.)?(spec|job|asked|summary)\.mode|status(\[|\.get\()'mode'.*")
 
 
 def conditions_on_the_mode(source):
