@@ -62,9 +62,11 @@ def test_a_search_leads_to_the_page_without_a_server(site: Path) -> None:
         page.set_default_timeout(WAIT_MS)
         page.on("request", lambda request: requested.append(request.url))
         page.goto((site / "docs/README.html").as_uri())
+        expect(page.locator(".sidebar-tree .caption").first).to_have_text("Guide")
         page.get_by_placeholder("Search").fill("--keep-best")
         page.keyboard.press("Enter")
         expect(page.locator(".search-summary")).to_contain_text("Search finished")
+        expect(page.locator("#search-results a").first).to_have_attribute("href", re.compile("docs/"))
         page.locator("#search-results").get_by_role("link", name="Checkpoints", exact=True).click()
         expect(page.get_by_role("main")).to_contain_text("--keep-best accuracy")
     assert {urlsplit(url).scheme for url in requested} == {"file"}

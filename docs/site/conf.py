@@ -24,4 +24,8 @@ smartquotes = False  # they would turn an option's two hyphens into a dash
 html_theme = "furo"
 html_title = f"orch {__version__}"
 html_extra_path = ["index.html"]
+html_static_path = ["static"]
+html_css_files = ["tables.css"]
+html_js_files = ["ranking.js"]
+html_show_search_summary = False  # browsers cannot fetch the excerpts without a server
 html_copy_source = html_show_copyright = html_use_index = False

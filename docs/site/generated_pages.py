@@ -18,7 +18,7 @@ def setup(app: Any) -> None:
 
 def navigation(index: str) -> Iterator[str]:
     """Yield a group of the sidebar for each heading of the index, and for each topic in its table of the reference."""
-    parts = re.split(r"^(?:##|\|) (\w[\w ]*?)(?: \||$)", index, flags=re.MULTILINE)
+    parts = re.split(r"^(?:##|\|) (\w[\w ]*?)(?= \| \[|$)", index, flags=re.MULTILINE)
     for title, text in zip(parts[1::2], parts[2::2], strict=True):
         if links := re.findall(r"\[([^]]+)\]\(([^)#]+)\.md\)", text):
             yield _toctree(title, (f"{name.replace('`', '')} <{page}>" for name, page in links))
