@@ -33,6 +33,7 @@ EXTRAS: Mapping[tuple[str, str], str] = {
     ("checkpoint", "az"): "checkpoint-obstore",
     ("loader", "streams"): "streams",
     ("guard", "default"): "guard",
+    ("observer", "notify"): "notify",
     ("telemetry", "otlp"): "otlp",
     ("dashboard", "panel"): "dashboard",
     ("launch", "k8s"): "kubernetes",

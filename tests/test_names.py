@@ -22,6 +22,7 @@ SCHEMES = {
     "launch_kubernetes": ("kubernetes", "k8s"),
 }
 PARTS = ("adapters", "runtime", "streams", "testing")  # orch-core requires them, and their names have no kind
+OTHER_KINDS = {"notify": "observer"}  # a folder without a kind in its name is otherwise a command
 PLUGINS = sorted(path.parent for path in (Path(__file__).parents[1] / "plugins").glob("*/pyproject.toml"))
 
 
@@ -37,7 +38,7 @@ def test_there_are_plugins() -> None:
 def test_folder_dist_package_and_entry_point_are_one_name(folder: Path) -> None:
     kind, _, name = folder.name.partition("_")
     if not name:
-        kind, name = (kind, "default") if kind in FACTORIES else ("command", folder.name)
+        kind, name = (kind, "default") if kind in FACTORIES else (OTHER_KINDS.get(kind, "command"), folder.name)
     assert kind in FACTORIES
     project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
     assert project["name"] == f"orch-{folder.name.replace('_', '-')}"

@@ -20,9 +20,10 @@ from orch_runtime.cluster.submit import launch
 from orch_runtime.frontend.options import option_words, recorded_options, run_checks
 from orch_runtime.frontend.options.kept_options import UNKNOWN
 from orch_runtime.frontend.options.run_options import RunOptions
-from orch_runtime.frontend.output import job_history, resume_command
+from orch_runtime.frontend.output import job_history, job_outcome, resume_command
 from orch_runtime.local import code_versions
 from orch_testing.checkpoint import write_empty
+from tests.support.notifications import receiving
 from tests.support.run_options import parse_run
 
 pytestmark = pytest.mark.slow
@@ -60,7 +61,9 @@ def run(line: str, *args: str, saves: int = 10, status: str = "stopped") -> RunO
     start = recorded_options.for_checkpoints((*options.implied, *options.typed))
     spec = replace(options.spec("mine"), start_options=start)
     folder = folders.claim(folders.home(), "mine")
-    job = folder.describe(spec, 1, resume_command.resumed("run", options, "mine"), on=str(options.on or ""))
+    job = folder.describe(
+        spec, 1, resume_command.resumed("run", options, "mine"), on=str(options.on or ""), observers=options.observers
+    )
     folder.close()
     (FOLDER / "events.jsonl").touch()
     (FOLDER / "summary.json").write_text(json.dumps({"status": status}))
@@ -110,6 +113,15 @@ def test_changes_last_through_a_chain_of_resumes_even_without_a_new_checkpoint()
     assert resume().implied == ("--keep-last", "9", "--workers", "4")
     assert parse_run(["--auto-resume", "--job", "mine", "train.py"]).implied == resume().implied
     assert parse_run(["--resume-from", "10", "train.py"]).asked.workers == 3
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+def test_the_printed_command_asks_for_a_url_only_if_the_resume_would_lose_it(is_kept):
+    with receiving() as receiver:
+        run(f"--notify {receiver.url}" * is_kept)
+        run(f"--resume --notify {receiver.url}", saves=0, status="failed")
+        assert (receiver.url in resume().implied) is is_kept
+    assert job_outcome.read(FOLDER).command.endswith("mine train.py" if is_kept else "--notify ... train.py")
 
 
 def test_neither_another_experiment_nor_a_failed_attempt_supplies_options():

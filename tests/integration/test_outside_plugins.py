@@ -14,7 +14,7 @@ import pytest
 from orch_testing.live import LiveJob, plain_weights, run_job, run_plain
 
 TREE = Path(__file__).parents[2]
-GENERATED = {"checkpoint": "vault", "exporter": "lines", "guard": "norm"}
+GENERATED = {"checkpoint": "vault", "exporter": "lines", "guard": "norm", "observer": "diary"}
 ORCH = (sys.executable, "-m", "orch_core.cli.main")
 DERIVED = {
     ("consensus", "noted"): """
@@ -101,7 +101,7 @@ def test_a_job_with_outside_plugins_keeps_its_weights_through_a_kill_and_a_resum
     options = [
         *("--dashboard", "--dashboard-plugin=plain", "--dashboard-port=0", f"--checkpoint=vault://{tmp_path}/vault"),
         *("--consensus=noted", f"--consensus-opt=note={tmp_path}/note", "--consensus-opt=lease=2", "--coordinators=1"),
-        *("--guard=norm", "--telemetry=lines"),
+        *("--guard=norm", "--telemetry=lines", "--observer=diary"),
     ]
     with LiveJob(tmp_path, script, workers=2, shards=2, options=options, env=env(home)) as job:
         job.wait_settled(2)
@@ -122,6 +122,10 @@ def test_a_job_with_outside_plugins_keeps_its_weights_through_a_kill_and_a_resum
     again = ["--resume", "--without=telemetry"]
     resumed = run_job(tmp_path, script, workers=1, shards=2, options=again, env=env(home))
     assert (resumed.code, resumed.summary["resumed_at"]) == (0, stopped.summary["steps"]), resumed.output[-3000:]
+    assert re.findall(r"^live (\w+) at step \d+$", (tmp_path / "events.log").read_text(), re.M) == [
+        "stopped",
+        "finished",
+    ]
     assert job.job_file()["spec"]["telemetry"] == "", "this dashboard receives none"
     script.write_text(source.replace('"points.csv"', f"[(torch.tensor([x, y]), label) for x, y, label in {rows}]"))
     assert resumed.summary["weights_sha256"] == run_plain(tmp_path, script, shards=2).summary["weights_sha256"]
@@ -135,7 +139,7 @@ def test_a_job_with_outside_plugins_keeps_its_weights_through_a_kill_and_a_resum
 
 def test_the_packages_pass_their_own_tests_and_import_only_public_names(home):
     tests = map(str, home.glob("orch-*/tests"))
-    assert "16 passed" in call(home, sys.executable, "-m", "pytest", "-q", "-W", "error", *tests)
+    assert "17 passed" in call(home, sys.executable, "-m", "pytest", "-q", "-W", "error", *tests)
     guard = runpy.run_path(str(TREE / ".ci/public_api.py"))
     used = {name for file in home.glob("orch-*/*/*.py") for name in guard["core_names"](file.read_text())}
     assert "orch_core.contracts.exporter.Dashboard" in used

@@ -28,6 +28,7 @@ STARTS_LIMIT = 3
 SHOWN_LIMIT = 100  # lines of output; later ones are only in the agent's log
 LINE_LIMIT = 16 * 1024  # bytes
 PAUSE_S = 0.005  # after each line, so that a flood of output costs the agent little
+QUIET_S = 2.0  # the user is told about a longer wait
 REAP_S = 0.25
 SECRET = re.compile(r"://|token|secret|passw|credential|key", re.IGNORECASE)  # in an option's name or value
 
@@ -63,6 +64,9 @@ class ObserverProcess:
 
     def wait(self, until: float) -> None:
         """Wait for the process after `close`, and kill it at the monotonic time `until`."""
+        self._thread.join(max(0.0, min(QUIET_S, until - time.monotonic())))
+        if self._thread.is_alive() and (left_s := until - time.monotonic()) > 1:
+            self._report(f"the job has ended, and orch waits up to {left_s:.0f} s for this observer")
         self._thread.join(max(0.0, until - time.monotonic()))
         if self._thread.is_alive():
             self._is_ending = self._is_late = True

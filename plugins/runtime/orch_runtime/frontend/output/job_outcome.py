@@ -17,7 +17,7 @@ from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_runtime.agent import folder
-from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY
+from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY, run_folders
 from orch_runtime.checkpoints import manifests
 from orch_runtime.frontend.output import resume_command
 from orch_runtime.frontend.resume import find_checkpoints
@@ -99,7 +99,12 @@ def read(path: Path, summary: Mapping[str, Any] | None = None) -> End:
     if saved is not None and saved.earlier and not ended.part and not remedy:
         with suppress(ConfigurationError):  # the resume then names the other arguments
             current = resume_command.continued(path)
-    command = "" if ended.how == JobStatus.FINISHED else resume_command.typed(current, resumes=resumes, more=remedy)
+    keeps = not (has_failed and current.observers) or saved is None or _observers_of(path, saved) == current.observers
+    command = (
+        ""
+        if ended.how == JobStatus.FINISHED
+        else resume_command.typed(current, resumes=resumes, more=remedy, keeps_secrets=keeps)
+    )
     if ended.how == KILLED and described.on:
         command = resume_command.attaching(described)
     return replace(ended, checkpoint=saved, command=command, by_guard=by_guard)
@@ -148,6 +153,15 @@ def read_summary(path: Path) -> Mapping[str, Any] | None:
     except (OSError, ValueError) as error:
         raise ConfigurationError(f"{file} cannot be read: {error}") from error
     return found if isinstance(found, dict) else None
+
+
+def _observers_of(path: Path, saved: Saved) -> str:
+    """Return the observers of the run that has written a checkpoint. A resume ignores those of a later, failed run."""
+    for run in run_folders(path):
+        with suppress(ConfigurationError):
+            if run_id((job := folder.read_description(run)).started_at) == manifests.run_of(saved.name):
+                return job.observers
+    return ""
 
 
 def _events(path: Path) -> list[Event]:

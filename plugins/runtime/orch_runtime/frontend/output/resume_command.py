@@ -71,10 +71,11 @@ def continued(path: Path) -> JobFile:
     return updated(job, path, run_folder)
 
 
-def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> str:
+def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = (), keeps_secrets: bool = True) -> str:
     """Return a shell command that resumes a job, for the user to copy. If `resumes` is false, omit `--resume`.
 
     `more` has further options of `orch run`. They come last, so that they override the job's own.
+    `keeps_secrets` is whether `--resume` takes over this run's secret options, which then need no placeholder.
     """
     words = words_of(job)
     if more and words[0] == "run":
@@ -82,7 +83,7 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> st
         words = (words[0], *own, *more, *words[1 + len(own) :])
     if not resumes:
         words = tuple(word for at, word in enumerate(words) if (at, word) != (1, RESUME))
-    printable = without_secrets(job, words)
+    printable = without_secrets(job, words, are_kept=keeps_secrets)
     is_repeatable = words[0] == job.spec.mode and (job.spec.cluster is None or job.on)  # it is the job's only command
     words = ("resume", job.job) if printable != words and is_repeatable else printable
     program = _program()
@@ -92,10 +93,10 @@ def typed(job: JobFile, *, resumes: bool = True, more: Sequence[str] = ()) -> st
     return f"cd {shlex.quote(job.directory)} && {shlex.join([program, *words])}"
 
 
-def without_secrets(job: JobFile, words: Sequence[str]) -> tuple[str, ...]:
+def without_secrets(job: JobFile, words: Sequence[str], *, are_kept: bool = True) -> tuple[str, ...]:
     """Return arguments after `orch` for printing. `orch run --resume` takes secret options from the job's folder."""
     own = len(words) - len(job.spec.args) if words[0] in ("run", job.spec.mode) else 0
-    return (*hide_secrets(words[:own], drops=tuple(words[:2]) == ("run", RESUME)), *words[own:])
+    return (*hide_secrets(words[:own], drops=are_kept and tuple(words[:2]) == ("run", RESUME)), *words[own:])
 
 
 def updated(job: JobFile, folder: Path, run_folder: Path | None = None) -> JobFile:

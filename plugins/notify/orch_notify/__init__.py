@@ -1,0 +1,1 @@
+"""Notifications about the end or the stall of a job, for `--notify`."""
