@@ -44,3 +44,11 @@ def test_the_interface_exports_no_whole_module():
 )
 def test_every_way_to_export_a_module_is_found(source):
     assert len(exported_modules(source)) == 1
+
+
+def test_the_modules_that_earlier_plugins_import_still_exist():
+    from orch_runtime.api.jobs import job_outcome
+    from orch_runtime.earlier_exports import MODULES
+
+    assert job_outcome.read
+    assert [name for name in MODULES if not is_module(f"orch_runtime.{name}")] == []

@@ -1,5 +1,6 @@
 """The parts of an agent with which a mode starts and supervises its processes."""
 
+from orch_runtime import earlier_exports
 from orch_runtime.agent.report.journals import Journals
 from orch_runtime.agent.spawn.environment import COLD_START, FOREIGN_VARIABLES, FORK_SERVER, worker_environment
 from orch_runtime.agent.spawn.fork_client import NAME, ForkClient
@@ -9,3 +10,5 @@ from orch_runtime.agent.spawn.process_group import ProcessGroup, World
 from orch_runtime.agent.worker_interface import Host, LocalWorkers, Situation
 from orch_runtime.local.code_versions import variables as code_variables
 from orch_runtime.recovery_spans import export as export_recovery
+
+earlier_exports.offer(globals())

@@ -1,5 +1,6 @@
 """The options, checks and startup code that a mode's command shares with `orch run`."""
 
+from orch_runtime import earlier_exports
 from orch_runtime.cli.commands.run import execute as execute_run
 from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import read as read_launcher_options
@@ -10,3 +11,5 @@ from orch_runtime.frontend.options.run_flags import declared, is_default
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.wrapped_commands import unwrap
 from orch_runtime.frontend.output.progress_line import ProgressLine
+
+earlier_exports.offer(globals())

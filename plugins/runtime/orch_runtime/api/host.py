@@ -1,5 +1,6 @@
 """What the processes of one host share. Only the standard library is imported."""
 
+from orch_runtime import earlier_exports
 from orch_runtime.local.exit_report import ExitReport
 from orch_runtime.local.proc import CPU_TIMES as STAT_CPU_TIMES
 from orch_runtime.local.proc import EXIT_STATUS as STAT_EXIT_STATUS
@@ -23,3 +24,5 @@ from orch_runtime.local.step_journal import BACKWARD, BEGIN, FORWARD, OPTIMIZER,
 from orch_runtime.local.step_journal import SIZE as JOURNAL_SIZE
 from orch_runtime.local.syscalls import checked as checked_syscall
 from orch_runtime.local.syscalls import pidfd_open, pidfd_send_signal
+
+earlier_exports.offer(globals())

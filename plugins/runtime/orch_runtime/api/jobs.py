@@ -1,5 +1,6 @@
 """Job folders and checkpoints, read as `orch status` reads them."""
 
+from orch_runtime import earlier_exports
 from orch_runtime.agent.folder import (
     LOGS,
     is_living,
@@ -29,3 +30,5 @@ from orch_runtime.history.wording import lasted
 from orch_runtime.history.wording import title as incident_title
 from orch_runtime.local.code_versions import history as code_history
 from orch_runtime.local.code_versions import variables as code_variables
+
+earlier_exports.offer(globals())

@@ -1,6 +1,7 @@
 """The pure decisions from which a mode builds its leader's rules. Nothing here does I/O."""
 
 from orch_core.contracts.host_messages import HostFailure
+from orch_runtime import earlier_exports
 from orch_runtime.protocol.agent.worker_restarts import (
     FIRST_DELAY_S,
     FORGIVING_STEPS,
@@ -23,3 +24,5 @@ from orch_runtime.protocol.leader.next_cluster_state import NextClusterState
 from orch_runtime.protocol.leader.next_cluster_state import command as apply_command
 from orch_runtime.protocol.leader.pluggable_rules import Rules
 from orch_runtime.protocol.leader.slot_assignment import LOST_S, heard_agents
+
+earlier_exports.offer(globals())
