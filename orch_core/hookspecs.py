@@ -215,7 +215,7 @@ def orch_unwrap_command(name: str, args: Sequence[str]) -> Unwrapped | None:
 def orch_open_dataset(source: Any) -> object | None:
     """Open a source of data, such as a path or a table, as a PyTorch data set (group ``orch.loader``).
 
-    Called in each worker for every call of ``run.loader``, ``run.batches`` and ``run.evaluate``, in all installed
+    Called in each worker for the source of ``run.loader``, ``run.batches`` and ``run.evaluate``, in all installed
     plugins until one accepts. orch orders, seeds, divides and resumes the samples, which must be equal on all workers.
 
     Args:

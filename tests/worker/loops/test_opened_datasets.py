@@ -55,3 +55,15 @@ def test_a_path_that_no_plugin_opens_is_refused(alone, source):
 def test_a_generator_is_refused_because_it_cannot_be_read_again(alone):
     with pytest.raises(LoopError, match="a generator is not a map-style data set"):
         alone().loader("generator", 2)
+
+
+def test_a_source_is_opened_once_for_all_epochs(alone, monkeypatch):
+    run, model, opened = alone(), torch.nn.Linear(1, 1), []
+    monkeypatch.setattr(plugins.installed(), "open_dataset", lambda source: opened.append(source) or [torch.ones(1)])
+    run.prepare(model)
+    for _ in run.epochs(2):
+        for batch in run.batches(Path("rows.csv"), 1):
+            for x in batch:
+                model(x).mean().backward()
+            model.zero_grad()
+    assert opened == [Path("rows.csv")]

@@ -71,6 +71,8 @@ class LoopSetup:
         reporter: Reporter,
         device: Callable[[], torch.device],
     ) -> None:
+        self._source: Any = None  # of the last `run.batches`
+        self._dataset: Any = None
         self.steps, self._device, self._is_alone = steps, device, setting.alone
         self._warned_of_placeholder = False
         self.guard, self.position, self.variables = LoopGuard(), LoopPosition(steps), LoopVariables()
@@ -141,8 +143,16 @@ class LoopSetup:
         self.check()
         if self.position.has_ended:
             raise self.wrong("run.batches() after the end of training: there are no more steps to run")
-        dataset = plugins.installed().open_dataset(dataset)
-        return Batches(self.batch_loop, self.make_loader(dataset, batch_size, **options))
+        return Batches(self.batch_loop, self.make_loader(self._open(dataset), batch_size, **options))
+
+    def _open(self, source: Any) -> Any:
+        """Return the data set of `source`, and the same one in the next epoch, which would otherwise be irregular."""
+        last = self._source
+        if source is not last and not (
+            isinstance(source, str | PurePath) and type(last) is type(source) and last == source
+        ):
+            self._source, self._dataset = source, plugins.installed().open_dataset(source)
+        return self._dataset
 
     def make_evaluation(self, dataset: Any, batch_size: int, **options: Any) -> Evaluation:
         """Return the iterable of ``run.evaluate``. Raises ConfigurationError for an IterableDataset."""
