@@ -37,6 +37,8 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
         return 0
     _enter_directory(described, path)
     click.echo(f"orch: {shown}", err=True)
+    if words[0] == "run" and "--config" not in words[: len(words) - len(described.spec.args)]:
+        words = ("run", "--config", "off", *words[1:])  # a file may have appeared since the job began
     return ctx.find_root().command.main([*words], prog_name="orch", standalone_mode=False, obj=words)
 
 

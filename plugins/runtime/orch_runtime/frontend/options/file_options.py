@@ -1,7 +1,8 @@
 """The choice of the options that a job takes from its configuration file, which ranks below all other sources.
 
 The file may have changed since a job began. A resumed job therefore keeps not only its options but also its defaults:
-the file adds only what cannot change the weights, and never moves the search for the job's checkpoints.
+the file adds only what can neither change the weights nor delete checkpoints, and does not move the search for the
+checkpoints of the job that it names.
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,7 +20,7 @@ from orch_runtime.frontend.resume.find_checkpoints import is_of
 SELECTORS = ("--job", "--auto-resume", "--checkpoint", "--on")  # these decide which job is resumed
 ADDED_TO_RESUMED = (
     "--summary", "--detach", "--workers", "--min-workers", "--max-workers", "--deal", "--transport", "--overlap",
-    "--checkpoint-every", "--keep-last", "--keep-older", "--keep-best", "--max-restarts", "--step-timeout",
+    "--checkpoint-every", "--keep-best", "--max-restarts", "--step-timeout",
     "--health-check", "--grace", "--coordinators", "--spare-hosts", "--telemetry", "--notify", "--stall-after",
     "--observer", "--observer-opt", "--dashboard", *DEPENDENTS["--dashboard"],
 )  # fmt: skip
@@ -75,7 +76,9 @@ class FileOptions:
         return selectors | chosen
 
     def _refused(self, selectors: Options, recorded: RecordedOptions) -> Options:
-        before, may_add = recorded.options | selectors, (*ADDED_TO_RESUMED, *recorded.missing)
+        before, may_add = recorded.options | selectors, {*ADDED_TO_RESUMED, *recorded.missing}
+        if "--recut-after" in before:  # the number of workers then decides that of the shards
+            may_add.discard("--workers")
         return {
             flag: values
             for flag, values in self._options.items()
