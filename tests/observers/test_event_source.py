@@ -128,3 +128,10 @@ def test_one_host_reports_for_a_job_that_has_lost_its_only_coordinator():
     assert job.agents["a"].last_events(job.summary(JobStatus.FAILED, failure=gives_up))
     assert (job.run(100), job.events[0].step) == (["a"], 5)
     assert job.end(JobStatus.FINISHED) == job.end(JobStatus.FAILED, failure=Failure("w0.1", "script", "")) == ["a"]
+
+
+def test_a_host_without_a_coordinator_reports_the_loss_of_all_that_had_one():
+    job = Job(coordinators=tuple(Replica(name, name, name, "", "") for name in "xyz"))
+    del job.agents[SUBMITTER]
+    job.leader = None
+    assert job.run(100) == ["a"]

@@ -100,7 +100,7 @@ class LiveJob:
         self.output_path = folder / f"{name}.out"
         self.marker = uuid.uuid4().hex
         self.env = {
-            **os.environ,
+            **{name: value for name, value in os.environ.items() if name != "ORCH_NOTIFY"},
             **(env or {}),
             MARKER: self.marker,
             "ORCH_HOME": str(self.home),

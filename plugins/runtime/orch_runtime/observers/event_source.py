@@ -117,7 +117,7 @@ class EventSource:
             return True
         coordinating = {one.host for one in state.coordinators}
         others = (slot.host for slot in state.places if slot.host and slot.host not in coordinating)
-        return len(state.coordinators) <= 1 and next(others, None) == self._host
+        return next(others, None) == self._host
 
     def _stall(self, state: ClusterState) -> JobStalled:
         recent = [one for one in state.events if one.kind in CAUSES and one.at >= state.reached_at - EARLIER_S]
