@@ -315,13 +315,13 @@ def test_a_changed_file_does_not_change_a_resumed_job(change, way):
     assert options.messages[1].endswith(f"apply only as flags: --{key.replace('_', '-')} {value}")
 
 
-def test_a_file_adds_to_a_resumed_job_what_cannot_change_its_weights(orch):
+def test_a_file_adds_to_a_resumed_job_what_cannot_change_its_weights_or_checkpoints(orch):
     configure(auto_resume=True, job="mine", sync="topk")
     run("")
-    configure(auto_resume=True, job="mine", keep_last=9)
+    configure(auto_resume=True, job="mine", max_restarts=9, keep_last=1)
     rows = {" ".join(line.split()) for line in orch("run", "--show-config", "train.py")[1].splitlines()}
-    assert rows >= {"sync topk resumed job", "keep-last 9 orch.toml"}
-    assert resume().asked.keep_last == 9
+    assert rows >= {"sync topk resumed job", "max-restarts 9 orch.toml"}
+    assert (resume().asked.max_restarts, resume().asked.keep_last) == (9, 3)
 
 
 def test_the_command_that_resumes_a_job_does_not_need_its_file():
