@@ -66,8 +66,8 @@ def test_a_search_leads_to_the_page_without_a_server(site: Path) -> None:
         page.get_by_placeholder("Search").fill("--keep-best")
         page.keyboard.press("Enter")
         expect(page.locator(".search-summary")).to_contain_text("Search finished")
-        expect(page.locator("#search-results a").first).to_have_attribute("href", re.compile("docs/"))
-        page.locator("#search-results").get_by_role("link", name="Checkpoints", exact=True).click()
+        page.locator("#search-results a").first.click()
+        expect(page).to_have_url(re.compile("reference/checkpoints.html#"))
         expect(page.get_by_role("main")).to_contain_text("--keep-best accuracy")
     assert {urlsplit(url).scheme for url in requested} == {"file"}
 

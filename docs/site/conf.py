@@ -8,7 +8,7 @@ from orch_core import __version__
 sys.path.insert(0, str(Path(__file__).parent))
 
 project = "orch"
-extensions = ["myst_parser", "generated_pages"]
+extensions = ["myst_parser", "generated_pages", "name_index"]
 root_doc = "docs/README"
 include_patterns = [
     "README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md",
