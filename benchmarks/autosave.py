@@ -1,6 +1,6 @@
 """The time and memory that `orch torchrun --autosave` adds to LoRA on a pretrained model, which is downloaded.
 
-    python benchmarks/autosave.py [--steps 200] [--pairs 2] [--model NAME]
+    python benchmarks/autosave.py [--steps 200] [--pairs 2] [--model NAME] [--json]
 
 Jobs on two ranks run in turn with and without the option. Their `output_dir` must end with the same checkpoints.
 """

@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -137,3 +138,13 @@ def test_a_resume_does_not_take_a_shard_count_that_has_run_out_of_memory(runs):
     write_empty(runs.store, runs.clock, 50, {"cuts": [[0, 2]]}, too_few_shards=1)
     asked = parse_run(["--resume", "--workers", "1", "train.py"]).asked
     assert (asked.shards, asked.too_few_shards) == (2, 1)
+
+
+def test_orch_resume_waits_only_for_a_job_that_is_stopping(runs, orch, monkeypatch):
+    runs.start("--job a train.py", 50)
+    polls = []
+    monkeypatch.setattr("orch_runtime.agent.folder.is_living", lambda path: len(polls) < 2)
+    monkeypatch.setattr("orch_runtime.cli.commands.resume.time", SimpleNamespace(sleep=polls.append))
+    assert "is running" in orch("resume", "a", "--dry-run")[2]
+    Path(".orch/a/events.jsonl").write_text('{"at": 1, "kind": "stop", "text": ""}\n')
+    assert (orch("resume", "a", "--dry-run")[1], len(polls)) == ("orch run --resume --job a train.py\n", 2)

@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import time
 from pathlib import Path
 
 import click
@@ -9,8 +10,10 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
-from orch_runtime.frontend.output import resume_command
+from orch_runtime.frontend.output import job_outcome, resume_command
 from orch_runtime.frontend.resume import find_checkpoints, missing_marks
+
+POLL_S = 0.1
 
 
 @click.command("resume")
@@ -26,8 +29,7 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
     if name and job and name != job:
         raise click.UsageError(f"{name} and --job {job} name two jobs: give one of them")
     path = _find(name or job)
-    if folder.is_living(path):
-        raise ConfigurationError(f"job {path.name} is running: there is nothing to resume")
+    _await_end(path)
     missing_marks.write(path.parent, None, path.name, "")
     described = resume_command.continued(path)
     words = ("attach", "--job", path.name) if folder.is_unattended(path) else resume_command.words_of(described)
@@ -46,6 +48,16 @@ def _find(name: str | None) -> Path:
     root = folder.home()
     originals = (folder.job_of(path) for path in folder.newest_first(root) if not find_checkpoints.is_copy(path))
     return folder.find(root, name or next(originals, None), living=False)
+
+
+def _await_end(path: Path) -> None:
+    """Wait for a job that was asked to stop, because `orch stop` returns at once. Refuse any other running job."""
+    if folder.is_living(path) and job_outcome.was_asked_to_stop(path):
+        click.echo(f"orch: waiting for job {path.name} to stop", err=True)
+        while folder.is_living(path):
+            time.sleep(POLL_S)
+    elif folder.is_living(path):
+        raise ConfigurationError(f"job {path.name} is running: there is nothing to resume")
 
 
 def _enter_directory(job: JobFile, path: Path) -> None:

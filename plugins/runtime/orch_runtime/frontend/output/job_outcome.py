@@ -164,6 +164,11 @@ def _observers_of(path: Path, saved: Saved) -> str:
     return ""
 
 
+def was_asked_to_stop(path: Path) -> bool:
+    """Return whether the events of the job in the folder `path` show a request to stop."""
+    return any(event.kind == "stop" for event in _events(path))
+
+
 def _events(path: Path) -> list[Event]:
     (events := MergedEvents()).read(path / EVENTS)
     return events.in_order()
