@@ -59,6 +59,7 @@ def test_other_arguments_are_named_and_orch_resume_takes_the_recorded_ones(job):
 
 
 def test_going_back_keeps_its_arguments_through_a_crash_and_a_failure_without_a_checkpoint(job):
+    job.env["EPOCHS"] = "20"
     job.start(f"{RUN} --job j --workers 1 --checkpoint-every 7 train.py 1")
     job.reach(10)
     job.stop()
@@ -89,6 +90,7 @@ def test_a_lost_pool_is_restored_from_the_script(job, tmp_path):
 
 
 def test_a_job_whose_checkpoints_are_gone_does_not_start_over(job, tmp_path):
+    job.env["EPOCHS"] = "20"
     job.start(f"{RUN} --workers 1 --checkpoint store --checkpoint-every 100 train.py 1")
     job.reach(3)
     job.live.orch("checkpoint", "now")
@@ -163,6 +165,7 @@ def test_a_missed_checkpoint_is_made_up_for(job):
 
 
 def test_a_stopped_job_whose_last_steps_are_not_saved_exits_with_1(job):
+    job.env["EPOCHS"] = "20"
     job.order("store-fails")
     job.start(f"{RUN} --workers 2 --grace 2 train.py 1")
     job.reach(3)

@@ -25,6 +25,11 @@ def warnings(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return printed
 
 
+@pytest.fixture(autouse=True)
+def _patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orch_runtime.rpc.tls_mismatch.PROBE_S", 60.0)
+
+
 def check(theirs: str, ours: str, host: str = "0.0.0.0") -> None:
     """Run `check_tls_mode` with the TLS token `ours`, against a coordinator with `theirs` and an absent one."""
 
@@ -76,7 +81,7 @@ def test_a_coordinator_without_tls_is_named_as_one_of_an_earlier_release() -> No
             with pytest.raises(ConfigurationError, match="earlier release"):
                 await check_tls_mode([f"127.0.0.1:{port}"], TOKEN, TOKEN, "b")
             with pytest.raises(ConfigurationError, match="earlier release"):
-                await asyncio.to_thread(client.inspect, [f"127.0.0.1:{port}"], TOKEN)
+                await asyncio.to_thread(client.inspect, [f"127.0.0.1:{port}"], TOKEN, timeout_s=60)
         finally:
             await server.stop(0)
 

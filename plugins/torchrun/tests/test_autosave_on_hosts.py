@@ -70,9 +70,8 @@ class Site:
         address, pid = self.rank(0)
         self.spring(f"SIGSTOP 0 {self.random.choice(['1 orch-record', '2 orch-record', '1 /', '5 /'])}")
         self.job = self.jobs[min(self.jobs.keys() - {address})]
+        self.job.until(lambda: psutil.Process(pid).status() == psutil.STATUS_STOPPED)
         send(paused := self.hosts[address].pids(), signal.SIGSTOP)
-        self.job.wait_for(lambda status: not status["stale"])
-        self.job.orch("evict", "w0", "--dead")
         self.advance()
         send([pid], signal.SIGCONT)  # before its agent, which would kill it
         self.job.until(lambda: psutil.Process(pid).status() == psutil.STATUS_ZOMBIE)

@@ -1,5 +1,6 @@
 """Tests of a member's side of catching up, with real sockets and the test in the role of the script."""
 
+import select
 import socket
 import threading
 import time
@@ -148,12 +149,14 @@ def test_a_joiner_is_dropped_for_a_stalled_link_but_not_for_a_long_comparison(fe
     sock = dial()
     (feed,) = feeds._feeds.values()
     feed._sender.sock.setblocking(False)
+    awaited, wait_for = [], feed._wait_for
+    monkeypatch.setattr(feed, "_wait_for", lambda event: awaited.append(event) or wait_for(event))
     feeds.begin(Step(5), lambda: snapshot(5, size=1 << 20), None)
     hears(sock)
     for step in range(5, 25):
         feeds.push(results(step))
     sock.sendall(framed(b"[]"))
-    wait_until(lambda: feed._backlog._is_sending)
+    wait_until(lambda: select.POLLOUT in awaited)
     feeds.push(results(25))
     assert feeds.has_joiners
     feeds.push(results(26))
