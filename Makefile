@@ -167,8 +167,7 @@ compat-oldest-transformers: $(STAMP) ## Test the adapter for transformers with t
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \
 		$(PIP) install --quiet --no-deps --target $$scratch $(OLD_TRANSFORMERS) && \
 		TRANSFORMERS=$$scratch $(PYTEST) --tier quick --tier system plugins/integration_transformers/tests/test_jobs.py \
-			plugins/integration_transformers/tests/test_loops.py $(ARGS) && \
-		TRANSFORMERS=$$scratch $(PYTEST) plugins/torchrun/tests/test_autosave.py -k "crashes or early"
+			plugins/integration_transformers/tests/test_loops.py $(ARGS)
 
 compat-oldest-lightning: $(STAMP) ## Test the adapter for Lightning with the oldest version that it allows
 	@scratch=$$(mktemp -d) && trap 'rm -rf "$$scratch"' EXIT && \

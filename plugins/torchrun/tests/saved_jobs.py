@@ -1,7 +1,6 @@
 """Real jobs whose scripts save for orch. `framework_scripts/disturbances.py` explains their files and variables."""
 
 import json
-import os
 from pathlib import Path
 
 from torchrun_jobs import THEIRS, Command, run
@@ -18,8 +17,7 @@ def variables_for(*words):
         ["torch._dynamo"] if LOOP in words else ["transformers.trainer", "transformers.models.llama.modeling_llama"]
     )
     modules += ["trl.trainer.grpo_trainer"] * ("grpo" in words)
-    paths = [os.environ.get("TRANSFORMERS"), str(HERE / "preload")]
-    variables = {"PRELOAD": " ".join(modules), "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+    variables = {"PRELOAD": " ".join(modules), "PYTHONPATH": str(HERE / "preload")}
     return variables | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 
 

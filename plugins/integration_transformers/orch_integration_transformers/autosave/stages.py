@@ -9,6 +9,7 @@ from types import FrameType
 from typing import Any
 
 import transformers
+from packaging.version import Version
 from transformers import Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
@@ -17,6 +18,8 @@ from orch_integration_transformers.autosave.loop import Facts, SavedLoop
 from orch_integration_transformers.autosave.trainer_files import replaced
 from orch_integration_transformers.unsupported_settings import check_version
 from orch_torchrun.api import Autosave
+
+OLDEST = Version("5.27")  # 5.4, for example, cannot load an optimizer's state on several CPU ranks
 
 
 def install(autosave: Autosave) -> None:
@@ -109,6 +112,8 @@ def _objections(trainer: Any, trial: Any) -> Iterator[str]:
         check_version(transformers.__version__)
     except ConfigurationError as error:
         yield str(error)
+    if Version(transformers.__version__) < OLDEST:
+        yield f"the resume of transformers {transformers.__version__} is not tested; install {OLDEST} or later"
     if trainer.is_deepspeed_enabled:
         yield "DeepSpeed's checkpoints cannot be checked; use FSDP2"
     if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version != 2:
