@@ -27,7 +27,7 @@ def command(job: str | None) -> None:
         click.echo("the job has no leader, so its agents are stopped; hosts that cannot be reached may train on")
     else:
         uses_protocol = traits_of(folder.read_description(path).spec.mode).uses_protocol
-        how = " after its current step" if uses_protocol else ": its script is asked to end"
+        how = " after its current step" if uses_protocol else ": its script saves first, or else receives SIGTERM"
         click.echo(f"job {name} ends{how}")
 
 
