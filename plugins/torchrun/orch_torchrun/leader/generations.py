@@ -147,7 +147,7 @@ def _reason_to_end(draft: Draft) -> Ending | None:
         if draft.presence(member) is not Presence.SILENT or silence.is_lost(draft, member):
             return _ending_without(draft, member)
     if draft.generation.saves.is_parked:
-        return placement.resize(draft) or Ending(Cause.LEAVE, "the script has saved and waits for its end", draft.wall)
+        return placement.resize(draft) or Ending(Cause.LEAVE, "the ranks wait for a planned restart", draft.wall)
     ranks = draft.ranks()
     if (first := first_failure.find(draft.generation, ranks)) is not None:
         return Ending(Cause.DEATH, first.failure.message, draft.wall, SETTLE_S if first.is_follow_up else 0.0)
