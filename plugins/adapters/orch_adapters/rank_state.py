@@ -48,7 +48,7 @@ class _Stored(NamedTuple):
 
 
 class RankState(ScriptState):
-    """One rank's changes to the script's objects. `gather` returns the values of all ranks."""
+    """The saved changes to the script's objects on one rank. `gather` returns the values of all ranks."""
 
     def __init__(self, objects: RankObjects, rank: int, gather: Callable[[Any], list[Any]]) -> None:
         super().__init__(objects)

@@ -96,7 +96,7 @@ def command(
 
 
 class _Progress:
-    """One line per run on standard error, and on a terminal a bar with the run's steps."""
+    """A progress display on standard error: a line for each run, and on a terminal a bar with its steps."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps

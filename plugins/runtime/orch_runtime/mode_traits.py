@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModeTraits:
-    """What the runtime needs to know about the way in which a job trains."""
+    """The properties of a job's mode on which the runtime depends."""
 
     #: orch's own leader rules and workers run the job. Its workers report to the leader, exchange gradients through
     #: orch, and can end after a step. Otherwise a plugin supplies rules and workers, and only agents report.

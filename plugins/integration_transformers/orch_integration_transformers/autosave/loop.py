@@ -36,7 +36,7 @@ class Facts:
 
 
 class SavedLoop:
-    """One call of `Trainer.train`. `earlier_steps` were made by the script's earlier stages."""
+    """The saving and resuming of one call of `Trainer.train`. `earlier_steps` counts the steps of earlier calls."""
 
     _state: RankState
     _log: list[Any]  # this and `_groups`: as they were loaded, before a resume repeats callbacks and `eval_on_start`

@@ -1,1 +1,1 @@
-"""What `cli` and `cluster` share to start a job and show it: options, checkpoints to resume, and terminal output."""
+"""The options, the choice of checkpoints and the terminal output that `cli` and `cluster` share."""

@@ -25,7 +25,7 @@ CAUSES = frozenset({"died", "host-silent", "partition", "removed", "slow", "stuc
 
 
 class EventSource:
-    """One agent's source of events.
+    """The source of the observers' events in one agent.
 
     Args:
         agent: The agent's ID, or None if the job has no other agent.

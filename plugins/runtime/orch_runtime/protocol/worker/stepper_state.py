@@ -18,7 +18,7 @@ Payload: TypeAlias = Any  # opaque here: the driver's links, states and results
 
 @dataclass(slots=True)
 class Requests:
-    """What the job has asked of this worker. See `Instructions`."""
+    """The job's requests to this worker. See `Instructions`."""
 
     stop: bool = False  # the members are to end at one step
     end_at: int | None = None  # the step count at which to end: agreed by all, or to redo a lost end
@@ -43,7 +43,7 @@ class ViewProgress:
 
 @dataclass(slots=True)
 class StepBoundary:
-    """What may happen at the point where the script last stood between two steps. See `Stepper.begin`."""
+    """The actions that are allowed at the script's latest boundary between two steps. See `Stepper.begin`."""
 
     may_pause: bool = True
     may_end: bool = True
