@@ -33,7 +33,8 @@ class SlowLink:
     def torchrun(self, script: Sequence[str]) -> subprocess.Popen[bytes]:
         """Start `script` under torchrun on both hosts, and return the second host's launcher."""
         where = ["--nnodes", "2", "--master-addr", self._hosts["a"].address, "--master-port", str(PORT)]
-        command = [sys.executable, "-m", "torch.distributed.run", *where, "--node-rank"]
+        forked = ["--run-path", "--start-method", "fork"]  # as on loopback; such ranks exit without finalizing Python
+        command = [sys.executable, "-m", "torch.distributed.run", *where, *forked, "--node-rank"]
         return [self._start(host, [*command, str(rank), *script]) for rank, host in enumerate(self._hosts)][-1]
 
     def orch(self, script: Sequence[str], *, insecure: bool = False) -> subprocess.Popen[bytes]:

@@ -97,8 +97,7 @@ def ddp(
             if steps.ended():
                 break
         epoch += 1
-    steps.write(folder)
-    dist.destroy_process_group()
+    steps.write(folder)  # the group stays until this forked process exits: freeing it can deadlock with gloo's threads
 
 
 def orch(workload: "Workload", batch_size: int, seconds: float, folder: Path, *, ordinary: bool = False) -> None:

@@ -2,12 +2,12 @@
 
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from orch_testing.live import LiveJob
+from tests.support.frameworks import plain_torchrun
 
 DOC = Path(__file__).parents[2] / "docs/guide/from-ddp.md"
 
@@ -22,7 +22,7 @@ def test_the_port_prints_the_same_as_the_original(tmp_path):
     for script in re.findall(r"```python\n(.*?)```", DOC.read_text(), re.DOTALL):
         (tmp_path / script.split(":")[0].removeprefix("# ")).write_text(script)
     original = subprocess.run(
-        [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", "ddp.py"],
+        [*plain_torchrun(2), "ddp.py"],
         cwd=tmp_path,
         capture_output=True,
         text=True,

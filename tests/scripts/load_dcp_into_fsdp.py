@@ -26,4 +26,3 @@ held = {index: whole(values) for index, values in optimizer.state_dict()["state"
 loaded = {"model": whole(model.state_dict()), "optimizer": held}
 if dist.get_rank() == 0:
     torch.save(loaded, sys.argv[2])
-dist.destroy_process_group()

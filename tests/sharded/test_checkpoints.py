@@ -3,7 +3,6 @@
 import runpy
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from orch_runtime.checkpoints import manifests
 from orch_runtime.cli.commands.checkpoint import command
 from orch_runtime.worker.state.capture import weights_sha256
 from orch_testing.live import HANG_S, LiveJob, members
+from tests.support.frameworks import plain_torchrun
 
 SCRIPTS = Path(__file__).parents[1] / "scripts"
 SCRIPT = SCRIPTS / "sharded_odd_shapes.py"
@@ -95,9 +95,8 @@ def test_a_checkpoint_loads_with_another_sharding(tmp_path, layouts):
 @pytest.mark.thorough
 def test_a_plain_fsdp_script_loads_the_export(tmp_path):
     summary = train(tmp_path, 3, workers=2)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--local-addr", "127.0.0.1"]
     script = [SCRIPTS / "load_dcp_into_fsdp.py", export(tmp_path, "dcp", "--format", "dcp"), tmp_path / "loaded.pt"]
-    subprocess.run([*torchrun, "--nproc-per-node", "3", *script], check=True, timeout=HANG_S)
+    subprocess.run([*plain_torchrun(3), *script], check=True, timeout=HANG_S)
     loaded, last = (torch.load(tmp_path / name, weights_only=True) for name in ("loaded.pt", "last.pt"))
     assert sha256_of(loaded["model"]) == summary["weights_sha256"]
     assert_same(loaded["optimizer"], last["optimizer"])

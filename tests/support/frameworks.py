@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from orch_testing.live import Ended, LiveJob
+from tests.support import torchrun_rank
 from tests.support.scenarios import HANG_S, numbers
 
 DEATHS = "DEATHS"  # rank@step, separated by commas
@@ -49,20 +50,19 @@ def check_curves(folder: Path, script: Path, *args: str, deaths: str, names: set
     return ended
 
 
+def plain_torchrun(processes: int) -> list[str]:
+    """Return the words before a script that run it under torchrun, safe from gloo's aborts at exit."""
+    options = ["--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={processes}"]
+    return [sys.executable, "-m", "torch.distributed.run", *options, torchrun_rank.__file__]
+
+
 def reference(
     folder: Path, script: Path, *args: str, processes: int = 0, env: Mapping[str, str] = {}
 ) -> dict[str, Any]:
     """Return the script's numbers under plain Python, or under torchrun with this many processes."""
     folder.mkdir(parents=True, exist_ok=True)
-    launcher = [
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--local-addr=127.0.0.1",
-        f"--nproc-per-node={processes}",
-    ]
     done = subprocess.run(
-        [sys.executable, *(launcher if processes else ()), str(script), *args],
+        [*(plain_torchrun(processes) if processes else [sys.executable]), str(script), *args],
         cwd=folder,
         env={**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", **env},
         capture_output=True,
