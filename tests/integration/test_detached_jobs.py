@@ -8,10 +8,12 @@ import sys
 import uuid
 from pathlib import Path
 
+import psutil
 import pytest
 
 from orch_testing.live import HANG_S, MARKER, kill_marked, marked, plain_weights
 from orch_testing.polling import wait_until
+from tests.support.notifications import DIRECT, receiving
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
 
@@ -69,6 +71,19 @@ def test_a_detached_job_is_stopped_and_resumed_with_the_same_result_after_its_fi
     assert "apply only as flags: --seed 8 --sync topk" in orch("run", "--resume", str(SMALL), EPOCHS="40")
     summary = json.loads((FOLDER / "summary.json").read_text())
     assert summary["weights_sha256"] == plain_weights(SMALL, shards=2, EPOCHS="40")
+
+
+def test_the_process_list_does_not_show_the_url_of_a_resumed_job(orch):
+    flags = "--detach", "--job=mine", "--workers=1", "--coordinators=1"
+    variables = DIRECT | {"EPOCHS": "40", "GATE": "never", "CRAWL_AT": "2"}
+    with receiving() as receiver:
+        orch("run", *flags, str(SMALL), ORCH_NOTIFY=receiver.url, **variables)
+        orch("stop")
+        orch("resume", **variables)
+        shown = psutil.Process(json.loads((FOLDER / "job.json").read_text())["agent_pid"]).cmdline()
+        orch("stop")
+        orch("attach")
+    assert (str(SMALL) in shown, "--notify" in shown, receiver.url in shown) == (True, True, False)
 
 
 def test_a_failure_before_the_first_step_is_not_left_in_the_background(orch):

@@ -1,10 +1,12 @@
 """The background process of `--detach` on one host, which is the job's agent.
 
 The command starts itself again in a new session. It cannot fork, because a checkpoint store may already have threads.
+The command's words go through stdin, because `orch resume` adds secret options to them, which `ps` would show.
 The new process reports its errors to the terminal until it has a job folder, and then sends the folder's path through a
 pipe. From there on the command is a client, as with `--on`.
 """
 
+import json
 import os
 import subprocess
 import sys
@@ -12,6 +14,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from orch_core.cli.main import main
 from orch_core.contracts.cluster_state import Failure
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent.folder import JobFolder
@@ -19,6 +22,7 @@ from orch_runtime.cluster.submit import attached_terminal
 from orch_runtime.cluster.submit.submit_host_daemon import FAILED, Messages
 from orch_runtime.cluster.submit_host_state import MESSAGES
 from orch_runtime.frontend.agent_runner import startup_notes, supervise
+from orch_runtime.frontend.options.observer_options import hide_secrets
 from orch_runtime.frontend.output.resume_command import as_typed
 
 PIPE = "ORCH_DETACH_PIPE"  # set only for the background process: the pipe's descriptor
@@ -28,8 +32,8 @@ def start() -> int:
     """Run this command in the background, show its job until training has begun, and return the exit code."""
     reader, writer = os.pipe()
     process = subprocess.Popen(
-        [sys.executable, "-P", "-m", "orch_core.cli.main", *as_typed()],
-        stdin=subprocess.DEVNULL,
+        [sys.executable, "-P", "-m", __name__, *hide_secrets(as_typed())],  # these arguments are only for `ps`
+        stdin=subprocess.PIPE,
         stdout=subprocess.DEVNULL,
         env={**os.environ, PIPE: str(writer)},
         pass_fds=[writer],
@@ -37,6 +41,9 @@ def start() -> int:
     )
     try:
         os.close(writer)
+        assert process.stdin is not None
+        with process.stdin as words:
+            words.write(json.dumps(as_typed()).encode())
         with open(reader, "rb") as pipe:
             path = os.fsdecode(pipe.read())
         if not path:
@@ -72,3 +79,7 @@ def serve(
     assert outcome is not None, "only the submitting host leaves without one"
     display.offer(hint(outcome.failure))
     return outcome.exit_code
+
+
+if __name__ == "__main__":
+    main(json.load(sys.stdin))
