@@ -64,6 +64,13 @@ def test_a_profile_replaces_options_along_with_those_that_depend_on_them():
         parse("--profile small --config off")
 
 
+def test_pairs_of_the_flags_the_environment_and_the_file_merge_key_by_key(monkeypatch):
+    expected = parse("--guard-opt spikes=skip --guard-opt max-skips=5 --guard-opt non-finite=skip").asked
+    FILE.write_text('[run]\nguard-opt = { spikes = "stop", non-finite = "skip" }')
+    monkeypatch.setenv("ORCH_GUARD_OPT", "spikes=skip max-skips=4")
+    assert parse("--guard-opt max-skips=5").asked == expected
+
+
 def test_the_first_file_that_concerns_orch_is_read():
     for foreign in ("[broken", "[tool.ruff]\n# tool.orch"):
         Path("pyproject.toml").write_text(foreign)

@@ -17,8 +17,9 @@ from orch_runtime.agent import folder as folders
 from orch_runtime.agent import scaled_workers
 from orch_runtime.checkpoints import manifests
 from orch_runtime.cluster.submit import launch
-from orch_runtime.frontend.options import option_words, recorded_options, run_checks
-from orch_runtime.frontend.options.kept_options import UNKNOWN
+from orch_runtime.frontend.options import config_file, option_words, recorded_options, run_checks
+from orch_runtime.frontend.options.file_options import FileOptions
+from orch_runtime.frontend.options.kept_options import UNKNOWN, KeptOptions
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.output import job_history, job_outcome, resume_command
 from orch_runtime.local import code_versions
@@ -337,6 +338,26 @@ def test_the_file_finds_a_job_without_a_folder_and_the_checkpoint_wins():
     shutil.rmtree(FOLDER)
     configure(checkpoint="bucket", sync="quantized", seed=5)
     assert (resume().asked.sync, resume().asked.seed) == ("topk", 0)
+
+
+def test_the_file_cannot_lower_the_retention_of_a_job_without_a_folder():
+    run("--checkpoint bucket --keep-last 2")
+    shutil.rmtree(FOLDER)
+    configure(checkpoint="bucket", keep_last=1)
+    assert resume().asked.keep_last == 3
+
+
+def test_the_options_of_a_refused_observer_do_not_go_to_the_resumed_jobs_own():
+    kept = KeptOptions({}, ())
+    kept.take_over(recorded_options.RecordedOptions({"--observer": ("a",)}), "mine", ["train.py"], 1)
+    configure(observer="b", observer_opt="path=log")
+    assert FileOptions(config_file.load(None, None), {}, ()).choose({}, kept, is_resumed=True) == {}
+
+
+def test_a_resumed_job_names_the_options_that_the_environment_adds(monkeypatch):
+    run("")
+    monkeypatch.setenv("ORCH_GUARD", "off")
+    assert "options from the environment: --guard off" in resume().messages
 
 
 def test_a_submitted_job_keeps_its_hosts_when_the_file_changes():

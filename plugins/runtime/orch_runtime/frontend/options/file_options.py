@@ -76,14 +76,16 @@ class FileOptions:
         return selectors | chosen
 
     def _refused(self, selectors: Options, recorded: RecordedOptions) -> Options:
-        before, may_add = recorded.options | selectors, {*ADDED_TO_RESUMED, *recorded.missing}
+        before, may_add = recorded.options | selectors, {*ADDED_TO_RESUMED, *recorded.missing} - {"--keep-last"}
         if "--recut-after" in before:  # the number of workers then decides that of the shards
             may_add.discard("--workers")
-        return {
-            flag: values
+        flags = {
+            flag
             for flag, values in self._options.items()
             if not ({*values} <= {*before[flag]} if flag in before else flag in may_add)
         }
+        flags |= {dependent for flag in flags for dependent in DEPENDENTS.get(flag, ())}
+        return {flag: values for flag, values in self._options.items() if flag in flags}
 
     def _below(self, higher: Options, switched_off: Sequence[str]) -> Options:
         lower = KeptOptions(higher, switched_off)

@@ -182,19 +182,21 @@ class RunCommand(JobCommand):
         if params["dashboard"] and params["no_dashboard"]:
             checks.refuse("--dashboard and --no-dashboard exclude each other: give one of them")
         typed, environment = option_words.parse(split.own), option_words.of_environment(os.environ)
-        variables = option_words.without(environment, [*typed, "--summary"])
+        variables = _beside(typed, environment)
+        given = variables | {flag: variables.get(flag, ()) + values for flag, values in typed.items()}
         switched_off = [*params["without"], *["--dashboard"] * params["no_dashboard"]]
         tables = config_file.load(params["config"], params["profile"])
-        file = FileOptions(tables, environment | typed, switched_off)
+        file = FileOptions(tables, environment | given, switched_off)
         for selectors in file.searches(script, split.args):
             params = with_selectors(ctx.params, selectors)
             location = _location(params["checkpoint"])
             resumed = None if params["on"] else _resumed(params, params["job"], script, split.args, location)
             if resumes := resumed is not None or bool(params["on"] and (params["resume"] or params["auto_resume"])):
                 break
-        kept = KeptOptions(selectors | variables | typed, switched_off)
+        kept = KeptOptions(selectors | given, switched_off)
         if resumes:
             _take_over(kept, params, split, resumed, is_default(ctx, "procs_per_worker"))
+            kept.messages += [f"options from the environment: {option_words.shown(variables)}"] * bool(variables)
         chosen = file.choose(selectors, kept, is_resumed=resumed is not None or kept.recorded is not None)
         implied = tuple(word for layer in (chosen, kept.options, variables) for word in option_words.as_words(layer))
         try:
@@ -291,6 +293,16 @@ def earlier_submission(job: str | None, script: str, args: tuple[str, ...], *, i
             if job is not None or (described.on and is_of(path, script, args if is_auto else None)):
                 return replace(described.spec, name=JobName(path.name))
     return None
+
+
+def _beside(typed: option_words.Options, environment: option_words.Options) -> option_words.Options:
+    """Return the environment's options that apply beside the `typed` ones. KEY=VALUE pairs are replaced key by key."""
+    from orch_runtime.frontend.options.kept_options import KeptOptions
+
+    lower = KeptOptions(typed, ())
+    lower.fill_in(environment)
+    other_keys = {flag: values for flag, values in lower.options.items() if flag in typed}
+    return option_words.without(environment, [*typed, "--summary"]) | other_keys
 
 
 def _check_command(found: Unwrapped, options: RunOptions, *, is_local: bool) -> None:
