@@ -8,6 +8,7 @@ import pytest
 
 from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, result_in, steps_in, undisturbed, variables_for
 from tests.support.small_disk import fill, make_room, small_disk
+from tests.support.tiers import thorough_except
 from torchrun_jobs import DDP, OURS, PATIENCE_S, Here, ask, events, run, summary
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
@@ -53,6 +54,29 @@ def test_crashes_in_a_save_and_in_a_second_training_lose_one_interval_each(tmp_p
     assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
     assert steps_in(tmp_path) == sorted([*range(1, 25), 3, 18])
     assert (summary(tmp_path)["steps"], summary(tmp_path)["lost_steps"]) == (24, 2)
+
+
+def test_a_notice_during_a_save_needs_no_further_step_and_the_resume_neither_stops_early_nor_goes_back(tmp_path):
+    script = TRAINER, "impatient", "fallback"
+    (tmp_path / "trap").write_text("SIGTERM 1 1 -step-000000007-")
+    train(tmp_path, *AUTOSAVE, "--autosave-every=0", *script)
+    assert [(one["step"], one["repeated_steps"]) for one in summary(tmp_path)["recoveries"]] == [(7, 0)]
+    assert steps_in(tmp_path) == [*range(1, 13)]
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
+
+
+@pytest.mark.parametrize("features", thorough_except(["dropout", "lora", "fsdp"], in_ci=["dropout"]))
+def test_a_finished_training_keeps_its_best_model_while_the_next_one_overwrites_the_folder(tmp_path, features):
+    script = TRAINER, "stages", "best", "worst", features
+    train(tmp_path, *AUTOSAVE, *script, faults="notice:1:23")
+    assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
+    assert files_in(tmp_path / "output") == files_in(tmp_path / "plain/output")
+
+
+@THOROUGH
+def test_a_script_that_drops_the_last_batches_keeps_its_number_of_ranks(tmp_path):
+    train(tmp_path, *AUTOSAVE, TRAINER, "drop-last")
+    assert "must be one of 2:" in train(tmp_path, *AUTOSAVE, TRAINER, "drop-last", ranks=4, code=2)
 
 
 def test_a_terminated_job_continues_on_more_ranks_with_the_same_global_batch(tmp_path):

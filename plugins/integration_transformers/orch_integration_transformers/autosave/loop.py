@@ -33,18 +33,19 @@ class Facts:
     settings: dict[str, str]
     checksums: dict[str, int]
     trainable: list[bool]  # of the model's parameters, because a callback may freeze some
+    is_training: bool  # the model's mode, which matters to the script's code after `train`
 
 
 class SavedLoop:
     """The saving and resuming of one call of `Trainer.train`. `earlier_steps` counts the steps of earlier calls."""
 
     _state: RankState
-    _log: list[Any]  # this and `_groups`: as they were loaded, before a resume repeats callbacks and `eval_on_start`
+    _log: list[Any]  # this and `_groups`: as they were loaded, before a resume repeats callbacks
     _groups: list[dict[str, Any]]
 
     def __init__(self, autosave: Autosave, trainer: Any, frame: FrameType, stage: int, earlier_steps: int) -> None:
         self._autosave, self._votes, self._trainer, self._frame = autosave, autosave.votes, trainer, frame
-        self._stage, self._earlier_steps = stage, earlier_steps
+        self._stage, self._earlier_steps, self.has_begun = stage, earlier_steps, False
         self._before = trainer_files.script_objects(trainer, frame).fingerprints()
         self._settings = autosave.votes.gather(trainer_files.settings(trainer))[0]
         self._resumed: Facts | None = None  # until the script's state is restored
@@ -61,7 +62,7 @@ class SavedLoop:
                     "folder, or make the same calls in every run of the script"
                 )
             self._autosave.warn(f"the script continues from {name}, which was saved with another {changed}")
-        if facts.epoch == FINISHED and self._votes.order.generation == 1:
+        if facts.epoch == FINISHED and not self._votes.order.inherited.newest_save:
             self._autosave.warn(f"an earlier job has finished this training, so train() only loads {name}")
         load = functools.partial(trainer_files.load_uncast, self._trainer._load_optimizer_and_scheduler)
         with replaced(self._trainer, _load_optimizer_and_scheduler=load):
@@ -72,6 +73,7 @@ class SavedLoop:
         trainer, handler = self._trainer, self._trainer.callback_handler
         wrappers: dict[str, Callable[..., Any]] = {
             "_init_training_state": self._find_position,
+            "_evaluate": self._evaluate,
             "_run_epoch": self._run_epoch,
             "get_batch_samples": self._fetch,
             "training_step": self._compute,
@@ -96,13 +98,17 @@ class SavedLoop:
         return facts.epoch, facts.steps_in_epoch * self._trainer.args.gradient_accumulation_steps
 
     def _begin(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        trainer, votes = self._trainer, self._votes
+        trainer, votes, self.has_begun = self._trainer, self._votes, True
         self._log, self._groups = [*trainer.state.log_history], [*map(dict, trainer.optimizer.param_groups)]
         control, self._saved_step = plain(*args, **options), trainer.state.global_step
         self._state = RankState(trainer_files.script_objects(trainer, self._frame), self._autosave.rank, votes.gather)
         self._state.begin_since(self._before)
         votes.send(first_step=votes.report.first_step if votes.steps else self._earlier_steps + self._saved_step)
         return control
+
+    def _evaluate(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Evaluate, but do not repeat `eval_on_start` at a resume: early stopping would see no improvement."""
+        return plain(*args, **options) if self._resumed is None else {}
 
     def _run_epoch(self, plain: Callable[..., Any], **given: Any) -> Any:
         trainer, self._epoch = self._trainer, given["epoch"]
@@ -127,30 +133,38 @@ class SavedLoop:
         loss, name, self._unchecked = plain(*args, **options), self._unchecked, ""
         if name:
             self._autosave.check_next(name, self._batches, float(loss))
-            self._votes.park_if_asked()
+            self._votes.park_if_asked_since_save()
         return loss
 
     def _finish(self, plain: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """Save the result, so that an end during the rest of the script repeats no step."""
-        if (facts := self._resumed) is not None:
+        """Save the result, so that an end during the rest of the script repeats no step.
+
+        A later training may overwrite `output_dir`. So the save has the best model if the Trainer ends with that, and a
+        call that only loads the save neither reads nor deletes checkpoints there.
+        """
+        trainer, facts = self._trainer, self._resumed
+        if facts is not None:
             self._restore(facts)
-            self._trainer._load_rng_state(
-                str(trainer_files.checkpoint_in(self._autosave.path / self._unchecked, facts.step))
-            )
+            trainer._load_rng_state(str(trainer_files.checkpoint_in(self._autosave.path / self._unchecked, facts.step)))
+            trainer.model.train(facts.is_training)
         else:
             self._epoch = FINISHED
             self._votes.vote(insists=True)
+            if trainer.args.load_best_model_at_end and trainer.state.best_model_checkpoint is not None:
+                trainer._load_best_model()
             self._save()
             self._votes.park_if_asked()
             self._votes.withdraw()
-        return plain(*args, **options)
+        limit = trainer.args.save_total_limit if facts is None else None
+        with replaced(trainer, _load_best_model=lambda: None), replaced(trainer.args, save_total_limit=limit):
+            return plain(*args, **options)
 
     def _save(self) -> None:
         trainer, autosave, step = self._trainer, self._autosave, self._trainer.state.global_step
         samples, sums = trainer.get_total_train_batch_size(trainer.args), trainer_files.checksums(trainer, autosave)
         position = step, self._epoch, step - self._epoch_began_at
         trainable = [parameter.requires_grad for parameter in trainer.model.parameters()]
-        facts = Facts(*position, autosave.ranks, samples, self._settings, sums, trainable)
+        facts = Facts(*position, autosave.ranks, samples, self._settings, sums, trainable, trainer.model.training)
         writers = functools.partial(trainer_files.write, trainer), lambda _: self._state.collect(), self._state.write
         with Generators.now():
             self._unchecked = autosave.save(

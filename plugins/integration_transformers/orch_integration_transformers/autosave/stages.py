@@ -2,6 +2,7 @@
 
 import functools
 import json
+import os
 import sys
 from collections.abc import Callable, Iterator
 from fractions import Fraction
@@ -49,19 +50,22 @@ class Stages:
         self._scale = Fraction(1)  # by which the previous stage's global batch differed from the script's
 
     def run(self, trainer: Any, frame: FrameType, own_start: Any, train: Callable[[Any], Any]) -> Any:
-        """Call `train` with the checkpoint from which the next stage continues, and return its result."""
-        autosave, stage, args = self._autosave, self._stage, trainer.args
-        self._stage += 1
+        """Call `train` with the checkpoint from which the next stage continues, and return its result.
+
+        A call that raises before it trains is no stage. Scripts try `resume_from_checkpoint=True` and fall back to a
+        plain call, so a restart must find the second call's saves in the first one.
+        """
+        autosave, stage, args, planned = self._autosave, self._stage, trainer.args, len(self._plan)
         record, own_samples = autosave.newest(stage), trainer.get_total_train_batch_size(args)
         facts = None if record is None else Facts(**json.loads(record.facts))
-        if stage == len(self._plan):
-            if own_start is True and facts is None:
+        if stage == planned:
+            if own_start is True and facts is None and os.path.isdir(args.output_dir):  # only rank 0 creates it
                 own_start = get_last_checkpoint(args.output_dir) or True
             own_start = own_start if own_start in (None, False, True) else str(own_start)
             self._plan.append((int(own_samples * self._scale) if facts is None else facts.samples, own_start))
         samples, own_start = self._plan[stage]
-        self._scale = Fraction(samples, own_samples)
-        accumulation = self._accumulation(trainer, samples, facts)
+        scale = Fraction(samples, own_samples)
+        accumulation = self._accumulation(trainer, samples, scale, facts)
         with replaced(args, gradient_accumulation_steps=accumulation):
             loop = SavedLoop(autosave, trainer, frame, stage, self._earlier_steps)
             try:
@@ -71,12 +75,16 @@ class Stages:
                     else loop.resume(train, record.name, facts)
                 )
             finally:
-                self._earlier_steps += trainer.state.global_step
+                if loop.has_begun:
+                    self._stage, self._scale = stage + 1, scale
+                    self._earlier_steps += trainer.state.global_step
+                else:
+                    del self._plan[planned:]
 
-    def _accumulation(self, trainer: Any, samples: int, facts: Facts | None) -> int:
+    def _accumulation(self, trainer: Any, samples: int, scale: Fraction, facts: Facts | None) -> int:
         """Return the micro-batches per rank that keep the global batch, or park so that the job takes other hosts."""
         autosave, ranks, own = self._autosave, self._autosave.ranks, trainer.args.gradient_accumulation_steps
-        micro_batches = ranks * own * self._scale
+        micro_batches = ranks * own * scale
         sizes = [size for size in range(1, int(micro_batches) + 1) if micro_batches % size == 0]
         if _needs_same_size(trainer):
             sizes = [size for size in sizes if size * own == micro_batches and (facts is None or size == facts.ranks)]
@@ -103,6 +111,7 @@ def _needs_same_size(trainer: Any) -> bool:
         type(trainer)._prepare_inputs is not Trainer._prepare_inputs
         or getattr(trainer.accelerator, "parallelism_config", None) is not None
         or trainer.accelerator.split_batches
+        or trainer.args.dataloader_drop_last  # an epoch would have another number of steps
         or getattr(trainer.args, "train_sampling_strategy", "random") not in ("random", "sequential")
     )
 

@@ -108,6 +108,15 @@ class SaveVotes:
         if self.must_park:
             self.park()
 
+    def park_if_asked_since_save(self) -> None:
+        """Park also for an end that was announced during the newest save, after which no step must have been made.
+
+        The grace period would otherwise have to hold the rest of that save, a step and another save.
+        """
+        self.vote()
+        self._began_at = None  # any other wish to save is still there at the next vote
+        self.park_if_asked()
+
     def park(self) -> NoReturn:
         """Wait to be killed, once all ranks are ready for that."""
         _flush()

@@ -24,6 +24,10 @@ SETTINGS = {
     "workers": {"dataloader_num_workers": 1},
     "only-model": {"save_only_model": True, "save_total_limit": 1},
     "early": {"eval_strategy": "steps", "eval_steps": 1, "eval_on_start": True, "metric_for_best_model": "loss"},
+    "impatient": {"eval_strategy": "steps", "eval_steps": 7, "eval_on_start": True, "metric_for_best_model": "loss"},
+    "best": {"eval_strategy": "steps", "eval_steps": 5, "load_best_model_at_end": True, "save_total_limit": 1},
+    "worst": {"greater_is_better": True},  # so that the best checkpoint is not the last one
+    "drop-last": {"dataloader_drop_last": True},
     "adafactor": {"optim": "adafactor"},
     "long": {"max_steps": 60, "save_steps": 30},
     "no-skip": {"ignore_data_skip": True},
@@ -124,6 +128,7 @@ def make_trainer(model, stage):
         settings |= SETTINGS[feature]
     callbacks = [Disturb(12 * stage), *[Anchor()] * ("anchor" in FEATURES), *[Schedule()] * ("schedule" in FEATURES)]
     callbacks += [transformers.EarlyStoppingCallback(9, 100.0)] * ("early" in FEATURES)
+    callbacks += [transformers.EarlyStoppingCallback(1)] * ("impatient" in FEATURES)
     if "grpo" not in FEATURES:
         args, data = transformers.TrainingArguments("output", **settings), Stream() if "stream" in FEATURES else ROWS
         return Subclass(model, args, collate, data, ROWS[:4], callbacks=callbacks)
@@ -142,24 +147,38 @@ def make_trainer(model, stage):
     )
 
 
+def train(trainer):
+    try:
+        trainer.train(resume_from_checkpoint="fallback" in FEATURES)
+    except (ValueError, FileNotFoundError):  # only rank 0 creates the folder
+        if "fallback" not in FEATURES:
+            raise
+        trainer.train()
+
+
+def weights_of(model):
+    tensors = model.state_dict().values()
+    assert all(hasattr(one, "full_tensor") == ("fsdp" in FEATURES) for one in tensors)
+    return torch.cat([(one.full_tensor() if "fsdp" in FEATURES else one).flatten() for one in tensors]).tolist()
+
+
 def main():
     dist.init_process_group("gloo")
     allow_fsdp_on_cpus()
     transformers.set_seed(5)
-    model = make_model()
+    model, weights, modes = make_model(), [], []
     for stage in range(2 if "stages" in FEATURES else 1):
         if "folds" in FEATURES and os.path.exists(f"fold-{stage}"):
             continue
         del ROWS[: stage * ("folds" in FEATURES)]
         trainer = make_trainer(model, stage)
-        trainer.train()
+        train(trainer)
+        weights += weights_of(model)
+        modes.append(model.training)
         Path(f"fold-{stage}").touch()
-    tensors = model.state_dict().values()
-    assert all(hasattr(one, "full_tensor") == ("fsdp" in FEATURES) for one in tensors)
-    weights = torch.cat([(one.full_tensor() if "fsdp" in FEATURES else one).flatten() for one in tensors]).tolist()
     log = [[value for name, value in row.items() if name.endswith("loss")] for row in trainer.state.log_history]
     if dist.get_rank() == 0:
-        Path("result.json").write_text(json.dumps({"weights": weights, "log": log}))
+        Path("result.json").write_text(json.dumps({"weights": weights, "log": log, "modes": modes}))
     dist.barrier()
     os._exit(0)  # on a busy machine, freeing a gloo process group can deadlock with its threads
 
