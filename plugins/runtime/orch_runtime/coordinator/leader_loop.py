@@ -31,6 +31,7 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, ProcessState, Status, WorkerStatus
+from orch_runtime.coordinator import save_spans
 from orch_runtime.coordinator.consensus_membership import ConsensusMembership
 from orch_runtime.coordinator.election_monitor import ElectionMonitor
 from orch_runtime.coordinator.publisher import Publisher
@@ -409,10 +410,13 @@ async def _until_lost(leadership: Leadership) -> None:
 
 
 def _log_changes(before: ClusterState | None, cluster_state: ClusterState, took_s: float) -> None:
-    """Log each new event in `cluster_state`, and record a telemetry span if the view has changed."""
+    """Log each new event in `cluster_state`, and record the spans of a new view and of a script's own saves."""
     new = cluster_state.events_total - (before.events_total if before else cluster_state.events_total)
-    for event in cluster_state.events[-new:] if new > 0 else ():
+    events = cluster_state.events[-new:] if new > 0 else ()
+    for event in events:
         logger.info("event=%s text=%r revision=%d", event.kind, event.text, cluster_state.revision)
+    if traits_of(cluster_state.job.mode).script_saves:
+        save_spans.export(cluster_state, events)
     view = cluster_state.view
     if view is None or before is None or (before.view is not None and before.view.number == view.number):
         return  # without `before`, an earlier leader has recorded this view's span

@@ -102,7 +102,7 @@ class SaveVotes:
         self.send(attempts=self.report.attempts + 1, request=self._request, error=error, **saved)
         self._schedule()
         if self.order.rank == 0:
-            self._export(began_at)
+            self._measure()
 
     def park_if_asked(self) -> None:
         if self.must_park:
@@ -175,19 +175,11 @@ class SaveVotes:
         pause_s = SHORTEST_S * 2 ** min(self._failures - 1, 6) if self._failures else 0.0
         self._due = time.monotonic() + max(every_s, pause_s)
 
-    def _export(self, began_at: float) -> None:
-        report, job = self.report, self.job
-        if report.error:
+    def _measure(self) -> None:
+        if self.report.error:
             telemetry.CHECKPOINT_FAILURES.add(1, {"orch.reason": "store"})
-            return
-        telemetry.CHECKPOINT_WRITE_DURATION.record(report.took_s)
-        step = (report.first_step or max(0, int(self._shared[counters.FIRST_STEP]) - 1)) + report.steps
-        name = report.name or f"step-{step}-{self.order.generation}"
-        trace = telemetry.trace_of(telemetry.CHECKPOINT, job.job, job.started_at, name)
-        about: dict[str, telemetry.Attribute] = {"step": step, "checkpoint": name}
-        times = int(began_at * 1e9), time.time_ns()
-        telemetry.past_span(telemetry.CHECKPOINT, *times, trace=trace, parent=0, span_id=trace.root, attributes=about)
-        telemetry.past_span(telemetry.WRITE, *times, trace=trace, parent=trace.root, attributes=about)
+        else:
+            telemetry.CHECKPOINT_WRITE_DURATION.record(self.report.took_s)
         telemetry.hurry()
 
 
