@@ -11,7 +11,6 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "noisy_frameworks.py"
 
 
 @pytest.mark.live
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(torch.cuda.is_available(), reason="it needs the simulated device")
 @pytest.mark.parametrize("framework", ["accelerate", "lightning"])
 @pytest.mark.parametrize("class_weight", [1, pytest.param(5, marks=pytest.mark.thorough)])

@@ -44,7 +44,6 @@ def test_none_is_started_when_time_is_up(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_a_benchmark_that_fails_is_recorded_and_the_next_one_runs(tmp_path: Path) -> None:
     output = tmp_path / "RESULTS.json"
     only = ["--only", "dataplane", "raft_commit", "--output", str(output)]

@@ -63,7 +63,6 @@ def test_deaths_anywhere_in_the_tree_cost_no_step_and_no_bit(kills, width, tmp_p
 
 
 @thorough
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(netns.why_not() is not None, reason=str(netns.why_not()))
 @pytest.mark.parametrize("width", [SMALL, LARGE])
 def test_a_relay_between_hosts_dies_and_all_links_are_encrypted(width, tmp_path):

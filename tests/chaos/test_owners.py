@@ -51,7 +51,6 @@ def check(ended: Ended) -> dict[str, object]:
     return ended.summary
 
 
-@pytest.mark.timeout(by_intensity(120, high=400))
 @pytest.mark.parametrize("servers", [0, *(pytest.param(count, marks=pytest.mark.thorough) for count in (1, 2))])
 def test_a_dead_owner_costs_no_step_and_no_bit(tmp_path: Path, servers: int) -> None:
     rng = random.Random(servers)

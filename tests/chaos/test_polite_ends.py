@@ -10,7 +10,7 @@ from tests.support.polite_ends import survive_polite_ends
 
 EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.live
 
 
 @pytest.mark.thorough

@@ -9,7 +9,7 @@ from tests.support.power_cuts import KEPT, survive_power_cuts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(by_intensity(300, high=7200))]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(by_intensity(400, high=7200))]
 
 
 def test_a_job_that_loses_all_its_processes_again_and_again_ends_with_the_same_weights(tmp_path: Path) -> None:

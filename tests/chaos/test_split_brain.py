@@ -44,7 +44,6 @@ for line in sys.stdin:
 pytestmark = [
     pytest.mark.live,
     pytest.mark.clock,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(netns.why_not() is not None, reason=str(netns.why_not())),
 ]
 

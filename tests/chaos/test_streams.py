@@ -9,7 +9,7 @@ import pytest
 from orch_testing.live import LiveJob, run_plain
 from tests.support.intensity import by_intensity
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "streamed.py"
 SEEDS = range(by_intensity(1, high=3))

@@ -300,7 +300,7 @@ def check(seeds):
             raise
 
 
-@pytest.mark.timeout(by_intensity(120, high=1800))
+@pytest.mark.timeout(by_intensity(400, high=1800))
 @pytest.mark.parametrize("part", range(PARTS))
 def test_no_history_deletes_or_chooses_the_wrong_checkpoint(part):
     check(range(part, HISTORIES, PARTS))

@@ -38,7 +38,6 @@ def test_one_epoch_ends_with_a_model_that_can_be_loaded(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.thorough
 def test_it_reads_more_than_95_percent_of_the_digits(tmp_path: Path) -> None:
     found = re.search(r"test accuracy (\d+\.\d+)%", train(tmp_path, "--epochs", "25"))

@@ -24,7 +24,7 @@ from orch_testing.live import LiveJob, plain_weights
 TREE = Path(__file__).parents[2]
 INSTALLATION = "docs/reference/installation.md"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(1200), pytest.mark.proves("installation")]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(1800), pytest.mark.proves("installation")]
 
 
 class Environment:

@@ -18,7 +18,7 @@ from orch_testing.polling import wait_until
 SCRIPT = Path(__file__).parents[1] / "scripts" / "fails_on_request.py"
 OPTIONS = ["--dashboard", "--dashboard-port", "0", "--checkpoint-every", "2s"]
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 
 def wait_for(what: str, found: Callable[[], Any]) -> Any:

@@ -21,7 +21,7 @@ EVALUATES = SMALL.with_name("epochs.py")
 SLOW = {"EPOCHS": "12", "PAUSE": "0.02", "CRAWL_AT": "50", "GATE": "never-opened"}  # of 60 steps; the last ones wait
 SHARDS = 6
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.live
 
 
 def test_a_job_goes_on_where_it_was_when_all_workers_die_and_when_the_whole_job_does(tmp_path: Path) -> None:

@@ -101,7 +101,6 @@ def test_a_job_that_has_ended_is_shown_as_it_was(tmp_path: Path) -> None:
 @pytest.mark.thorough
 @pytest.mark.clock
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
-@pytest.mark.timeout(240)
 def test_every_page_shows_a_death_and_a_new_leader_while_they_happen(tmp_path: Path) -> None:
     """w1 is five times as slow as the others: it is killed in a pass, and is what insights are about.
 
@@ -137,7 +136,6 @@ def test_every_page_shows_a_death_and_a_new_leader_while_they_happen(tmp_path: P
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("with_dashboard", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_pages_status_and_summary_agree_after_kills_and_a_resume(tmp_path: Path, with_dashboard: bool) -> None:
     gate = tmp_path / "gate"
@@ -185,7 +183,6 @@ def test_pages_status_and_summary_agree_after_kills_and_a_resume(tmp_path: Path,
 
 @pytest.mark.thorough
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
-@pytest.mark.timeout(300)
 def test_the_buttons_scale_replace_and_remove_workers(tmp_path: Path) -> None:
     env = {"EPOCHS": "1000", "GATE": str(tmp_path / "gate"), "CRAWL_AT": "5000", "PAUSE": "0.1"}
     options = ["--dashboard", "--dashboard-port", "0"]

@@ -15,7 +15,7 @@ from orch_testing.live import HANG_S, MARKER, kill_marked, marked, plain_weights
 from orch_testing.polling import wait_until
 from tests.support.notifications import DIRECT, receiving
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 SMALL, FOLDER = Path(__file__).parents[1] / "scripts/small.py", Path(".orch/mine")
 CONFIG = """

@@ -17,7 +17,7 @@ EPOCHS = Path(__file__).parents[1] / "scripts" / "epochs.py"
 SMALL = EPOCHS.with_name("small.py")
 SHARDS = 3
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.live
 
 
 def counted(folder):

@@ -44,7 +44,6 @@ def test_a_worker_and_the_leader_are_replaced_on_a_full_disk(tmp_path):
 
 
 @pytest.mark.thorough
-@pytest.mark.timeout(300)
 def test_the_other_hosts_learn_of_a_full_disk_and_the_weights_do_not(tmp_path):
     env = {"EPOCHS": "30", "PAUSE": "0.05"}
     with small_disk(tmp_path / "b") as disk, SeveralHosts(tmp_path, SMALL, env) as job:

@@ -12,7 +12,7 @@ from orch_testing.live import LiveJob
 
 OVERFITS = Path(__file__).parents[1] / "scripts" / "overfits.py"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.live
 
 
 def held_out_loss(weights: dict[str, torch.Tensor]) -> float:

@@ -52,7 +52,7 @@ def orch_make_sync():
 """,
 }
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 
 def call(home, *command):

@@ -10,7 +10,7 @@ from orch_testing.live import LiveJob, members, run_plain
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.live
 
 
 def test_a_resumed_job_keeps_its_workers_its_dashboard_and_its_result(tmp_path):

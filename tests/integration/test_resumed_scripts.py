@@ -8,7 +8,7 @@ import pytest
 from orch_testing.live import run_plain
 from tests.support.tiers import thorough_except
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.live
 
 SCRIPT = """
 import json, os

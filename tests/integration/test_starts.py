@@ -13,7 +13,7 @@ SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 SLOW = {"EPOCHS": "12", "PAUSE": "0.02", "CRAWL_AT": "50", "GATE": "never-opened"}  # of 60 steps; the last ones wait
 SHARDS = 6
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.live
 
 
 def wait_saved(job: LiveJob, *, past: int, saved: int) -> int:

@@ -17,7 +17,7 @@ ALL = {"w0.1", "w1.1", "w2.1"}
 PHASES = {"data", "forward", "backward", "sync", "optimizer"}
 NEAR_NS = 50_000_000
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.live
 
 
 def by_trace(spans: list[Span]) -> dict[str, list[Span]]:

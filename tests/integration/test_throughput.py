@@ -12,7 +12,6 @@ SCRIPT = Path(__file__).parents[2] / "benchmarks" / "throughput.py"
 
 @pytest.mark.live
 @pytest.mark.cold
-@pytest.mark.timeout(300)
 @pytest.mark.proves("low cost")
 def test_orch_is_compared_with_ddp_and_with_a_plain_loop(tmp_path: Path) -> None:
     found = tmp_path / "found.json"

@@ -59,7 +59,6 @@ INTERRUPTED = 130
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
 ]
 

@@ -10,7 +10,7 @@ import pytest
 from orch_testing.live import HANG_S, LiveJob, run_plain
 from tests.support.updates import NEW_RATE, OLD_RATE, SCRIPT, weights_after_resuming
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 SHARDS = 2
 FULLY_SHARD = 'from torch.distributed.fsdp import fully_shard; fully_shard(model, mesh=run.mesh()["dp"])'

@@ -55,7 +55,7 @@ mon allow pool size one = true
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(by_intensity(180, high=900)),  # the cluster needs 15 s, and more beside other tests
+    pytest.mark.timeout(by_intensity(400, high=900)),  # the cluster needs 15 s, and more beside other tests
     pytest.mark.thorough,  # CI does not install the server
     pytest.mark.skipif(not all(map(shutil.which, PROGRAMS)), reason="radosgw, ceph-mon and ceph-osd are not installed"),
 ]

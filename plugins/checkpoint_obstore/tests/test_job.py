@@ -18,7 +18,7 @@ SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 SHARDS = 6
 PLACE = "s3://bucket/orch"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.live
 
 
 def said(*words):

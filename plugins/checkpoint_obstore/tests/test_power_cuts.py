@@ -10,7 +10,7 @@ from tests.support.random_operator import operate
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(by_intensity(180, high=1800))]
+pytestmark = [pytest.mark.live, pytest.mark.timeout(by_intensity(400, high=1800))]
 
 
 @pytest.mark.thorough

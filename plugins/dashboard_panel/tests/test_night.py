@@ -16,7 +16,6 @@ from orch_demo.scenarios.night import NAME, Start
 
 
 @pytest.mark.live
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 def test_in_the_morning_the_page_says_what_to_type_and_that_goes_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

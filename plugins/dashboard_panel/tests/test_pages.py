@@ -17,7 +17,7 @@ from browser import CHARTS, CHROMIUM, MISSING, NEWEST_X, WAIT_MS, Tab, chromium
 from orch_testing.polling import wait_until
 
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.slow
 
 CONTRAST = """name => { // of a text in this colour on a card, by WCAG 2
   const luminance = color => {

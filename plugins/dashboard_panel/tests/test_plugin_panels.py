@@ -31,7 +31,7 @@ def orch_make_live_panel():
     return Card("Sessions", sessions)
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400), pytest.mark.skipif(CHROMIUM is None, reason=MISSING)]
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(CHROMIUM is None, reason=MISSING)]
 
 
 def install_panels(site: Path) -> None:

@@ -108,7 +108,6 @@ FORMS: dict[str, Start] = {
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.skipif(CHROMIUM is None, reason=MISSING)
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.thorough

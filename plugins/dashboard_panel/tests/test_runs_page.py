@@ -105,7 +105,6 @@ def get(address: str, **headers: str) -> str:
 
 @pytest.mark.thorough
 @pytest.mark.live
-@pytest.mark.timeout(400)
 @needs_browser
 def test_three_jobs_are_compared_after_a_death_a_kill_and_a_resume(browser: Browser, tmp_path: Path) -> None:
     same = {"workers": 2, "shards": 2, "options": ["--checkpoint-every", "40"]}
@@ -177,7 +176,6 @@ def install_panels(site: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 @needs_browser
 def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, tmp_path: Path) -> None:
     home, prefix = tmp_path / "home", "/jobs/demo"
@@ -226,7 +224,6 @@ def test_tokens_panels_odd_names_and_new_steps_behind_a_proxy(browser: Browser, 
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 def test_only_the_owners_token_shows_other_jobs_and_no_other_site_connects(tmp_path: Path) -> None:
     shown = DashboardProcess(JobName("mine"), finished_job(tmp_path, "mine", {"loss": [1.0]}), 0)
     try:

@@ -11,7 +11,7 @@ import pytest
 
 from orch_testing.live import LiveJob, members
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 SCRIPT = Path(__file__).parent / "scripts" / "classify.py"
 ENVIRONMENT = {"OMP_NUM_THREADS": "1"}

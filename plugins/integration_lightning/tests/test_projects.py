@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400), needs_trackers]
+pytestmark = [pytest.mark.live, needs_trackers]
 
 SCRIPT = Path(__file__).parent / "scripts" / "project.py"
 

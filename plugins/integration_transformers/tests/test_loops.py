@@ -10,7 +10,7 @@ import pytest
 
 from orch_testing.live import LiveJob, members
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 SCRIPT = Path(__file__).parent / "scripts" / "causal.py"
 ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "OMP_NUM_THREADS": "1"}

@@ -8,7 +8,7 @@ import pytest
 
 from orch_testing.live import LiveJob
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.live
 
 SCRIPT = Path(__file__).parent / "scripts" / "prepares.py"
 

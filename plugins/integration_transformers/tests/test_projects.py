@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 
 LOOP, TRAINER = (Path(__file__).parent / "scripts" / name for name in ("main_only.py", "project.py"))
 

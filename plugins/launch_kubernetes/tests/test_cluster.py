@@ -31,7 +31,6 @@ POLL_S = 0.5  # each look starts kubectl
 pytestmark = [
     pytest.mark.live,
     pytest.mark.thorough,
-    pytest.mark.timeout(400),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(
         bool(MISSING),

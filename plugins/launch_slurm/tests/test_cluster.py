@@ -14,7 +14,6 @@ from tests.support.launched import Launched, members
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(
         shutil.which("slurmctld") is None or shutil.which("munged") is None,

@@ -26,7 +26,6 @@ from tests.support.launcher_examples import examples
 pytestmark = [
     pytest.mark.live,
     pytest.mark.thorough,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(
         shutil.which("slurmctld") is None or shutil.which("munged") is None,

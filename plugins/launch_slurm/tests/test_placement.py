@@ -20,7 +20,6 @@ from orch_testing.polling import wait_until
 pytestmark = [
     pytest.mark.live,
     pytest.mark.thorough,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(
         shutil.which("slurmctld") is None or shutil.which("munged") is None,

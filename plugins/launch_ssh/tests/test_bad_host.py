@@ -15,7 +15,6 @@ SCRIPT = Path(cuda_errors.__file__).with_name("bad_host.py")
 pytestmark = [
     pytest.mark.live,
     pytest.mark.thorough,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)"),
 ]

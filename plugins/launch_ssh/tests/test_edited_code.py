@@ -13,7 +13,6 @@ from tests.support.launched import JOB, ORCH, Launched
 pytestmark = [
     pytest.mark.live,
     pytest.mark.thorough,
-    pytest.mark.timeout(400),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)"),
 ]

@@ -21,7 +21,6 @@ from tests.support.launched import JOB, Launched, members
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.timeout(300),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(SSHD is None, reason="sshd is not installed (Debian: openssh-server)"),
 ]

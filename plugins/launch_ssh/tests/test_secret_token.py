@@ -15,7 +15,6 @@ from tests.support.traffic import recording
 
 pytestmark = [
     pytest.mark.live,
-    pytest.mark.timeout(400),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
 ]
 

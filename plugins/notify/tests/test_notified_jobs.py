@@ -17,7 +17,7 @@ from tests.support.launched import JOB, Launched
 from tests.support.notifications import DIRECT, SCRIPT, SECRET, leaks, receiving
 from torchrun_jobs import IN_NAMESPACES, Command, Here
 
-pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.live
 ON_HOSTS = pytest.mark.skipif(why_not() is not None or SSHD is None, reason=why_not() or "sshd is not installed")
 STALLS = ("--stall-after", "10")
 
