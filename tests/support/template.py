@@ -37,7 +37,8 @@ IMPORTED = (
         "orch_runtime.frontend.output.display",
         "orch_runtime.coordinator.main",
     ),
-    *("orch_consensus_raft", "orch_sync_allreduce", "orch_checkpoint_local"),
+    *("orch_consensus_raft.replica", "orch_sync_allreduce", "orch_checkpoint_local"),
+    *("cryptography.x509", "encodings.idna", "packaging.requirements", "rich.console", "rich.table"),
 )
 UNFLUSHED = 120  # Python's exit code if its output cannot be written
 CODE_VARIABLES = (code_archive.VARIABLE, code_archive.VERSION_VARIABLE, setup_files.VARIABLE)

@@ -8,7 +8,6 @@ import pytest
 
 from saved_jobs import AUTOSAVE, LOOP, ON_REQUEST, TRAINER, SavedJob, result_in, steps_in, undisturbed, variables_for
 from tests.support.small_disk import fill, make_room, small_disk
-from tests.support.tiers import thorough_except
 from torchrun_jobs import DDP, OURS, PATIENCE_S, Here, ask, events, run, summary
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(2 * PATIENCE_S)]
@@ -48,7 +47,7 @@ def test_notices_repeat_no_step_and_change_no_result(tmp_path, features):
 
 
 def test_crashes_in_a_save_and_in_a_second_training_lose_one_interval_each(tmp_path):
-    script = TRAINER, "dropout", "stages", "stream"
+    script = TRAINER, "dropout", "stages", "stream", "best", "worst"  # the second one overwrites the best checkpoint
     (tmp_path / "trap").write_text("SIGKILL 0 1 -step-000000003-1/.orch-record")
     train(tmp_path, *AUTOSAVE, "--autosave-every=0", *script, faults="kill:0:18")
     assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
@@ -65,7 +64,8 @@ def test_a_notice_during_a_save_needs_no_further_step_and_the_resume_neither_sto
     assert result_in(tmp_path) == undisturbed(tmp_path / "plain", *script)
 
 
-@pytest.mark.parametrize("features", thorough_except(["dropout", "lora", "fsdp"], in_ci=["dropout"]))
+@THOROUGH
+@pytest.mark.parametrize("features", ["dropout", "lora", "fsdp"])
 def test_a_finished_training_keeps_its_best_model_while_the_next_one_overwrites_the_folder(tmp_path, features):
     script = TRAINER, "stages", "best", "worst", features
     train(tmp_path, *AUTOSAVE, *script, faults="notice:1:23")
