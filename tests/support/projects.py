@@ -10,10 +10,11 @@ import pytest
 import torch
 
 from orch_testing.live import Ended, LiveJob
+from tests.support.warm import PROJECT_PATH
 
 TRACKERS = Path(sys.prefix) / "trackers"
 ENVIRONMENT = {
-    "PYTHONPATH": os.pathsep.join([str(TRACKERS), str(Path(__file__).parents[1] / "scripts")]),
+    "PYTHONPATH": PROJECT_PATH,
     "OMP_NUM_THREADS": "1",
     "HF_HUB_OFFLINE": "1",
     "DO_NOT_TRACK": "true",

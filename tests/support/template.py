@@ -150,6 +150,8 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
             return _serve_parent(theirs, order)
         theirs.close()
         warm.install(warm.Template(ours))
+    if order.environment.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
+        sys.path[:0] = warm.PROJECT_PATH.split(os.pathsep)
     forking.adapt(order.environment)
     _show(order)
     _open_streams(order.environment)

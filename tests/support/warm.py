@@ -16,6 +16,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
+from pathlib import Path
 from typing import Any
 
 from orch_runtime.agent.spawn import exec_wrapper
@@ -38,6 +39,8 @@ STARTS_JOBS = ("run", "resume", "agent", "worker")  # subcommands
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
 #: What the template sets up in each process.
 ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUTF8")
+#: The one PYTHONPATH that it sets up too, because these folders have neither start-up code nor any of its modules.
+PROJECT_PATH = os.pathsep.join([f"{sys.prefix}/trackers", str(Path(__file__).parents[1] / "scripts")])
 
 cold = False  # whether everything starts as it does for users
 
@@ -77,6 +80,8 @@ class Template:
         if any(environment.get(name, value) != value for name, value in SETTLED.items()):
             return False
         names = {n for n in environment.keys() | self._environment.keys() if n.startswith(("PYTHON", "LD_"))}
+        if environment.get("PYTHONPATH") == PROJECT_PATH and "PYTHONPATH" not in self._environment:
+            names.remove("PYTHONPATH")
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
 
     def fork(self, order: Order, folder: str, given: Sequence[int]) -> int:

@@ -94,6 +94,7 @@ def start(tmp_path, monkeypatch):
 
 
 JOBS = {"PYTHONUNBUFFERED": "1", "PYTHONUTF8": "1", "PYTHONIOENCODING": "utf-8:backslashreplace", "ODD": "\udcfe=\n"}
+JOBS["PYTHONPATH"] = warm.PROJECT_PATH
 
 
 @pytest.mark.slow
