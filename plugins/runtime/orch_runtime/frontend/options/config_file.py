@@ -164,7 +164,7 @@ def _values(option: click.Option, key: str, value: object) -> tuple[str, ...] | 
 
 def _word(key: str, value: object) -> str:
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise click.UsageError(f'{key} needs a number, or text in quotes as after the flag; "" leaves it out')
+        raise click.UsageError(f"{key} needs a number, or text in quotes, as you would type it after the flag")
     if "\N{REPLACEMENT CHARACTER}" in (word := str(value)) or "\0" in word:
         raise click.UsageError(f"{key} has a character that cannot be read: save the file as UTF-8")
     return os.path.expanduser(word) if word.startswith("~/") else word
