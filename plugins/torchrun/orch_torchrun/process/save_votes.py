@@ -109,9 +109,9 @@ class SaveVotes:
             self.park()
 
     def park_if_asked_since_save(self) -> None:
-        """Park also for an end that was announced during the newest save, after which no step must have been made.
+        """Vote again, and park if an end was announced since the last vote. Call this only between a save and a step.
 
-        The grace period would otherwise have to hold the rest of that save, a step and another save.
+        Otherwise a notice during a save would need time for the rest of that save, a step and another save.
         """
         self.vote()
         self._began_at = None  # any other wish to save is still there at the next vote
