@@ -14,7 +14,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from importlib import import_module
-from importlib.metadata import EntryPoint, entry_points
+from importlib.metadata import Distribution, EntryPoint, entry_points
 from pathlib import Path
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, cast
@@ -267,7 +267,7 @@ class Plugins:
         named = [entry for entry in self._found[kind] if entry.name == name]
         if kind == "command" and EXTRAS.get((kind, name)) in PARTS:  # a plugin cannot replace a built-in command
             named = [entry for entry in named if _describe(kind, entry).dist == f"orch-{EXTRAS[kind, name]}"]
-        elif self.is_bare and not named:
+        elif not named and self.is_bare:
             raise PluginError(none_installed())
         if not named:
             raise PluginError(_unknown(kind, name, sorted({entry.name for entry in self._found[kind]})))
@@ -408,8 +408,13 @@ def exporting_if_possible(
 
 
 def _describe(kind: str, entry: EntryPoint) -> Available:
-    dist = entry.dist
-    return Available(kind, entry.name, dist.name if dist else "?", dist.version if dist else "?", entry.value)
+    return Available(kind, entry.name, *_name_and_version(entry.dist), entry.value)
+
+
+@functools.cache
+def _name_and_version(dist: Distribution | None) -> tuple[str, str]:
+    """Return a distribution's name and version. They are cached, because each access parses all its metadata."""
+    return ((metadata := dist.metadata)["Name"], metadata["Version"]) if dist else ("?", "?")
 
 
 def _import(plugin: Available, entry: EntryPoint) -> ModuleType:

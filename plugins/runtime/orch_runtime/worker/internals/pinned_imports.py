@@ -12,6 +12,7 @@ A module that was added to the project since is not found. There are two excepti
 """
 
 import _io
+import functools
 import importlib.util
 import inspect
 import io
@@ -45,6 +46,7 @@ INIT = "__init__.py"
 
 _open_code, _get_code, _update_lines = io.open_code, SourceFileLoader.get_code, linecache.updatecache
 _preparation_data = multiprocessing.spawn.get_preparation_data
+_read_archive = functools.lru_cache(maxsize=1)(CodeArchive.read)  # a forked worker has it from the fork server
 
 
 class PinnedProject:
@@ -53,7 +55,7 @@ class PinnedProject:
     def __init__(self, archive: Path, root: str, script: str, caches: str) -> None:
         self.caches = caches  # the folder for compiled functions
         self._archive, self._script, self.root = archive, script, os.path.realpath(root)
-        stored = CodeArchive.read(archive)
+        stored = _read_archive(archive)
         self._is_complete = stored.is_complete
         self._roots = (self.root, *map(os.path.realpath, stored.packages))
         self._sources = {
