@@ -1,11 +1,13 @@
 """A pytest plugin that lets a long run continue after an interruption.
 
-With ``--results FILE`` each test's outcome is appended to the file as a line of JSON, and tests that the file lists as
-passed are not run again. Failed and skipped tests are.
+With ``--results FILE`` each test's outcome, duration and CPU time are appended to the file as a line of JSON, and tests
+that the file lists as passed are not run again. Failed and skipped tests are.
 """
 
 import json
+import os
 from collections import defaultdict
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -18,7 +20,7 @@ class Results:
 
     def __init__(self, path: Path, *, writes: bool) -> None:
         self._path, self._writes = path, writes
-        self._passed = passed_tests(path)
+        self._passed, self._cpu_s = passed_tests(path), 0.0
         self._reports: defaultdict[str, list[pytest.TestReport]] = defaultdict(list)
 
     def pytest_report_header(self) -> str:
@@ -26,6 +28,18 @@ class Results:
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         keep_only(config, items, lambda item: item.nodeid not in self._passed)
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+        """Add the CPU time of a test and of the processes that it has waited for to its last report."""
+        report = yield
+        if report.when == "teardown":
+            before, self._cpu_s = self._cpu_s, sum(os.times()[:4])
+            report.user_properties.append(("cpu_seconds", round(self._cpu_s - before, 2)))
+        return report
+
+    def pytest_collection_finish(self) -> None:
+        self._cpu_s = sum(os.times()[:4])
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record a test after its teardown, which can still fail it."""
@@ -38,6 +52,7 @@ class Results:
         worst = max(reports, key=lambda one: (one.failed, one.skipped))
         seconds = round(sum(one.duration for one in reports), 3)
         row = {"test": report.nodeid, "outcome": worst.outcome, "seconds": seconds, "details": worst.longreprtext}
+        row |= report.user_properties
         self._path.parent.mkdir(parents=True, exist_ok=True)
         with self._path.open("a") as file:
             file.write(json.dumps(row) + "\n")
