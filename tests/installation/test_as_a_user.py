@@ -22,7 +22,9 @@ from orch_core import __version__
 from orch_testing.live import LiveJob, plain_weights
 
 TREE = Path(__file__).parents[2]
+PROJECTS = [TREE / "pyproject.toml", *TREE.glob("plugins/*/pyproject.toml")]
 INSTALLATION = "docs/reference/installation.md"
+SCRIPT = re.search(r"```python\n(# train.py\n.*?)```", (TREE / "README.md").read_text(), re.DOTALL)[1]
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1800), pytest.mark.proves("installation")]
 
@@ -39,8 +41,12 @@ class Environment:
         self.env = kept | {"PATH": os.pathsep.join([f"{folder}/bin", *path]), "XDG_CACHE_HOME": f"{folder}/cache"}
         self.env["PIP_COMPILE"] = "0"  # Python compiles the little that it imports
 
-    def reuse_third_party_packages(self):
-        """Add the packages of the development environment, except for orch's, pip and anything that extends paths."""
+    def reuse_third_party_packages(self, build_tools):
+        """Add the packages of the development environment, except for orch's, pip and anything that extends paths.
+
+        The isolated builds take their tools from the folder `build_tools`, because each would search the index anew.
+        """
+        self.env |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(build_tools)}
         reused = self.folder / "reused"
         reused.mkdir()
         for entry in Path(sysconfig.get_path("purelib")).iterdir():
@@ -63,6 +69,23 @@ class Environment:
         return {name: version for name, version in self.packages().items() if name.startswith("orch")}
 
 
+@pytest.fixture(scope="module")
+def build_tools(tmp_path_factory):
+    """Provide a folder with the wheels of what the builds require."""
+    folder, pins = tmp_path_factory.mktemp("build-tools"), TREE / "constraints.txt"
+    needed = subprocess.check_output([sys.executable, ".ci/requirements.py", "--to-build", *PROJECTS], cwd=TREE)
+    download = [sys.executable, "-m", "pip", "download", "--quiet", f"--constraint={pins}", f"--dest={folder}"]
+    subprocess.run([*download, "pip", "setuptools", "build", *needed.splitlines()], check=True)
+    return folder
+
+
+@pytest.fixture(scope="module")
+def weights(tmp_path_factory):
+    """Provide the digest of the weights that the README's script has under plain Python."""
+    (script := tmp_path_factory.mktemp("plain") / "train.py").write_text(SCRIPT)
+    return plain_weights(script, shards=3)
+
+
 @pytest.fixture
 def repository(tmp_path):
     folder = tmp_path / "orch"
@@ -81,26 +104,28 @@ def command(page, beginning):
     return re.search(rf"^\$ ({re.escape(beginning)}.*)", (TREE / page).read_text(), re.MULTILINE)[1]
 
 
-def train_as_the_readme_says(environment, folder):
+def train_as_the_readme_says(environment, folder, weights):
     """Run the README's job, kill its main worker, load the dashboard, and compare the weights with plain Python's."""
     assert {version.removesuffix("+local") for version in environment.orch_distributions().values()} == {__version__}
     folder.mkdir()
     script = folder / "train.py"
-    script.write_text(re.search(r"```python\n(# train.py\n.*?)```", (TREE / "README.md").read_text(), re.DOTALL)[1])
+    script.write_text(SCRIPT)
     *words, name = shlex.split(command("README.md", "orch run"), comments=True)
     assert {"--sync=allreduce", "--dashboard"} <= {*words}
     job = LiveJob(folder, script)
     job.env = environment.env | {key: value for key, value in job.env.items() if key.startswith(("ORCH", "OMP"))}
-    job.command = [*words, f"--job={job.name}", f"--summary={job.summary_path}", "--seed=7", "--dashboard-port=0", name]
+    added = f"--job={job.name}", f"--summary={job.summary_path}", "--seed=7", "--shards=3", "--dashboard-port=0"
+    job.command = [*words, *added, name]
     with job:
         job.wait_step(10)
         job.wait_out(job.kill_worker("w0.1"))
         address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
         job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
+        subprocess.run(["orch", "scale", "1"], env=job.env, check=True)  # one worker is faster with so small a model
         ended = job.finish(600)
     assert ended.code == 0, ended.output[-3000:]
     assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ())
-    assert ended.summary["weights_sha256"] == plain_weights(script, shards=3)
+    assert ended.summary["weights_sha256"] == weights
     assert (folder / "model.pt").is_file()
     # Only now, because the job could end while the first visit imports Panel.
     with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
@@ -118,30 +143,30 @@ def fetch(url):
         return answer.read().decode()
 
 
-def test_the_readmes_install_line_works(repository, tmp_path):
+def test_the_readmes_install_line_works(repository, build_tools, weights, tmp_path):
     environment = Environment(tmp_path / "venv", repository)
-    environment.reuse_third_party_packages()
+    environment.reuse_third_party_packages(build_tools)
     environment.type(command("README.md", "pip install"))
     shutil.rmtree(repository)
-    train_as_the_readme_says(environment, tmp_path / "project")
+    train_as_the_readme_says(environment, tmp_path / "project", weights)
 
 
-def test_the_wheels_of_a_new_clone_work(repository, tmp_path):
+def test_the_wheels_of_a_new_clone_work(repository, build_tools, weights, tmp_path):
     environment = Environment(tmp_path / "venv", repository)
-    environment.reuse_third_party_packages()
+    environment.reuse_third_party_packages(build_tools)
     environment.type(command(INSTALLATION, "make wheels"), cwd=repository)
     environment.type(command(INSTALLATION, "pip install dist"), cwd=repository)
     shutil.rmtree(repository)
-    train_as_the_readme_says(environment, tmp_path / "project")
+    train_as_the_readme_says(environment, tmp_path / "project", weights)
 
 
 @pytest.mark.thorough
-def test_the_quick_starts_install_line_works_from_nothing_and_can_be_reproduced(repository, tmp_path):
+def test_the_quick_starts_install_line_works_from_nothing_and_can_be_reproduced(repository, weights, tmp_path):
     first, second = (Environment(tmp_path / name, repository) for name in ("first", "second"))
     torch = re.search(r"^torch==.*", (TREE / "constraints.txt").read_text(), re.MULTILINE)[0]
     first.type(f"pip install {torch}")  # the reference weights come from this version
     first.type(command("docs/guide/quick-start.md", "pip install"))
-    train_as_the_readme_says(first, tmp_path / "project")
+    train_as_the_readme_says(first, tmp_path / "project", weights)
     first.type(command(INSTALLATION, "pip freeze"), cwd=tmp_path)
     second.type(command(INSTALLATION, "pip install --no-cache-dir"), cwd=tmp_path)
     assert second.packages() == first.packages()
