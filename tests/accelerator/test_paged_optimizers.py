@@ -10,7 +10,7 @@ from orch_testing.live import LiveJob, plain_weights, run_job
 from tests.support.quantization import bitsandbytes, simulate_paging
 from tests.worker.state.test_adapt_state import Job
 
-SCRIPT = Path(__file__).parents[1] / "scripts" / "paged_optimizer.py"
+SCRIPT = Path(__file__).parent / "scripts" / "paged_optimizer.py"
 
 pytestmark = pytest.mark.slow
 
