@@ -38,7 +38,7 @@ from orch_testing.polling import wait_until
 
 MARKER = "ORCH_TEST_MARKER"
 HANG_S = 120.0
-POLL_S = 0.05
+POLL_S = 0.1  # each status costs the test and the coordinators several milliseconds
 
 T = TypeVar("T")
 
