@@ -37,7 +37,10 @@ IMPORTED = (
         "orch_runtime.frontend.output.display",
         "orch_runtime.coordinator.main",
     ),
-    *("orch_consensus_raft.replica", "orch_sync_allreduce", "orch_checkpoint_local"),
+    *("orch_runtime.frontend.code_pinning", "orch_runtime.frontend.output.job_outcome", "orch_runtime.plugin"),
+    *("orch_runtime.frontend.resume.checkpoint_choice", "orch_runtime.local.own_packages", "orch_guard.default_guard"),
+    *("orch_consensus_raft.replica", "orch_sync_allreduce.strategy", "orch_checkpoint_local.store"),
+    *("cryptography.hazmat.backends.openssl", "cryptography.hazmat.primitives.serialization"),
     *("cryptography.x509", "encodings.idna", "packaging.requirements", "rich.console", "rich.table"),
 )
 UNFLUSHED = 120  # Python's exit code if its output cannot be written
@@ -49,10 +52,14 @@ def enter() -> NoReturn:
     control = socket.socket(fileno=int(sys.argv[1]))
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])  # Ctrl-C is for who is forked
     fork_server.import_optimizers()
-    for name in IMPORTED:
+    os.environ["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # a process with threads cannot be forked
+    gc.disable()
+    for name in (*IMPORTED, *" ".join(sys.argv[2:]).split()):
         import_module(name)
+    del os.environ["JE_ARROW_MALLOC_CONF"]
     gc.collect()
     gc.freeze()
+    gc.enable()
     control.send(forking.unfit().encode() or b"ready")
     run(serve(control))
 
@@ -72,13 +79,14 @@ def serve(control: socket.socket) -> Sequence[str]:
 
 def run(command: Sequence[str]) -> NoReturn:
     """Run a Python command line in this process, and exit as the interpreter would."""
-    safe = command[1] == "-P"
+    flags, words = warm.split_flags(command)
+    safe = "-P" in flags
     _set_flags(safe_path=safe, utf8_mode=int(os.environ.get("PYTHONUTF8", sys.flags.utf8_mode)))
     sys.orig_argv = list(command)
     code = 0
     try:
         pinned = {name: os.environ.pop(name) for name in CODE_VARIABLES if name in os.environ}  # not meant for Python
-        program = script_loader.program(command[1 + safe :])
+        program = script_loader.program(words)
         os.environ.update(pinned)
         sys.modules["__main__"].__annotations__ = {}
         if safe:
@@ -154,7 +162,7 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
         sys.path[:0] = warm.PROJECT_PATH.split(os.pathsep)
     forking.adapt(order.environment)
     _show(order)
-    _open_streams(order.environment)
+    _open_streams(order.environment, "-u" in warm.split_flags(order.command)[0])
     forking.renew()
     multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # type: ignore[attr-defined]
     os.write(told, str(os.getpid()).encode())
@@ -194,10 +202,10 @@ def _show(order: warm.Order) -> None:
     forking.write_words(environment, environment_end, [f"{k}={v}" for k, v in order.environment.items()])
 
 
-def _open_streams(environment: Mapping[str, str]) -> None:
+def _open_streams(environment: Mapping[str, str], has_flag_u: bool) -> None:
     """Reopen stdin, stdout and stderr as the interpreter does at startup."""
     encoding, _, errors = environment.get("PYTHONIOENCODING", "").partition(":")
-    unbuffered = bool(environment.get("PYTHONUNBUFFERED"))
+    unbuffered = has_flag_u or bool(environment.get("PYTHONUNBUFFERED"))
     for number, name in enumerate(("stdin", "stdout", "stderr")):
         old = getattr(sys, name)
         buffering = 0 if number and unbuffered else -1

@@ -6,9 +6,11 @@ processes. After :func:`install`, ``subprocess`` forks them from a *template* th
 
 The new process is a child of the requester, with the requested arguments, environment, descriptors and working
 directory, also as seen in /proc. ``tests/test_support/test_warm.py`` checks that both ways to start look the same. A
-forked `orch run` gets its own template, from which it starts its coordinators and its fork server.
+forked `orch run` or torchrun gets its own template, from which it starts its processes. Scripts that begin by importing
+a large library are forked from a further template that has it (:mod:`tests.support.preloads`).
 """
 
+import itertools
 import json
 import os
 import socket
@@ -23,17 +25,23 @@ from orch_runtime.agent.spawn import exec_wrapper
 from orch_runtime.agent.spawn.environment import LARGE_MODELS
 from orch_runtime.local.shared_memory import memory_file
 from orch_testing.die_with_parent import end_with_parent
+from tests.support import preloads
 
 NAME = "tests.support.template"
 ROOM = 16384  # bytes for the environment of any process, and a quarter of it for its arguments
 COMMAND = "orch_core.cli.main"
+TORCHRUN = "torch.distributed.run"
 MODULES = (
+    NAME,
     COMMAND,
+    TORCHRUN,
+    "orch_integration_transformers.wrappers.main",
+    "orch_torchrun.process.fork_server",
     "orch_runtime.coordinator.main",
     "orch_runtime.worker.main",
     "orch_runtime.worker.fork_server_start",
 )
-STARTS_JOBS = ("run", "resume", "agent", "worker")  # subcommands
+STARTS_JOBS = ("run", "resume", "agent", "worker", "torchrun")  # subcommands
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
@@ -59,16 +67,19 @@ class Order:
 
     @property
     def starts_jobs(self) -> bool:
-        """Whether the command starts further orch processes and therefore gets its own template."""
-        return COMMAND in self.command and any(verb in self.command for verb in STARTS_JOBS)
+        """Whether the command starts further processes and therefore gets its own template."""
+        is_job = COMMAND in self.command and any(verb in self.command for verb in STARTS_JOBS)
+        return is_job or TORCHRUN in self.command
 
 
 class Template:
     """A handle to the template process, which starts on first use and ends when its socket closes."""
 
     def __init__(self, control: socket.socket | None = None) -> None:
-        """Create a handle. Pass `control` to use the socket of a template that is already running."""
-        self._control = control
+        """Create a handle. Pass `control` to use the socket of a job's template, which is already running."""
+        self._control, self._is_of_job = control, control is not None
+        self._modules: Sequence[str] = ()  # preloaded in addition
+        self._derived: dict[object, Template] = {}
         self._parent = os.getpid()  # of all that the template forks, so a fork of this process cannot use it
         self._process: subprocess.Popen[bytes] | None = None
         self._environment = {k: v for k, v in os.environ.items() if k != "PYTEST_CURRENT_TEST"} | SETTLED
@@ -83,6 +94,17 @@ class Template:
         if environment.get("PYTHONPATH") == PROJECT_PATH and "PYTHONPATH" not in self._environment:
             names.remove("PYTHONPATH")
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
+
+    def preloading(self, modules: Sequence[str], environment: Mapping[str, str]) -> "Template":
+        """Return a template that has also imported `modules`, with those variables of `environment` that they read."""
+        if self._is_of_job or not modules:  # a job's template has the modules of its script already
+            return self
+        read = {name: value for name, value in environment.items() if name.startswith(preloads.READ_AT_IMPORT)}
+        if (key := (*modules, *sorted(read.items()))) not in self._derived:
+            others = {k: v for k, v in self._environment.items() if not k.startswith(preloads.READ_AT_IMPORT)}
+            self._derived[key] = derived = Template()
+            derived._modules, derived._environment = modules, others | read
+        return self._derived[key]
 
     def fork(self, order: Order, folder: str, given: Sequence[int]) -> int:
         """Fork a child of this process in `folder`, with the descriptors `given`, and return its pid."""
@@ -107,6 +129,8 @@ class Template:
 
     def close(self) -> None:
         """End the template process if this handle started it. Idempotent."""
+        for derived in self._derived.values():
+            derived.close()
         if self._process is not None and self._control is not None:
             self._control.close()
             self._process.wait()
@@ -114,10 +138,11 @@ class Template:
 
     def _start(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        words, room = (self._modules, {}) if self._modules else ([" " * (ROOM // 4)], {"ROOM": " " * ROOM})
         with theirs:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", NAME, str(theirs.fileno()), " " * (ROOM // 4)],
-                env={**self._environment, "ROOM": " " * ROOM},
+            self._process = subprocess.Popen(  # with modules, it is itself forked, and inherits the room
+                [sys.executable, "-P", "-m", NAME, str(theirs.fileno()), *words],
+                env=self._environment | room,
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
             )
@@ -153,19 +178,26 @@ class Popen(subprocess.Popen[Any]):
             network,
         )
         given = [number if pipe == -1 else pipe for number, pipe in enumerate((pipes[0], pipes[3], pipes[5]))]
-        self.pid = _template.fork(order, cwd or ".", [*given, *pass_fds])
+        template = _template.preloading(preloads.modules_for(command, cwd or ".", environment), environment)
+        self.pid = template.fork(order, cwd or ".", [*given, *pass_fds])
         self._child_created = True
         self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
 
 
 def is_ours(command: Sequence[str]) -> bool:
     """Return whether a command runs one of orch's programs or a Python script with this interpreter."""
-    match command:
-        case [sys.executable, "-m", module, *_] | [sys.executable, "-P", "-m", module, *_]:
+    match split_flags(command)[1] if command[0] == sys.executable else []:
+        case ["-m", module, *_]:
             return module in MODULES
-        case [sys.executable, script, *_]:
+        case [script, *_]:
             return script.endswith(".py")
     return False
+
+
+def split_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the flags of a Python command that the template supports, and the words after them."""
+    flags = [*itertools.takewhile(("-P", "-u").__contains__, command[1:])]
+    return flags, [*command[1 + len(flags) :]]
 
 
 def _on_host(command: list[str]) -> tuple[str, list[str]]:

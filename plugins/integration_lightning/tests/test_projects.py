@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import preloads
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
 pytestmark = [pytest.mark.live, needs_trackers]
@@ -19,7 +20,8 @@ def compare(folder, args, *, script=SCRIPT, reference=None, kills="", options=""
 
 
 @pytest.mark.proves("continued loggers")
-def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
+def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path, monkeypatch):
+    monkeypatch.setenv(preloads.VARIABLE, "wandb mlflow torch.utils.tensorboard lightning")
     compare(
         tmp_path,
         "",

@@ -8,6 +8,7 @@ import torch
 
 from orch_integration_transformers.steps import Steps
 from orch_testing.live import LiveJob
+from tests.support import preloads
 
 SCRIPT = Path(__file__).parent / "scripts" / "noisy_lora.py"
 
@@ -19,7 +20,8 @@ SCRIPT = Path(__file__).parent / "scripts" / "noisy_lora.py"
     ("model", "trials"),
     [("tiny", 5), pytest.param("HuggingFaceTB/SmolLM2-135M-Instruct", 20, marks=pytest.mark.thorough)],
 )
-def test_lora_in_bfloat16_stays_divided(tmp_path, model, trials):
+def test_lora_in_bfloat16_stays_divided(tmp_path, monkeypatch, model, trials):
+    preloads.use(monkeypatch, "transformers")
     options = ["--coordinators", "1", "--checkpoint", "off"]
     with LiveJob(tmp_path, SCRIPT, model, str(trials + 1), workers=2, shards=2, options=options) as job:
         ended = job.finish(timeout_s=1400)

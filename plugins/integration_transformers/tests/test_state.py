@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import preloads
 from tests.support.frameworks import on_orch, reference
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(600)]
@@ -40,7 +41,8 @@ def test_a_script_writes_what_it_writes_under_plain_python(tmp_path, script, arg
     ("script", "args"),
     [pytest.param(LOOP, ["epochs"], id="loop"), pytest.param(TRAINER, [], id="trainer")],
 )
-def test_per_worker_batches_are_those_of_torchrun(tmp_path, script, args):
+def test_per_worker_batches_are_those_of_torchrun(tmp_path, monkeypatch, script, args):
+    preloads.use(monkeypatch, "transformers")
     expected = reference(tmp_path / "torchrun", script, *args, processes=2, env=ENVIRONMENT)
     options = ["--per-worker-batches", *WAITS]
     found, killed = on_orch(tmp_path / "killed", script, *args, deaths="1@5,0@10", options=options, env=ENVIRONMENT)

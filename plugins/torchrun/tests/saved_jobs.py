@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+from tests.support import preloads
 from torchrun_jobs import THEIRS, Command, run
 
 HERE = Path(__file__).parent
@@ -13,12 +14,8 @@ AUTOSAVE = ("--autosave=saves", *ON_REQUEST)
 
 def variables_for(*words):
     """Return the environment in which a script's libraries are imported once for all its ranks."""
-    modules = (
-        ["torch._dynamo"] if LOOP in words else ["transformers.trainer", "transformers.models.llama.modeling_llama"]
-    )
-    modules += ["trl.trainer.grpo_trainer"] * ("grpo" in words)
-    variables = {"PRELOAD": " ".join(modules), "PYTHONPATH": str(HERE / "preload")}
-    return variables | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    late = {preloads.VARIABLE: "trl.trainer.grpo_trainer"} if "grpo" in words else {}
+    return late | {"GLOO_SOCKET_IFNAME": "lo", "HF_HUB_OFFLINE": "1"}
 
 
 def undisturbed(folder, *words):

@@ -1,0 +1,47 @@
+"""The choice of libraries that a template imports once for all processes of a script (see :mod:`tests.support.warm`).
+
+Importing transformers or Lightning takes twice as long as importing torch, and longer than most tests train.
+"""
+
+import ast
+import contextlib
+import itertools
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:  # the templates import this module
+    import pytest
+
+VARIABLE = "TEST_PRELOADS"  # further modules, which the script imports later
+#: The modules for each library. The first entry that a script imports decides, so that there are few templates.
+LIBRARIES = {
+    "lightning": ("lightning",),
+    "transformers": ("transformers.trainer", "transformers.models.llama.modeling_llama"),
+    "accelerate": ("accelerate",),
+    "sklearn": ("sklearn.datasets", "sklearn.model_selection"),
+}
+READ_AT_IMPORT = ("HF_", "MLFLOW_", "TRANSFORMERS_", "WANDB_", "PYTHONPATH")  # how the names of such variables begin
+
+
+def modules_for(command: Sequence[str], folder: str, environment: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the modules to preload for the scripts that a command names."""
+    imported = {name for word in command if word.endswith(".py") for name in _first_imports(Path(folder, word))}
+    modules = next((modules for library, modules in LIBRARIES.items() if library in imported), ())
+    return tuple(dict.fromkeys((*modules, *environment.get(VARIABLE, "").split())))
+
+
+def use(monkeypatch: "pytest.MonkeyPatch", library: str) -> None:
+    """Preload a library for the scripts of a test, which import it only after other statements."""
+    monkeypatch.setenv(VARIABLE, " ".join(LIBRARIES[library]))
+
+
+def _first_imports(script: Path) -> set[str]:
+    """Return the packages that a script imports before it does anything else."""
+    packages = set()
+    with contextlib.suppress(OSError, SyntaxError, ValueError):  # the process will report it
+        module = ast.parse(script.read_bytes())
+        statements = module.body[ast.get_docstring(module) is not None :]
+        for statement in itertools.takewhile(lambda one: isinstance(one, ast.Import | ast.ImportFrom), statements):
+            packages.add(ast.unparse(statement).split()[1].partition(".")[0])
+    return packages
