@@ -43,6 +43,7 @@ class Gate:
         self._open = ExitStack()
         self._listener = self._open.enter_context(socket.create_server(str(folder / GATE), family=socket.AF_UNIX))
         self._listener.settimeout(LOOK_S)
+        self.pids: list[int] = []  # of the processes that have connected
         self._lines: list[TextIO] = []
         self._step_s = 0.0
 
@@ -57,6 +58,7 @@ class Gate:
                 raise EOFError
             with suppress(TimeoutError), self._listener.accept()[0] as connection:
                 connection.settimeout(self._patience_s)
+                self.pids.append(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED))
                 self._lines.append(self._open.enter_context(connection.makefile("rw")))
         self._collect()
 

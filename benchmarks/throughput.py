@@ -1,7 +1,8 @@
 """Benchmark of orch's training speed against DDP and plain PyTorch, comparing adjacent turns of each.
 
     python benchmarks/throughput.py [--pairs 20] [--seconds 0.2] [--starts 1] [--workers CORES] [--shards S]
-                                    [--only NAME ...] [--batch 96 960] [--mbit N] [--json] [--output FILE]
+                                    [--only NAME ...] [--batch 96 960] [--mbit N] [--profile SECONDS] [--json]
+                                    [--output FILE]
 
     orch          orch run --workers N
     orch-loader   the same with an ordinary loop, like that of `plain`, over run.loader()
@@ -31,6 +32,9 @@ These run only if `--only` names them, compare orch-loader with ddp, and have a 
 With `--mbit`, two workers run on two simulated hosts with a link of that speed (`slow_link.py`), without the limit. The
 column `bytes` is then the ratio of what a host sends per step.
 
+With `--profile`, one worker of each of orch's contestants is sampled for so many seconds after the turns, and the
+shares of its processor time are listed (`step_profile.py`).
+
 `--only` takes names of workloads and contestants. `orch run` tunes malloc for large models (GLIBC_TUNABLES). If you set
 that variable, it applies to all contestants.
 """
@@ -46,11 +50,13 @@ import sys
 import tempfile
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 from slow_link import SlowLink
+from step_profile import profile
 from take_turns import Gate, Turn
 
 from orch_testing import netns
@@ -88,6 +94,7 @@ TORCHRUN = (  # workers are forked from a process that has imported torch, as or
     *("--run-path", "--start-method", "fork"),
 )
 HANG_S = 600.0
+LEAST_SHOWN = 0.002  # of a profile; the JSON has all shares
 NOT_HERE = 77  # the exit status by which `make bench` knows that something is not installed
 
 
@@ -166,6 +173,7 @@ def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace
     has_limit = wanted.difference(SINGLE) and workload not in OWN_BATCH and not options.mbit
     names = [name for name in ORDER if name in wanted or (name == "limit" and has_limit)]
     runs: dict[str, list[Turn]] = {name: [] for name in names}
+    profiles: dict[str, dict[str, float]] = {}
     for start in range(options.starts):
         with tempfile.TemporaryDirectory(dir=folder) as here, ExitStack() as stack:
             gates = {n: stack.enter_context(taking_part(n, workload, batch, Path(here, n), options)) for n in names}
@@ -174,7 +182,10 @@ def compare(workload: str, batch: int, folder: Path, options: argparse.Namespace
                     runs[name].append(gates[name].let_run(options.seconds))
                 steps = ", ".join(f"{name} {_ms(runs[name][-1].step_s)}" for name in names)
                 print(f"{workload}, batch {batch}, ms a step: {steps}", file=sys.stderr)
-    return [row(workload, batch, ours, other, runs) for ours, other in compared]
+            for name, gate in gates.items():
+                if options.profile and name.startswith("orch") and name not in profiles:
+                    profiles[name] = profile(gate.pids[0], partial(gate.let_run, options.profile))
+    return [row(workload, batch, ours, other, runs) | {"profile": profiles.get(ours)} for ours, other in compared]
 
 
 def row(workload: str, batch: int, name: str, against: str, turns: dict[str, list[Turn]]) -> dict[str, Any]:
@@ -224,6 +235,7 @@ def table(rows: Iterable[dict[str, Any]]) -> str:
         figures = f"{one['speed']:7.2f}  {spread:14}{fraction:>8}{one['memory']:8.2f}{one['checks']:8.1%}"
         figures += "" if one["bytes"] is None else f"{one['bytes']:7.2f}"
         lines.append(f"{one['workload']:13}{one['batch']:5}  {compared:20}{figures}")
+        lines += [f"{share:18.1%}  {owner}" for owner, share in (one["profile"] or {}).items() if share >= LEAST_SHOWN]
     return "\n".join(lines)
 
 
@@ -272,9 +284,12 @@ def arguments() -> argparse.Namespace:
     )
     parser.add_argument("--batch", type=int, nargs="+", default=[96, 960], help="global batch sizes")
     parser.add_argument("--mbit", type=int, help="run on two hosts with a link of so many Mbit/s")
+    parser.add_argument("--profile", type=float, metavar="SECONDS", help="also sample a worker of orch for so long")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the JSON there as well")
     parser.add_argument("--json", action="store_true", help="print it instead of the table")
     options = parser.parse_args()
+    if options.mbit and options.profile:
+        parser.error("leave out --profile or --mbit: on a simulated host, py-spy counts waiting threads too")
     if options.mbit and (why := netns.why_not()):
         print(f"--mbit needs simulated hosts: {why}", file=sys.stderr)
         sys.exit(NOT_HERE)
