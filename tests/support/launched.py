@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 
-from orch_testing.live import HANG_S, POLL_S
+from orch_testing.live import HANG_S
 from orch_testing.netns import Host
 from orch_testing.polling import wait_until
 
@@ -144,12 +144,12 @@ class Launched:
             return None
 
         return wait_until(
-            look, lambda: f"{self.output()[-5000:]}\nstatus: {self._ask()}", timeout_s=HANG_S, interval_s=3 * POLL_S
+            look, lambda: f"{self.output()[-5000:]}\nstatus: {self._ask()}", timeout_s=HANG_S, interval_s=0.15
         )
 
     def until(self, truth: Callable[[], object]) -> None:
         """Poll until `truth()` holds, without asking for the job's status, which would fetch its output."""
-        wait_until(truth, lambda: self.output()[-5000:], timeout_s=HANG_S, interval_s=5 * POLL_S)
+        wait_until(truth, lambda: self.output()[-5000:], timeout_s=HANG_S, interval_s=0.25)
 
     def _ask(self) -> Status | None:
         if self._asker is None:

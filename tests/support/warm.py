@@ -102,6 +102,7 @@ class Template:
         read = {name: value for name, value in environment.items() if name.startswith(preloads.READ_AT_IMPORT)}
         if (key := (*modules, *sorted(read.items()))) not in self._derived:
             others = {k: v for k, v in self._environment.items() if not k.startswith(preloads.READ_AT_IMPORT)}
+            others.pop(preloads.VARIABLE, None)
             self._derived[key] = derived = Template()
             derived._modules, derived._environment = modules, others | read
         return self._derived[key]
@@ -148,6 +149,7 @@ class Template:
             )
         self._control = ours
         if (said := ours.recv(1024)) != b"ready":
+            self.close()
             raise OSError(f"no process can be forked: {said.decode() or 'the template has ended'}")
 
 

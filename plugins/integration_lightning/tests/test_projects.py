@@ -20,8 +20,10 @@ def compare(folder, args, *, script=SCRIPT, reference=None, kills="", options=""
 
 
 @pytest.mark.proves("continued loggers")
-def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path, monkeypatch):
-    monkeypatch.setenv(preloads.VARIABLE, "wandb mlflow torch.utils.tensorboard lightning")
+@pytest.mark.parametrize("preloaded", ["wandb lightning", pytest.param("", marks=pytest.mark.thorough)])
+def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path, monkeypatch, preloaded):
+    """The trackers are adapted when they are imported, or at once if they are there. The logger imports MLflow late."""
+    monkeypatch.setenv(preloads.VARIABLE, preloaded)
     compare(
         tmp_path,
         "",

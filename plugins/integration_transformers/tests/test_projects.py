@@ -35,7 +35,8 @@ def test_main_only_saves_and_logs_survive_kills_anywhere(tmp_path, plain_loop, k
 def test_a_successor_reads_the_pinned_configuration_and_continues_the_log(tmp_path, plain_loop, is_cold):
     """Both features wrap `open`, in an order that depends on whether the framework was imported in advance."""
     (tmp_path / "target.yaml").write_text("0")
-    ended = run_project(tmp_path, LOOP, kills="w0@after-6", EDITS="1", ORCH_COLD_START="1" * is_cold)
+    start = {"ORCH_COLD_START": "1"} if is_cold else {}
+    ended = run_project(tmp_path, LOOP, kills="w0@after-6", EDITS="1", **start)
     assert ended.code == 0, ended.output[-5000:]
     assert_same_files(tmp_path, plain_loop)
 

@@ -73,6 +73,7 @@ def test_a_script_that_always_fails_ends_the_job_with_its_traceback_and_a_warnin
 
 
 @pytest.mark.thorough
+@pytest.mark.cold  # a process from a template exits without finalizing Python
 def test_a_rank_that_deadlocks_while_its_model_is_freed_after_an_exception_is_ended(tmp_path):
     (tmp_path / "train.py").write_text(
         "import signal\n"

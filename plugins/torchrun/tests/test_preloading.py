@@ -49,6 +49,7 @@ def test_a_variable_that_was_set_too_late_is_named(monkeypatch, capsys):
 
 
 @pytest.mark.live
+@pytest.mark.cold
 @pytest.mark.timeout(2 * PATIENCE_S)
 @pytest.mark.parametrize("disables", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_a_module_gets_its_own_imports_variables_and_stdin_and_its_steps_are_counted(tmp_path, disables):
@@ -56,6 +57,7 @@ def test_a_module_gets_its_own_imports_variables_and_stdin_and_its_steps_are_cou
     (tmp_path / "settings.py").write_text("import os\nos.environ['TORCH_COMPILE_DISABLE'] = '1'" if disables else "")
     (tmp_path / "statistics.py").write_text("OWN = 'own'")
     env = {**os.environ, "ORCH_HOME": str(tmp_path / ".orch")}
-    subprocess.run([*OURS, "-m", "probe", "x"], cwd=tmp_path, env=env, input=b"data", timeout=PATIENCE_S, check=True)
+    command = [OURS[0], "-P", *OURS[1:], "-m", "probe", "x"]  # like `orch`, which does not import from this folder
+    subprocess.run(command, cwd=tmp_path, env=env, input=b"data", timeout=PATIENCE_S, check=True)
     assert json.loads((tmp_path / "facts.json").read_text()) == [disables, "own", "data", ["x"]]
     assert summary(tmp_path)["steps"] == 1
