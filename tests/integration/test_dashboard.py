@@ -83,16 +83,20 @@ def test_a_job_is_shown_and_ordered_and_survives_its_dashboard(tmp_path: Path) -
 
 
 @pytest.mark.proves("orch dashboard")
-def test_a_job_that_has_ended_is_shown_as_it_was(tmp_path: Path) -> None:
+def test_a_job_that_has_ended_is_shown_as_it_was_whatever_modules_the_current_folder_has(tmp_path: Path) -> None:
+    (project := tmp_path / "project").mkdir()
+    (project / "json.py").write_text("raise ImportError('this is a file of the user')")
     with LiveJob(tmp_path, SMALL, workers=1) as job:
         assert job.finish().code == 0
-        words = [sys.executable, "-m", "orch_core.cli.main", "dashboard", "--job", job.name, "--port", "0"]
-        shown = subprocess.Popen(words, env=job.env, stdout=subprocess.PIPE, text=True)
+        words = [sys.executable, "-P", "-m", "orch_core.cli.main", "dashboard", "--job", job.name, "--port", "0"]
+        shown = subprocess.Popen(words, cwd=project, env=job.env, stdout=subprocess.PIPE, text=True)
         assert shown.stdout is not None
         assert select.select([shown.stdout], [], [], WAIT_S)[0]
         page = shown.stdout.readline().split()[-1]
         wait_for("the end on the page", lambda: ask(page, "api/v1/job")["status"]["status"] == "finished")
         assert ask(page, "api/v1/views")["views"][0]["number"] == 1
+        with urllib.request.urlopen(page, timeout=2 * WAIT_S) as answer:
+            assert b"bokeh" in answer.read()
         shown.send_signal(signal.SIGINT)
         assert shown.wait(WAIT_S) == 0
         shown.stdout.close()

@@ -26,7 +26,7 @@ AGAIN_S = 5.0  # delay before restarting a watch that has exited
 ORDER_S = 20.0
 LAST_STATUS_S = 10.0
 LINE_LIMIT = 4 * 1024 * 1024  # bytes of one status
-_ORCH: Final = (sys.executable, "-m", "orch_core.cli.main")
+_ORCH: Final = (sys.executable, "-P", "-m", "orch_core.cli.main")
 
 logger = logging.getLogger(__name__)
 

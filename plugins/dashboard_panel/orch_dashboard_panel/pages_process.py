@@ -28,7 +28,7 @@ class PagesProcess:
     def __init__(self, folder: Path, *, reads_ahead: bool = False) -> None:
         with (folder / LOG).open("ab") as log:
             self.socket = Path(tempfile.mkdtemp(prefix="orch-pages-")) / "socket"
-            words = [sys.executable, "-c", MAIN, str(folder.absolute()), str(self.socket)]
+            words = [sys.executable, "-P", "-c", MAIN, str(folder.absolute()), str(self.socket)]
             self._child = subprocess.Popen(
                 words + ["--read-ahead"] * reads_ahead,
                 stdin=subprocess.PIPE,

@@ -106,5 +106,5 @@ class DashboardProcess(Dashboard):
             child.wait()
 
     def _command(self, announce: int) -> list[str]:
-        package = [sys.executable, "-m", "orch_dashboard_panel", "--job-folder", str(self._folder)]
+        package = [sys.executable, "-P", "-m", "orch_dashboard_panel", "--job-folder", str(self._folder)]
         return [*package, *self._options, "--announce-fd", str(announce), "--until-stdin-closes"]
