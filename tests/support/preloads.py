@@ -21,7 +21,7 @@ LIBRARIES = {
     "accelerate": ("accelerate",),
     "sklearn": ("sklearn.datasets", "sklearn.model_selection"),
 }
-READ_AT_IMPORT = ("HF_", "MLFLOW_", "TRANSFORMERS_", "WANDB_", "PYTHONPATH")  # how the names of such variables begin
+READ_AT_IMPORT = ("HF_", "TRANSFORMERS_", "PYTHONPATH")  # how the names of such variables begin
 
 
 def modules_for(command: Sequence[str], folder: str, environment: Mapping[str, str]) -> tuple[str, ...]:

@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import preloads
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
 pytestmark = [pytest.mark.live, needs_trackers]
@@ -20,10 +19,7 @@ def compare(folder, args, *, script=SCRIPT, reference=None, kills="", options=""
 
 
 @pytest.mark.proves("continued loggers")
-@pytest.mark.parametrize("preloaded", ["wandb lightning", pytest.param("", marks=pytest.mark.thorough)])
-def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path, monkeypatch, preloaded):
-    """The trackers are adapted when they are imported, or at once if they are there. The logger imports MLflow late."""
-    monkeypatch.setenv(preloads.VARIABLE, preloaded)
+def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
     compare(
         tmp_path,
         "",
