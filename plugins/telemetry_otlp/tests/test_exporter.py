@@ -225,6 +225,7 @@ wait(2)
     assert len([point for point in receiver.points if point.name == "process.cpu.time"]) <= 4  # of more than 8 rounds
 
 
+@pytest.mark.clock
 def test_a_receiver_that_hangs_does_not_hold_up_the_end(protocol):
     body = "while not exporter._loop._due['metrics']: time.sleep(0.01)"
     with Receiver(answers=False) as receiver:
