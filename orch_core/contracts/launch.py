@@ -60,7 +60,7 @@ class AgentCommand:
         options = [*self.options]
         if addresses := self.coordinators():
             options[options.index("--join") + 1] = ",".join(addresses)
-        return (self.python, "-m", "orch_core.cli.main", "agent", *own, *options)
+        return (self.python, "-P", "-m", "orch_core.cli.main", "agent", *own, *options)
 
 
 class AgentState(StrEnum):

@@ -36,6 +36,7 @@ def test_each_device_is_judged_by_itself_and_nothing_is_left_running(orch, tmp_p
     host.fail(1, "CUDA error: uncorrectable ECC error encountered\nCUDA kernel errors might be reported later")
     host.hang(2)
     (tmp_path / "with_fake.py").write_text(WITH_FAKE)
+    (tmp_path / "json.py").write_text("raise ImportError('this is a file of the user')")
     monkeypatch.chdir(tmp_path)
     for name, value in host.environment.items():
         monkeypatch.setenv(name, value)
@@ -65,7 +66,7 @@ def runs_in(process, folder):
 
 def test_a_pytorch_that_cannot_be_imported_is_a_problem(orch, tmp_path, monkeypatch):
     (tmp_path / "torch.py").write_text("raise ImportError('libcudnn.so.9: cannot open shared object file')")
-    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     code, out, _ = orch("doctor")
     assert code == 1
     assert "problem  pytorch        ImportError: libcudnn.so.9: cannot open shared object file\n" in out

@@ -17,7 +17,7 @@ from orch_testing.live import HANG_S
 from orch_testing.netns import Host
 from orch_testing.polling import wait_until
 
-ORCH = [sys.executable, "-m", "orch_core.cli.main"]
+ORCH = [sys.executable, "-P", "-m", "orch_core.cli.main"]
 JOB = "far"
 
 #: Makes 20 steps a second, as many as it is told.
@@ -155,7 +155,7 @@ class Launched:
         if self._asker is None:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
             self._asker = self._host.popen(
-                [sys.executable, "-c", ASK], cwd=self.folder, env=self._env, text=True, **pipes
+                [sys.executable, "-P", "-c", ASK], cwd=self.folder, env=self._env, text=True, **pipes
             )
         assert self._asker.stdin is not None
         assert self._asker.stdout is not None

@@ -22,7 +22,7 @@ HOSTS = ("a", "b", "c")
 JOB, DESK = "split", "desk"
 PORTS = "4711,4712"
 ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
-ORCH = (sys.executable, "-m", "orch_core.cli.main")
+ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")
 POLL_S = 0.05
 ADDRESS = re.compile(r"^dashboard of job \S+: (\S+)", re.MULTILINE)
 

@@ -43,6 +43,7 @@ def on(hosts: Hosts, tmp_path: Path) -> list[str]:
 
 @pytest.mark.proves("launch_ssh", "orch logs")
 def test_a_job_on_hosts_with_ssh(hosts: Hosts, on: list[str], tmp_path: Path) -> None:
+    (tmp_path / "click.py").write_text("raise ImportError('this is a file of the user')")
     with Launched(hosts["a"], tmp_path) as job:
         job.start("--workers", "2", *on)
         begun = job.wait_for(lambda status: len(members(status)) == 2 and status["step"])

@@ -33,7 +33,7 @@ HURRY_S = 2  # both, in a short night
 DISK = 128 * 2**20  # bytes: orch leaves 64 MiB of each disk free
 UNWRITTEN = "could not write"
 SCRIPTS = ("night.py", "train.py")
-ORCH = (sys.executable, "-m", "orch_core.cli.main")
+ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")
 
 
 def play(stage: Stage) -> None:

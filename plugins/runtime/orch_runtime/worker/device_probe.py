@@ -1,6 +1,6 @@
 """The program with which `orch doctor` examines PyTorch and this host's accelerators.
 
-``python -m orch_runtime.worker.device_probe [MODULE ...]`` imports the modules, and prints one JSON object per line
+``python -P -m orch_runtime.worker.device_probe [MODULE ...]`` imports the modules, and prints one JSON object per line
 as it learns things: about PyTorch, the list of devices, and each device. Every device is checked in a fork that sees
 only that one, as a worker does. So a device that hangs hides no other, and the caller ends the program after a
 deadline.
@@ -22,6 +22,8 @@ from orch_runtime.worker import accelerator, device_check, device_selection
 
 
 def main(modules: Sequence[str]) -> None:
+    if modules:
+        sys.path.append("")  # they may be in the current folder, whose other files must not replace a library
     for module in modules:
         importlib.import_module(module)
     kind = accelerator.kind()

@@ -73,7 +73,7 @@ def _device(name: str, report: Report | None, timeout_s: float) -> Finding:
 
 def _probe(modules: Sequence[str], timeout_s: float, errors: IO[bytes]) -> Generator[Report, None, None]:
     """Yield the reports of :mod:`orch_runtime.worker.device_probe`, until it ends or one takes too long."""
-    command = [sys.executable, "-m", "orch_runtime.worker.device_probe", *modules]
+    command = [sys.executable, "-P", "-m", "orch_runtime.worker.device_probe", *modules]
     probe = subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
     )
