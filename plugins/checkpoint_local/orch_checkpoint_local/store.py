@@ -29,6 +29,7 @@ UNTOUCHED_S = 24 * 3600.0
 FOREIGN_UNTOUCHED_S = 600.0
 _WRITER = re.compile(r"\.host-([0-9a-f]{8})\.tmp$")
 _TEMPORARY = re.compile(r"\..+\.[0-9a-f]{16}\.host-[0-9a-f]{8}\.tmp")
+_CHECKPOINT = re.compile(r"[0-9a-f]{11}-step-\d{9,}-\d+")  # any other empty folder may be the user's
 _KEY = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._=@+-]*(/[A-Za-z0-9_][A-Za-z0-9._=@+-]*)*")
 
 
@@ -144,12 +145,15 @@ class LocalStore(CheckpointStore):
     def _tidy(self, besides: Path) -> None:
         """Delete the temporary files of killed writers, and folders that held nothing else, except in `besides`.
 
-        Other hosts may be writing there, and some network file systems do not show their locks.
+        Other hosts may be writing there, and some network file systems do not show their locks. A checkpoint's empty
+        folder is deleted too: a process was killed before it created the first file, or after it deleted the last.
         """
         for name, _, files in os.walk(self._root, topdown=False):
             folder = Path(name)
             if folder == besides:
                 continue
+            if not files and folder.parent == self._root and _CHECKPOINT.fullmatch(folder.name):
+                self._remove_empty(folder)
             for file in filter(_TEMPORARY.fullmatch, files):
                 _delete_if_abandoned(folder / file)
                 self._remove_empty(folder)

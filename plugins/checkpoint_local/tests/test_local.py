@@ -165,6 +165,14 @@ def test_writers_get_through_while_others_remove_empty_folders(tmp_path):
     assert not list(tmp_path.iterdir())
 
 
+def test_the_empty_folder_that_a_killed_process_has_left_of_a_checkpoint_is_removed(tmp_path):
+    left, written = (f"1a2c3146f4b-step-{step:09d}-1" for step in (10, 15))
+    (tmp_path / left).mkdir()
+    (tmp_path / "copies" / left).mkdir(parents=True)
+    LocalStore(tmp_path).put(f"{written}/part", b"")
+    assert sorted(os.listdir(tmp_path)) == [written, "copies"]
+
+
 def test_the_users_hidden_files_and_empty_folders_stay(tmp_path):
     (tmp_path / "plots").mkdir()
     (tmp_path / ".notes.tmp").touch()
