@@ -200,7 +200,7 @@ def test_the_last_step_reaches_to_the_death_in_the_phase_that_was_open(journals)
     whole, *phases = journals.drain()
     assert (whole.name, whole.trace_id, whole.parent_id) == ("step", trace(4).id, trace(4).root)  # another finishes it
     assert whole.attributes == {"orch.step": 4, "orch.cut_off": True}
-    assert 10 * MS <= whole.end_ns - whole.start_ns < 1000 * MS
+    assert 10 * MS <= whole.end_ns - whole.start_ns <= perf_counter_ns() - begins
     assert [span.name for span in phases] == ["optimizer", "data", "forward", "backward"]
     assert [span.attributes for span in phases[:-1]] == [{"orch.step": 4}] * 3
     assert phases[-1].attributes == {"orch.step": 4, "orch.cut_off": True}

@@ -217,6 +217,7 @@ def test_a_stopped_worker_is_replaced_and_does_no_harm_when_it_thaws(tmp_path: P
         check(hurry(job, 3), LONG)
 
 
+@pytest.mark.clock
 def test_the_leader_dies_and_training_does_not_notice(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2) as job:
         before = job.wait_step(5)
@@ -292,6 +293,7 @@ def test_every_worker_dies_at_once_and_the_summary_counts_the_lost_steps(tmp_pat
     assert ended.summary["weights_sha256"] == undisturbed(LONG)
 
 
+@pytest.mark.clock
 def test_lost_steps_are_counted_although_the_leader_dies_with_the_workers(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=2, options=["--checkpoint", "off"]) as job:
         job.wait_step(28)  # the committed step lags by up to 1.25 s, which is 7 steps

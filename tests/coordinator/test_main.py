@@ -139,6 +139,7 @@ def test_three_coordinators_elect_a_leader_and_end_on_sigterm(job: Job) -> None:
     assert all(oct(path.stat().st_mode & 0o777) == "0o700" for path in job.folder.glob("coordinator-*"))
 
 
+@pytest.mark.clock
 def test_a_worker_follows_when_the_leading_process_is_killed(job: Job) -> None:
     async def scenario() -> None:
         async with LeaderStream(job.addresses, TOKEN, "w0.1") as stream, asyncio.timeout(HANG_S):

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import AsyncExitStack
 
+import pytest
+
 from orch_core.contracts import codec
 from orch_core.contracts.stack_messages import Frame, HostStacks, ProcessStacks
 from orch_core.contracts.status import Progress
@@ -49,6 +51,7 @@ async def fetch(hosts, silent=0):
         return result
 
 
+@pytest.mark.clock
 def test_1024_workers_cost_no_commit_and_the_one_that_differs_comes_first(monkeypatch):
     monkeypatch.setattr(stack_relay, "HOSTS_S", 600.0)  # the last answer must end the call
     answers, has_led = asyncio.run(fetch(128))

@@ -141,12 +141,12 @@ def test_a_peer_that_reads_nothing_is_not_quiet() -> None:
     with contextlib.suppress(BlockingIOError):
         while True:
             our_sender.send(bytes(1 << 16))
-    until, oldest_ms = time.monotonic() + 6.0, 0
-    while time.monotonic() < until:
-        assert not is_quiet(our_sender)
-        oldest_ms = max(oldest_ms, last_answer_ms(our_sender))
+    until, age_ms = time.monotonic() + 60.0, 0
+    while age_ms <= SILENCE_MS and time.monotonic() < until:
         time.sleep(0.05)
-    assert oldest_ms > SILENCE_MS
+        age_ms = last_answer_ms(our_sender)
+        assert not is_quiet(our_sender)
+    assert age_ms > SILENCE_MS
     our_sender.close()
     their_receiver.close()
 

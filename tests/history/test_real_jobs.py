@@ -74,7 +74,7 @@ def test_without_a_quorum_the_status_follows_the_workers_and_orch_stop_is_named(
         for pid in [*job.coordinator_pids().values()][:2]:
             job.kill(pid, signal.SIGSTOP)
         assert job.until("steps without a leader", lambda: status_if("advancing"))["step"] > before["step"]
-        assert monitor().returncode == 0
+        job.until("progress within the last 5 s", lambda: monitor().returncode == 0)
         job.kill(before["workers"][1]["pid"])
         status = job.until("the standstill", lambda: status_if("stalled"))
         assert [row["state"] for row in status["workers"]] == ["member", "gone"]

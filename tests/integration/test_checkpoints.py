@@ -24,6 +24,7 @@ SHARDS = 6
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.clock
 def test_a_job_goes_on_where_it_was_when_all_workers_die_and_when_the_whole_job_does(tmp_path: Path) -> None:
     options = ["--checkpoint-every", "0.5s", "--max-restarts", "9"]
     with LiveJob(tmp_path, SMALL, workers=2, shards=SHARDS, options=options, env=SLOW) as job:

@@ -70,8 +70,9 @@ def test_the_summary_says_what_happened(of_two: Ended) -> None:
 @pytest.mark.proves("orch status")
 def test_status_names_the_leader_the_view_and_every_process(tmp_path: Path) -> None:
     options = ["--deal", "equal"]  # the rows of two workers may be of different steps
-    with LiveJob(tmp_path, SMALL, workers=2, options=options, env={"PAUSE": "0.02", "EPOCHS": "10"}) as job:
-        status = job.wait_step(3)
+    env = {"PAUSE": "0.02", "EPOCHS": "10", "CRAWL_AT": "30", "GATE": str(tmp_path / "gate")}
+    with LiveJob(tmp_path, SMALL, workers=2, options=options, env=env) as job:
+        status = job.wait("answers of all", lambda s: s["step"] >= 3 and all(c["pid"] for c in s["coordinators"]))
         assert status["version"] == 1
         assert status["status"] == "running"
         assert status["quorum"] is True
@@ -80,6 +81,7 @@ def test_status_names_the_leader_the_view_and_every_process(tmp_path: Path) -> N
         assert sorted(c["role"] for c in status["coordinators"]) == ["follower", "follower", "leader"]
         assert [w["id"] for w in status["workers"]] == ["w0.1", "w1.1"]
         assert sorted(v for w in status["workers"] for v in w["shards"]) == list(range(12))
+        (tmp_path / "gate").touch()
         sha(job.finish())
 
 

@@ -33,6 +33,7 @@ def places(job, host):
     }
 
 
+@pytest.mark.clock
 @pytest.mark.proves("orch stacks")
 def test_all_hosts_are_shown_and_what_cannot_be_asked_is_unknown(tmp_path):
     with SeveralHosts(tmp_path, SMALL, {"HANGS": "w2.1:5:deadlock", "EPOCHS": "4"}) as job:

@@ -24,6 +24,7 @@ def stuck_events(job: LiveJob, kind: str = "stuck") -> list[dict[str, object]]:
     return [event for event in events if event["kind"] == kind]
 
 
+@pytest.mark.clock
 @pytest.mark.parametrize("how", ["deadlock", "c_call"])
 def test_a_stuck_worker_is_replaced_and_the_weights_are_the_same(how: str, tmp_path: Path) -> None:
     env = {**CALM, "HANGS": f"w1.1:5:{how}"}
@@ -58,6 +59,7 @@ def test_without_the_option_it_is_only_said_and_an_order_replaces_it(tmp_path: P
     assert not ended.leftovers
 
 
+@pytest.mark.clock
 def test_a_shard_on_which_every_worker_is_stuck_ends_the_job(tmp_path: Path) -> None:
     env = {**CALM, "HANGS": "*:5:deadlock:4"}
     with LiveJob(tmp_path, SMALL, workers=2, env=env, options=["--step-timeout", "1.5"]) as job:

@@ -41,12 +41,14 @@ def test_warm_and_cold_starts_and_plain_python_give_the_same_weights(tmp_path: P
 
 
 def test_a_killed_nursery_and_a_killed_worker_cost_no_step_and_no_bit(tmp_path: Path) -> None:
-    env = {"PAUSE": "0.02", "EPOCHS": "4"}
+    env = {"PAUSE": "0.02", "EPOCHS": "4", "CRAWL_AT": "15", "GATE": str(tmp_path / "gate")}
     with LiveJob(tmp_path / "live", SMALL, workers=2, env=env) as job:
         status = job.wait_step(2)
         victim = members(status)[0]
         os.kill(nursery_of(job), signal.SIGKILL)
         job.kill(victim["pid"])
+        job.wait_out(victim["id"])
+        (tmp_path / "gate").touch()
         ended = job.finish()
     assert ended.code == 0, ended.output
     assert not ended.leftovers

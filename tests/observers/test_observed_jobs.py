@@ -35,6 +35,7 @@ FAULTS = {
 
 
 @pytest.mark.live
+@pytest.mark.clock
 def test_bad_observers_affect_neither_training_nor_another_observer(tmp_path):
     [diary] = re.findall(r"```python\n(.*?)```", (TREE / "docs/guide/notifications.md").read_text(), re.DOTALL)
     (tmp_path / "diary.py").write_text(diary)

@@ -10,6 +10,7 @@ import pytest
 from orch_core.contracts.errors import ConfigurationError, Unreachable
 from orch_runtime.rpc import client
 from orch_runtime.status_types import StatusJson
+from orch_testing.live import HANG_S
 from orch_testing.polling import await_until
 from tests.support.control import ControlPlane
 
@@ -19,7 +20,7 @@ def test_the_leaders_answer_is_the_one_that_is_shown() -> None:
         async with ControlPlane() as plane:
             await plane.elect("c1")
             await await_until(lambda: plane.coordinators["c1"].board.progress is not None)
-            return await asyncio.to_thread(client.inspect, plane.addresses, plane.token)
+            return await asyncio.to_thread(client.inspect, plane.addresses, plane.token, timeout_s=HANG_S)
 
     status = asyncio.run(scenario())
     assert (status["by"], status["leader"], status["stale"], status["quorum"]) == ("c1", "c1", False, True)
@@ -32,7 +33,7 @@ def test_a_dead_replica_shows_as_unreachable() -> None:
         async with ControlPlane() as plane:
             await plane.elect("c1")
             await plane.stop("c0")
-            return await asyncio.to_thread(client.inspect, plane.addresses, plane.token)
+            return await asyncio.to_thread(client.inspect, plane.addresses, plane.token, timeout_s=HANG_S)
 
     rows = asyncio.run(scenario())["coordinators"]
     assert [(row["id"], row["role"]) for row in rows] == [("c0", "unreachable"), ("c1", "leader"), ("c2", "follower")]
@@ -45,7 +46,7 @@ def test_without_a_leader_any_replica_answers_from_what_it_has() -> None:
             await plane.elect("c1")
             await plane.elect(None)
             plane.consensus.quorum = False
-            return await asyncio.to_thread(client.inspect, plane.addresses, plane.token)
+            return await asyncio.to_thread(client.inspect, plane.addresses, plane.token, timeout_s=HANG_S)
 
     status = asyncio.run(scenario())
     assert (status["stale"], status["quorum"], status["leader"], status["revision"]) == (True, False, None, 1)
@@ -53,7 +54,7 @@ def test_without_a_leader_any_replica_answers_from_what_it_has() -> None:
 
 def test_who_keeps_asking_hears_of_a_replica_that_went_and_came_back() -> None:
     def roles(inspector: client.Inspector) -> list[str]:
-        return [row["role"] for row in inspector.inspect()["coordinators"]]
+        return [row["role"] for row in inspector.inspect(HANG_S)["coordinators"]]
 
     async def scenario() -> list[list[str]]:
         async with ControlPlane() as plane:
@@ -114,7 +115,7 @@ def test_a_refused_token_is_a_sentence_of_its_own() -> None:
         async with ControlPlane(1) as plane:
             await plane.elect("c0")
             with pytest.raises(ConfigurationError, match="refuse the token"):
-                await asyncio.to_thread(client.inspect, plane.addresses, "guessed")
+                await asyncio.to_thread(client.inspect, plane.addresses, "guessed", timeout_s=HANG_S)
             with pytest.raises(ConfigurationError, match="refuse the token"):
                 await asyncio.to_thread(client.command, plane.addresses, "guessed", "stop", {})
 

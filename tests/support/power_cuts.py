@@ -33,12 +33,13 @@ def survive_power_cuts(folder: Path, script: Path, *, rounds: int, place: str = 
     """
     rng = random.Random(seed)
     env = {"EPOCHS": str(EPOCHS), "PAUSE": str(PAUSE_S)}
+    held = env | {"CRAWL_AT": "90", "GATE": "never-opened"}  # so that no job ends before it is cut off
     options = ["--auto-resume", "--coordinators", "1", "--checkpoint-every", str(EVERY), "--keep-last", str(KEPT)]
     options += ["--checkpoint", place] if place else []
     reached, number = 0, 0
     for _ in range(rounds):
         name, workers = f"job{number}", rng.choice((1, 2, 3))
-        with LiveJob(folder, script, workers=workers, shards=SHARDS, options=options, env=env, name=name) as job:
+        with LiveJob(folder, script, workers=workers, shards=SHARDS, options=options, env=held, name=name) as job:
             if rng.random() >= EARLY:
                 job.wait("a step", lambda status, reached=reached: status["step"] > reached)  # type: ignore[misc]
             time.sleep(RUNS_S * rng.random())

@@ -133,6 +133,7 @@ def test_a_server_that_hangs_holds_nobody_up(use, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.clock
 def test_a_server_may_take_its_time_to_put_a_large_object_together(serve, bucket, use, monkeypatch):
     class Thinks(bucket):
         def do_POST(self):

@@ -19,11 +19,12 @@ from orch_core.contracts.ids import JobName
 from orch_telemetry_otlp import settings
 
 settings.INTERVAL_MS = 500  # tests wait for rounds of exports
+SET_UP
 random.seed(5)
 before = random.getstate()
 spec = JobSpec(JobName("digits"), telemetry="otlp")
 exporter = plugins.make_exporter(spec, sys.argv[1], sys.argv[2])
-with plugins.exporting(exporter):
+with plugins.exporting(exporter, flush_s):
     trace = telemetry.trace_of(telemetry.RECOVERY, "digits", 1.0, 2)
     telemetry.past_span(telemetry.RECOVERY, 1_000, 2_000, trace=trace, span_id=trace.root, attributes={"view": 2})
     with telemetry.span(telemetry.ELECTION, term=3):
@@ -35,13 +36,15 @@ with plugins.exporting(exporter):
 closing_s = time.monotonic() - began
 print(json.dumps({"closing_s": closing_s, "closed_at": time.time(), "untouched": random.getstate() == before}))
 """
+PATIENT = "flush_s = settings.TIMEOUT_S = 50"  # for tests of what arrives, which must pass on a busy machine
+DEFAULT_LIMITS = "flush_s = plugins.FLUSH_S"
 
 pytestmark = pytest.mark.slow
 
 
-def run(environment, body="pass", process="w1.2", role="worker", check=True):
+def run(environment, body="pass", process="w1.2", role="worker", check=True, set_up=PATIENT):
     env = {key: value for key, value in os.environ.items() if not key.startswith("OTEL_")} | environment
-    program = PROGRAM.replace("BODY", body.replace("\n", "\n    "))
+    program = PROGRAM.replace("SET_UP", set_up).replace("BODY", body.replace("\n", "\n    "))
     done = subprocess.run(
         [sys.executable, "-c", program, process, role], env=env, capture_output=True, text=True, timeout=60, check=False
     )
@@ -219,8 +222,9 @@ telemetry.RAFT_TERM.set(4)
 telemetry.hurry()
 wait(2)
 """
+    set_up = f"{PATIENT}; settings.CALM_METRICS_MS = 600_000"
     with Receiver() as receiver:
-        run(receiver.environment("grpc"), body, process="c0", role="coordinator")
+        run(receiver.environment("grpc"), body, process="c0", role="coordinator", set_up=set_up)
     assert [point.value for point in receiver.points if point.name == "orch.raft.term"] == [3, 4]
     assert len([point for point in receiver.points if point.name == "process.cpu.time"]) <= 4  # of more than 8 rounds
 
@@ -229,7 +233,7 @@ wait(2)
 def test_a_receiver_that_hangs_does_not_hold_up_the_end(protocol):
     body = "while not exporter._loop._due['metrics']: time.sleep(0.01)"
     with Receiver(answers=False) as receiver:
-        said = run(receiver.environment(protocol), body)
+        said = run(receiver.environment(protocol), body, set_up=DEFAULT_LIMITS)
     assert receiver.requests >= 1
     assert said["closing_s"] < 0.7
     assert said["ending_s"] < 1.5  # includes the interpreter's shutdown
@@ -246,7 +250,8 @@ while exporter._loop.failures < 2:
     time.sleep(0.01)
 """
     nowhere = {"OTEL_EXPORTER_OTLP_PROTOCOL": protocol, "OTEL_EXPORTER_OTLP_ENDPOINT": "http://127.0.0.1:9"}
-    said = run(nowhere | {"OTEL_EXPORTER_OTLP_TIMEOUT": "1300"}, body, process="agent", role="agent")
+    nowhere["OTEL_EXPORTER_OTLP_TIMEOUT"] = "1300"
+    said = run(nowhere, body, process="agent", role="agent", set_up=DEFAULT_LIMITS)
     assert said["log"].count("event=telemetry-unreachable") == 1
     assert said["log"].count("WARNING") == 1, said["log"]
     assert said["closing_s"] < 0.7

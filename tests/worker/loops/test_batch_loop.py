@@ -1,7 +1,6 @@
 """Scripts whose epochs only those know that have seen them begin."""
 
 import itertools
-import time
 
 import pytest
 import torch
@@ -161,7 +160,7 @@ class TestIrregularEpochs:
             if first and where == "pass" and run.step >= step and not any(w.startswith("w2.") for w in living(job)):
                 job.follow(f"w2.{next(lives)}")
             if first and where == "outer" and run.step >= step:
-                time.sleep(0.02)
+                job.wait_for_joiner("w2", run.step - step)
 
         def living(job):
             with job._lock:

@@ -1,7 +1,6 @@
 """Evaluations that the members share, and what else they hand each other between two steps."""
 
 import itertools
-import time
 
 import pytest
 import torch
@@ -80,7 +79,7 @@ class TestEvaluations:
             if first and where == "pass" and run.step >= step:
                 job.follow("w2.1")
             if first and where in ("outer", "evaluation") and run.step >= step:
-                time.sleep(0.02)
+                job.wait_for_joiner("w2", run.step - step)
 
         job = Job(["w0.1", "w1.1"], happened=happened, script=weighs_itself, door=door)
         expected = alone(script=weighs_itself)

@@ -216,6 +216,14 @@ class Job:
         with self._dealt:
             assert self._dealt.wait_for(lambda: WorkerId(name) in self.view, HANG_S), "nobody is taken in"
 
+    def wait_for_joiner(self, place, steps):
+        """Hold a member until a worker at `place` is in the view, but not for long, because a joiner also needs steps.
+
+        The limit doubles with the `steps` since the joiner came, so that it has enough time on a busy machine too.
+        """
+        with self._dealt:
+            self._dealt.wait_for(lambda: any(w.startswith(f"{place}.") for w in self.view), min(0.02 * 2**steps, 5.0))
+
     def kill(self, name):
         """From any thread, at any instant of the victim."""
         with self._lock:

@@ -806,6 +806,7 @@ def test_a_state_that_was_saved_in_vain_is_not_written_once_training_has_gone_on
     store.may.set()
     wait_until(lambda: member.unsaved)
     assert manifests.found(store) == []
+    monkeypatch.setattr(write_queue, "STALLED_S", HANG_S)
     name = member.checkpoints.save_alone(alone(member.me, ViewNumber(1)), lambda: state)
     assert load(store, name).model["weight"].tolist() == [1.0] * 4
 
@@ -824,11 +825,14 @@ def test_an_older_checkpoint_that_becomes_whole_meanwhile_is_not_the_last_state(
 
 def test_a_store_that_puts_a_large_object_together_in_silence_gets_its_time(job, monkeypatch):
     """The store has accepted all data, and then stays silent for longer than the timeout for a hung store."""
+    was_asked = threading.Event()
 
     class Joins(MemoryStore):
         def put(self, key, data):
             whole = data if isinstance(data, bytes) else b"".join(data)
-            time.sleep(0.0 if isinstance(data, bytes) else 0.5)
+            if not isinstance(data, bytes):
+                assert was_asked.wait(HANG_S)
+                time.sleep(0.5)
             super().put(key, whole)
 
     monkeypatch.setattr(write_queue, "STALLED_S", 0.0)
@@ -837,6 +841,7 @@ def test_a_store_that_puts_a_large_object_together_in_silence_gets_its_time(job,
     [member], _ = job(1, Joins())
     member.save(12, 1)
     assert member.checkpoints.willing(2) == 1, "it is still being written"
+    was_asked.set()
     wait_until(lambda: member.saved)
     [member], _ = job(1, Joins())
     member.checkpoints.end(ViewNumber(1), lambda: snapshot(15))

@@ -29,7 +29,7 @@ from orch_testing.live import LiveJob, members
 NAME, WORKERS = "night", 3
 CALM_S = 75.0  # between two failures
 SAVED_S, TIMEOUT_S = 15, 20  # of --checkpoint-every and --step-timeout
-HURRY_S = 2  # both, in a short night
+SHORT_SAVED_S, SHORT_TIMEOUT_S = 2, 6  # in a short night
 DISK = 128 * 2**20  # bytes: orch leaves 64 MiB of each disk free
 UNWRITTEN = "could not write"
 SCRIPTS = ("night.py", "train.py")
@@ -69,7 +69,7 @@ class Night:
     def __init__(self, stage: Stage, samples: Samples, small: SmallDisk | None) -> None:
         self.stage, self.samples, self.disk = stage, samples, small
         self.folder = samples.folder.parent
-        saved_s, timeout_s = (HURRY_S, HURRY_S) if stage.short else (SAVED_S, TIMEOUT_S)
+        saved_s, timeout_s = (SHORT_SAVED_S, SHORT_TIMEOUT_S) if stage.short else (SAVED_S, TIMEOUT_S)
         place = ["--checkpoint", "disk"] if small else []
         self.has_page = any(found.kind == "dashboard" for found in plugins.installed().available())
         only_warn = ["--guard-opt", "non-finite=warn"] if plugins.installed().has("guard", "default") else []
