@@ -21,7 +21,7 @@ LEAVE = "URG"
 STEP = "orch-"  # of a step's name; the member's index follows
 # The step's task. It turns the first LEAVE into one SIGTERM for the agent, and outlasts a SIGTERM for all processes.
 TASK = (
-    'exec >>"$0" 2>&1; "$@" & agent=$!; trap : TERM; '
+    'exec >>"$0" 2>&1; trap : TERM; "$@" & agent=$!; '
     f"trap 'trap : {LEAVE}; kill $agent' {LEAVE}; while kill -0 $agent 2>/dev/null; do wait $agent; done; exit 0"
 )
 SRUN = "srun --nodes=1 --ntasks=1 --overlap --no-kill --cpu-bind=none --mpi=none --export=ALL"
