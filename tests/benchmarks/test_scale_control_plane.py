@@ -70,6 +70,7 @@ def test_real_coordinators_serve_the_stand_ins_of_a_large_job_through_a_death(be
 
 @pytest.mark.live
 @pytest.mark.thorough
+@pytest.mark.clock  # it would starve the jobs of other tests
 @pytest.mark.timeout(900)
 def test_64_workers_survive_a_kill_and_evict_nobody(benchmark):
     found = benchmark("scale_real_jobs").measure_job(64, steps=5)

@@ -236,6 +236,7 @@ def test_the_pages_commands_work_with_ipv6_addresses(tmp_path: Path) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.skipif(shutil.which("tc") is None, reason="a narrow link needs tc (iproute2)")
+@pytest.mark.clock
 def test_who_cannot_follow_because_one_alone_outpaces_its_link_joins_all_the_same(tmp_path: Path) -> None:
     """And stays: more redundancy is worth a slower step."""
     with Hosts(("a", "b")) as hosts, closing(Site(hosts, tmp_path)) as site:
