@@ -107,7 +107,7 @@ class Tab:
         """Close the tab and assert that it recorded no faults."""
         self.faults += self.page.locator("p.failed").all_inner_texts()
         self.page.close()
-        assert self.faults == []
+        assert self.faults == [], self.faults
 
     def _on_console(self, kind: str, text: str) -> None:
         if kind in ("error", "warning"):
