@@ -60,7 +60,7 @@ class AgentCommand:
         options = [*self.options]
         if addresses := self.coordinators():
             options[options.index("--join") + 1] = ",".join(addresses)
-        return (self.python, "-P", "-m", "orch_core.cli.main", "agent", *own, *options)
+        return (self.python, "-Pm", "orch_core.cli.main", "agent", *own, *options)  # launchers may count the words
 
 
 class AgentState(StrEnum):

@@ -117,8 +117,8 @@ def test_the_pods_of_a_group_avoid_an_excluded_node_and_end_one_by_one(
     monkeypatch.setenv("KUBECONFIG", cluster.environment["KUBECONFIG"])
     monkeypatch.setattr(launcher, "ASK_S", 0.0)
     (tmp_path / "token").write_text("0123")
-    script = "trap 'echo left; exit 1' TERM; echo $ORCH_MACHINE $6; while sleep 0.2; do :; done"
-    entry_point = {"name": "orch", "command": ["sh", "-c", script]}  # $0 is python3, and $6 the agent's name
+    script = "trap 'echo left; exit 1' TERM; echo $ORCH_MACHINE $5; while sleep 0.2; do :; done"
+    entry_point = {"name": "orch", "command": ["sh", "-c", script]}  # $0 is python3, and $5 the agent's name
     (tmp_path / "pod.yaml").write_text(json.dumps({"spec": {"containers": [entry_point]}}))
     options = {"image": "here", "entrypoint": "keep", "template": str(tmp_path / "pod.yaml")}
     command = AgentCommand("group", "python", ("--join", "a:1"), "/", tmp_path / "token", tmp_path)

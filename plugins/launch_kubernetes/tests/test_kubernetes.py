@@ -115,7 +115,7 @@ def test_each_agent_is_a_job_with_one_pod_and_only_a_secret_has_the_token(site: 
 
     spec = one["spec"]["template"]["spec"]
     container = spec["containers"][0]
-    agent = f"python3 -P -m orch_core.cli.main agent --name {one['metadata']['name']} --workers 4 --join a:1"
+    agent = f"python3 -Pm orch_core.cli.main agent --name {one['metadata']['name']} --workers 4 --join a:1"
     assert " ".join(container["command"]) == f"{agent} --token-file /run/orch/token --join /run/orch/coordinators"
     assert container["resources"] == {
         "requests": {"cpu": "4"},

@@ -106,7 +106,7 @@ def test_what_an_agent_prints_comes_here(site: Site) -> None:
     ray.start(2, 1)
     one, other = ray.agents()
     wait_until(lambda: ray.agents() == dict.fromkeys((one, other), AgentState.RUNNING) and site.output(one))
-    said = f"-P -m orch_core.cli.main agent --name {one} --workers 1 --join a:1"
+    said = f"-Pm orch_core.cli.main agent --name {one} --workers 1 --join a:1"
     assert site.output(one) == f"{TOKEN} sweet & sour gpus= {said}\n", "it has no GPU, so it sees none"
     ray.stop(one)
     wait_until(lambda: [*ray.agents()] == [other])
@@ -299,7 +299,7 @@ def test_what_no_node_has_is_refused_unless_the_cluster_grows(site: Site) -> Non
 def test_what_would_be_started_is_shown(site: Site) -> None:
     shown = orch_make_launcher("", {"num_gpus": "2"}, site.command).preview(2, 2).splitlines()
     assert len(shown) == 2
-    assert shown[1].startswith(f"an actor with CPU=2, GPU=2: {site.command.python} -P -m orch_core.cli.main agent")
+    assert shown[1].startswith(f"an actor with CPU=2, GPU=2: {site.command.python} -Pm orch_core.cli.main agent")
 
 
 @pytest.mark.parametrize(

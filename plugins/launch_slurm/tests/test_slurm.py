@@ -100,7 +100,7 @@ def test_each_agent_is_a_job_with_one_node(site: Site) -> None:
     ):
         assert word in one
     assert f"--output={site.folder}/agents/slurm-%j.out" in one
-    agent = "exec python -P -m orch_core.cli.main agent --name slurm-$SLURM_JOB_ID --workers 4 --join a:1"
+    agent = "exec python -Pm orch_core.cli.main agent --name slurm-$SLURM_JOB_ID --workers 4 --join a:1"
     assert one.endswith(f"; {agent} --token-file {site.folder}/token")
     assert slurm.preview(2, 4).count("sbatch ") == 2
 

@@ -112,7 +112,7 @@ def test_an_agent_runs_on_each_host_and_its_output_comes_here(site: Site) -> Non
     ssh.start(2, 3)
     assert ssh.agents() == {"h1": AgentState.RUNNING, "h2": AgentState.RUNNING}
     site.until(lambda: "--join" in site.output("h1"))
-    said = "-P -m orch_core.cli.main agent --name h1 --workers 3 --join a:1"
+    said = "-Pm orch_core.cli.main agent --name h1 --workers 3 --join a:1"
     assert site.output("h1") == f"{TOKEN} sweet & sour {said}\n"
     (site.folder / "over").touch()
     site.until(lambda: not ssh.agents())

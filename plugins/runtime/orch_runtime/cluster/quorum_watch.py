@@ -92,7 +92,7 @@ class QuorumWatch:
         assert cluster is not None
         if (replica := schedule.submitter(state, leaderless_s)) is not None and _is_refused(replica.address):
             name, address = replica.host, host_of(replica.address)
-            argv = [cluster.python, "-P", "-m", "orch_core.cli.main", "attach", f"--job={job.job}"]
+            argv = [cluster.python, "-Pm", "orch_core.cli.main", "attach", f"--job={job.job}"]
             argv += [f"--restart-run={job.started_at!r}"]
             schedule.started([SUBMITTER], leaderless_s)
             self._restart(lambda launcher: [name] if launcher.restart_submitter(name, address, argv) else [])
