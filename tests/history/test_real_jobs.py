@@ -59,6 +59,7 @@ def test_lost_steps_are_counted_without_the_exchanges_between_them(tmp_path):
     assert incident["lost_steps"] in (7, 17, 27, 37), "depending on the newest checkpoint that was complete"
 
 
+@pytest.mark.clock
 def test_without_a_quorum_the_status_follows_the_workers_and_orch_stop_is_named(tmp_path):
     def status_if(state):
         status = job_status.read(job.home / job.name)
@@ -74,7 +75,7 @@ def test_without_a_quorum_the_status_follows_the_workers_and_orch_stop_is_named(
         for pid in [*job.coordinator_pids().values()][:2]:
             job.kill(pid, signal.SIGSTOP)
         assert job.until("steps without a leader", lambda: status_if("advancing"))["step"] > before["step"]
-        job.until("progress within the last 5 s", lambda: monitor().returncode == 0)
+        assert monitor().returncode == 0
         job.kill(before["workers"][1]["pid"])
         status = job.until("the standstill", lambda: status_if("stalled"))
         assert [row["state"] for row in status["workers"]] == ["member", "gone"]
