@@ -87,7 +87,7 @@ BENCHMARKS = (
     Benchmark("bfloat16", "throughput.py", "--only llama-bf16-32 --pairs 10", None),
     Benchmark("bfloat16-1gbit", "throughput.py", "--only llama-bf16-32 --mbit 1000 --pairs 8", None),
     Benchmark("first-step", "first_step.py", "--pairs 5", None),
-    Benchmark("memory-causes", "memory_causes.py", "", None),
+    Benchmark("memory-causes", "memory_causes.py", "--rounds 2", None),
     Benchmark("memory-cpu", "memory.py", "--only cpu", None),
     Benchmark("memory-device", "memory.py", "--only device", None),
     Benchmark("fine-tuning", "fine_tuning.py", "", None),
