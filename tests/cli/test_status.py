@@ -97,12 +97,26 @@ def test_a_job_that_has_only_just_begun_is_starting(folder):
 
 
 def test_a_job_that_is_over_is_read_from_its_summary(folder, orch):
-    (folder.path / "summary.json").write_text('{"status": "finished", "steps": 20, "views": [{"number": 3}]}')
+    summary = {"status": "finished", "steps": 20, "epochs": 2, "views": [{"number": 3}]}
+    (folder.path / "summary.json").write_text(json.dumps(summary))
     folder.close()
     told = json.loads(orch("status", "--json", "--job", "job")[1])
     assert told["status"] == "finished"
     assert told["step"] == 20
+    assert told["epoch"] == 2
     assert told["view"] == {"number": 3}
+
+
+def test_the_checkpoint_of_an_ended_job_is_known_without_its_remote_store(folder, orch):
+    job, name = folders.read_description(folder.path), "1a2c3d84e48-step-000000020-1"
+    folder.write(replace(job, spec=replace(job.spec, checkpoint="absent://bucket/job")))
+    event = {"at": job.started_at + 1, "kind": "checkpoint", "text": "", "checkpoint": name}
+    (folder.path / "events.jsonl").write_text(f"{json.dumps(event)}\n")
+    (folder.path / "summary.json").write_text('{"status": "finished", "steps": 20}')
+    folder.close()
+    told = json.loads(orch("status", "--json", "--job", "job")[1])
+    assert (told["checkpoint"]["name"], told["checkpoint"]["step"]) == (name, 20)
+    assert "newest checkpoint: step 20\n" in orch("status", "--job", "job")[1]
 
 
 def test_a_job_whose_agent_was_killed_says_so(folder, orch):

@@ -106,7 +106,8 @@ def _reported(path: Path, inspect: job_client.Inspect | None) -> StatusJson:
         return {**_offline_status(path, described, "running"), "message": message}
     ended = job_outcome.read(path)
     status = _offline_status(path, described, str((summary or {}).get("status", "failed")))
-    status.update({"checkpoint": _checkpoint(path), "end": ended.json(), "step": ended.step or 0})
+    newest = _reported_checkpoint(ended) if scheme_of(described.spec.checkpoint) else _local_checkpoint(path)
+    status.update({"checkpoint": newest, "end": ended.json(), "step": ended.step or 0})
     return {**status, "message": ended.why} if summary is None else _with_summary(status, summary)
 
 
@@ -115,6 +116,7 @@ def _with_summary(status: StatusJson, summary: Mapping[str, Any]) -> StatusJson:
     view = (summary.get("views") or [None])[-1]
     return {
         **status,
+        "epoch": summary.get("epochs", 0),
         "restarts": summary.get("restarts"),
         "leader_changes": summary.get("leader_changes"),
         "lost_steps": summary.get("lost_steps"),
@@ -159,11 +161,14 @@ def _last_reported_checkpoint(history: History) -> NewestCheckpoint | None:
     return None
 
 
-def _checkpoint(path: Path) -> NewestCheckpoint | None:
-    """Return the name, step and age of an ended job's newest good checkpoint, or None.
+def _reported_checkpoint(ended: job_outcome.End) -> NewestCheckpoint | None:
+    """Return an ended job's newest checkpoint without asking its store, which could block on the network."""
+    saved = ended.checkpoint
+    return None if saved is None else {"name": saved.name, "step": saved.step, "age_s": None}
 
-    Only local folders are searched, because a remote store could block on the network.
-    """
+
+def _local_checkpoint(path: Path) -> NewestCheckpoint | None:
+    """Return the name, step and age of an ended job's newest good checkpoint in a local folder, or None."""
     try:
         stores = [store_of(path, spec) for spec in locations(path) if not scheme_of(spec.checkpoint)]
         run = next(filter(None, (runs.read(store).meant for store in stores)))
