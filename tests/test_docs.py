@@ -13,12 +13,13 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 
 import pytest
 
 from orch_core import __version__
+from orch_core.contracts.summary import Summary
 from orch_testing.live import LiveJob, members, plain_weights, run_job, run_plain
 
 TREE = Path(__file__).parents[1]
@@ -165,6 +166,11 @@ def test_the_guide_can_be_read_in_half_an_hour() -> None:
 
 def test_the_reference_has_at_most_40_000_words() -> None:
     assert sum(len(page.read_text().split()) for page in TREE.glob("docs/reference/**/*.md")) <= 40_000
+
+
+def test_every_field_of_the_summary_is_documented() -> None:
+    section = (TREE / "docs/reference/history.md").read_text().partition("## The summary")[2].partition("\n## ")[0]
+    assert {field.name for field in fields(Summary)} - {*re.findall(r"`(\w+)`", section)} == set()
 
 
 def headings(page: Path) -> set[str]:
