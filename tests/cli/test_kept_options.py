@@ -365,3 +365,9 @@ def test_a_submitted_job_keeps_its_hosts_when_the_file_changes():
     first = run("")
     configure(on="slurm", workers=2, on_opt="partition=gpu", checkpoint="other", auto_resume=True, seed=5)
     assert settings(parse_run(["train.py"])) == settings(first)
+
+
+@pytest.mark.parametrize("misplaced", [("--notify", "slack://A/B/hunter2"), ("--notify=slack://A/B/hunter2",)])
+def test_a_notification_url_after_the_script_stays_out_of_the_history(misplaced):
+    sentence = recorded_options.describe_arguments(("--lr", "1", *misplaced), ("--lr", "1"))
+    assert sentence.endswith("(missing: --notify ...)")

@@ -23,6 +23,7 @@ from orch_runtime.agent import folder, scaled_workers
 from orch_runtime.agent.previous_runs import SUMMARY, run_folders
 from orch_runtime.checkpoints import manifests
 from orch_runtime.frontend.options import option_words, run_checks
+from orch_runtime.frontend.options.observer_options import hide_secrets
 from orch_runtime.frontend.options.option_words import SECRET, Options, without
 from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS
 from orch_runtime.frontend.resume.find_checkpoints import Resumed, last_arguments
@@ -127,9 +128,8 @@ def _grouped(args: Sequence[str]) -> list[list[str]]:
 
 def _shown(args: Sequence[str]) -> str:
     """Return arguments for the job's history, without values that look like secrets."""
-    hidden = (
-        [re.split("[=:]", group[0])[0], "..."] if SECRET.search("=".join(group)) else group for group in _grouped(args)
-    )
+    groups = _grouped(hide_secrets(args))  # orch's own options become the script's if they are typed after its name
+    hidden = ([re.split("[=:]", one[0])[0], "..."] if SECRET.search("=".join(one)) else one for one in groups)
     return shlex.join(chain(*hidden)) or "none"
 
 
