@@ -144,7 +144,7 @@ def _complain(sentence: str, code: int) -> int:
 
 
 def _sentence(text: str) -> str:
-    return text.strip().rstrip(".")
+    return re.sub(r"(?<!\.)\.$", "", text.strip())  # a final "..." stands for a hidden value
 
 
 def _silence_stdout() -> None:
