@@ -1,9 +1,11 @@
 """Tests of what a script sees when it runs a stored version of its project, each in a new interpreter."""
 
 import os
+import shutil
 import subprocess
 import sys
 import textwrap
+from pathlib import Path
 
 import pytest
 
@@ -105,6 +107,19 @@ def test_added_modules_are_not_imported_but_ignored_ones_are(project):
     project.write({"overrides.py": "", "colorsys.py": "", "registry/new.py": "(", "local.py": "V=2"})
     assert project.run() == ["absent", "2", "True", "old", "registered"]
     assert "overrides.py was added after the job's code was stored" in project.errors
+
+
+def test_a_project_may_contain_the_source_of_the_orch_that_runs_it(project, monkeypatch):
+    vendored = project.folder / "vendor" / "orch_runtime"
+    shutil.copytree(Path(code_versions.__file__).parents[1], vendored)
+    monkeypatch.setenv("PYTHONPATH", str(vendored.parent))
+    script = """
+        import beside, importlib.util, orch_runtime
+        print(beside.V, importlib.util.find_spec("added"), *orch_runtime.__path__)
+    """
+    project.pin({"train.py": script, "beside.py": "V=1"})
+    project.write({"beside.py": "V=2", "added.py": ""})
+    assert project.run() == ["1", "None", str(vendored)]
 
 
 def test_a_module_that_the_script_generates_before_training_is_found_by_replacements_too(project):

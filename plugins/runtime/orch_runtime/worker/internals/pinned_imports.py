@@ -35,7 +35,7 @@ from types import CodeType, ModuleType
 from typing import IO, Any
 
 from orch_runtime.local.code_archive import GENERATED, JOB_START, CodeArchive
-from orch_runtime.local.own_code import PREFIX, is_installed_file
+from orch_runtime.local.own_code import PREFIX, is_installed_file, is_orch_file
 from orch_runtime.worker.internals import pinned_reads
 from orch_runtime.worker.internals.import_hooks import ImportHooks
 from orch_runtime.worker.internals.pinned_reads import located
@@ -97,10 +97,10 @@ class PinnedProject:
 
     def hides(self, path: str) -> bool:
         """Return whether a Python file on the disk was added to the project after the version was stored."""
-        from orch_runtime.local import project_files
-
-        if not self._is_complete or not path.endswith(".py") or self.source(path) is not None:
+        if not self._is_complete or not path.endswith(".py") or self.source(path) is not None or is_orch_file(path):
             return False
+        from orch_runtime.local import project_files  # if the project contains orch, this import calls `hides` again
+
         root = self._root_of(path)
         is_added = bool(root) and project_files.would_collect(Path(root), os.path.relpath(located(path), root))
         return is_added and not self._is_older_than_job(path) and not self._is_generated(path)
