@@ -5,16 +5,14 @@ such as an open writer, because the successor needs that, too.
 """
 
 import inspect
-import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from itertools import islice
-from pathlib import Path
 from typing import Any, TypeVar
 
 from torch.utils.hooks import RemovableHandle
 
-from orch_adapters.job_setup import trackers
+from orch_adapters.job_setup import open_files, trackers
 from orch_adapters.job_setup.decisions import name_here, session_in_setup
 from orch_adapters.main_worker.journal import journal_of
 from orch_adapters.script_variables import is_own
@@ -36,9 +34,9 @@ def run_hook(as_other: AsOther, hook: Callable[..., T], *args: Any, **options: A
     if name in journal.hooks:
         with as_other():
             return hook(*args, **options)
-    before = _state(hook, owners)
+    before, files = _state(hook, owners), open_files.present()
     result = hook(*args, **options)
-    if before == _state(hook, owners):
+    if before == _state(hook, owners) and not open_files.has_opened_more(files):
         journal.hooks.append(name)
         journal.write()
     return result
@@ -71,8 +69,4 @@ def _state(hook: Callable[..., Any], owners: list[Any]) -> list[object]:
     )
     values += [item for holder in inner for item in islice(holder.items(), MOST_ITEMS) if item[0] not in IGNORED]
     marks = [(name, id(value), len(value) if isinstance(value, list | dict | set) else 0) for name, value in values]
-    return [*marks, trackers.opened, RemovableHandle.next_id, _open_files()]
-
-
-def _open_files() -> set[str]:
-    return {os.path.realpath(path) for path in Path("/proc/self/fd").iterdir() if path.is_file()}
+    return [*marks, trackers.opened, RemovableHandle.next_id]

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import IO, Any
 
+from orch_adapters.job_setup import open_files
 from orch_adapters.job_setup.decisions import is_script_call, name_of_path, session_in_setup
 from orch_adapters.job_setup.patching import replace_function
 from orch_runtime.api.training import AdapterSession
@@ -59,6 +60,7 @@ def _flushed_size(path: str) -> int | None:
 
 
 def _open(plain: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
+    open_files.note_opening(file)
     if mode not in ("w", "wt", "x", "a", "at") or not isinstance(file, str | os.PathLike):
         return plain(file, mode, *args, **options)
     path, session = os.path.abspath(file), session_in_setup()

@@ -1,0 +1,68 @@
+"""Which set-up hooks a new main worker may skip, while other threads open and close files."""
+
+import builtins
+import io
+import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from orch_adapters.job_setup import hooks, log_files
+
+
+@pytest.fixture
+def may_be_skipped(monkeypatch, tmp_path):
+    """Return a function that runs a hook on the main worker, and tells whether the journal lists it as complete."""
+    journal = SimpleNamespace(hooks=[], write=lambda: None)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(hooks, "session_in_setup", lambda: SimpleNamespace(is_main=True))
+    monkeypatch.setattr(hooks, "journal_of", lambda _: journal)
+    monkeypatch.setattr(log_files, "session_in_setup", lambda: None)
+    for module in (io, builtins):
+        monkeypatch.setattr(module, "open", module.open)  # so that it is restored
+    log_files.install()
+
+    def run(hook):
+        hooks.run_hook(nullcontext, hook)
+        return bool(journal.hooks)
+
+    return run
+
+
+@pytest.fixture
+def files():
+    with ExitStack() as stack:
+        yield stack
+
+
+def in_other_thread(function, *args):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *args).result()
+
+
+def test_a_hook_that_closes_its_file_is_complete(may_be_skipped):
+    assert may_be_skipped(lambda: Path("started").write_text("yes"))
+
+
+def test_a_hook_is_complete_although_another_thread_opens_a_file_meanwhile(may_be_skipped, files):
+    assert may_be_skipped(lambda: files.enter_context(in_other_thread(open, "events", "ab")))
+
+
+def test_a_hook_is_complete_although_another_thread_closes_a_file_meanwhile(may_be_skipped):
+    events = in_other_thread(open, "events", "ab")
+    assert may_be_skipped(lambda: in_other_thread(events.close))
+
+
+def test_a_hook_that_leaves_a_file_open_runs_again_also_beside_another_thread(may_be_skipped, files):
+    def hook():
+        files.enter_context(in_other_thread(open, "events", "ab"))
+        files.enter_context(Path("metrics.csv").open("w"))  # noqa: SIM115
+
+    assert not may_be_skipped(hook)
+
+
+def test_a_hook_that_leaves_a_descriptor_open_runs_again(may_be_skipped, files):
+    assert not may_be_skipped(lambda: files.callback(os.close, os.open("metrics.db", os.O_RDWR | os.O_CREAT)))
