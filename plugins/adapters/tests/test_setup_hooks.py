@@ -1,10 +1,11 @@
-"""Which set-up hooks a new main worker may skip, while other threads open and close files."""
+"""Tests of the rule by which a set-up hook counts as complete, while other threads open and close files."""
 
 import builtins
 import io
+import logging
 import os
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -59,7 +60,7 @@ def test_a_hook_is_complete_although_another_thread_closes_a_file_meanwhile(may_
 def test_a_hook_that_leaves_a_file_open_runs_again_also_beside_another_thread(may_be_skipped, files):
     def hook():
         files.enter_context(in_other_thread(open, "events", "ab"))
-        files.enter_context(Path("metrics.csv").open("w"))  # noqa: SIM115
+        files.enter_context(closing(logging.FileHandler("metrics.log")))
 
     assert not may_be_skipped(hook)
 
