@@ -7,6 +7,7 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
+from threading import Event
 from types import SimpleNamespace
 
 import pytest
@@ -67,3 +68,34 @@ def test_a_hook_that_leaves_a_file_open_runs_again_also_beside_another_thread(ma
 
 def test_a_hook_that_leaves_a_descriptor_open_runs_again(may_be_skipped, files):
     assert not may_be_skipped(lambda: files.callback(os.close, os.open("metrics.db", os.O_RDWR | os.O_CREAT)))
+
+
+def test_a_hook_runs_again_although_another_thread_has_used_its_file_before(may_be_skipped, files):
+    in_other_thread(open, "metrics.db", "a").close()
+    assert not may_be_skipped(lambda: files.callback(os.close, os.open("metrics.db", os.O_RDWR)))
+
+
+def test_a_hook_runs_again_although_another_thread_uses_its_file_meanwhile(may_be_skipped, files):
+    def hook():
+        files.enter_context(closing(logging.FileHandler("metrics.log")))
+        in_other_thread(open, "metrics.log", "a").close()
+
+    assert not may_be_skipped(hook)
+
+
+def test_a_hook_is_complete_although_an_earlier_call_of_another_thread_ends_meanwhile(may_be_skipped, files):
+    has_begun, may_end = Event(), Event()
+
+    def opener(path, flags):
+        has_begun.set()
+        assert may_end.wait(60)
+        return os.open(path, flags)
+
+    def hook():
+        may_end.set()
+        files.enter_context(opening.result())
+
+    with ThreadPoolExecutor(1) as pool:
+        opening = pool.submit(open, "events", "ab", opener=opener)
+        assert has_begun.wait(60)
+        assert may_be_skipped(hook)

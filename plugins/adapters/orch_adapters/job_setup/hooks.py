@@ -12,8 +12,9 @@ from typing import Any, TypeVar
 
 from torch.utils.hooks import RemovableHandle
 
-from orch_adapters.job_setup import open_files, trackers
+from orch_adapters.job_setup import trackers
 from orch_adapters.job_setup.decisions import name_here, session_in_setup
+from orch_adapters.job_setup.open_files import OpenFileWatch
 from orch_adapters.main_worker.journal import journal_of
 from orch_adapters.script_variables import is_own
 
@@ -34,9 +35,11 @@ def run_hook(as_other: AsOther, hook: Callable[..., T], *args: Any, **options: A
     if name in journal.hooks:
         with as_other():
             return hook(*args, **options)
-    before, files = _state(hook, owners), open_files.present()
-    result = hook(*args, **options)
-    if before == _state(hook, owners) and not open_files.has_opened_more(files):
+    before = _state(hook, owners)
+    with OpenFileWatch() as watch:
+        result = hook(*args, **options)
+        is_complete = before == _state(hook, owners) and not watch.has_left_file_open()
+    if is_complete:
         journal.hooks.append(name)
         journal.write()
     return result
