@@ -16,6 +16,7 @@ from orch_core.contracts.job import CodeVersion
 from orch_runtime.agent import folder as folders
 from orch_runtime.agent import scaled_workers
 from orch_runtime.checkpoints import manifests
+from orch_runtime.cli.commands import run as run_command
 from orch_runtime.cluster.submit import launch
 from orch_runtime.frontend.options import config_file, option_words, recorded_options, run_checks
 from orch_runtime.frontend.options.file_options import FileOptions
@@ -175,6 +176,25 @@ def test_variables_are_kept_and_override(monkeypatch):
     run("")
     monkeypatch.setenv("ORCH_GUARD_OPT", "max-skips=4")
     assert resume().asked.guard_options == {"spikes": "off", "max-skips": "4"}
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["run --resume", "resume"])
+@pytest.mark.parametrize(
+    ("variable", "value", "now", "message"),
+    [
+        ("ORCH_SHARDS", "6", "--shards 6 --guard-opt spikes=off --guard-opt max-skips=3", "new values: --shards 2"),
+        ("ORCH_GUARD_OPT", "max-skips=4", "--shards 2 --guard-opt spikes=off --guard-opt max-skips=4", "max-skips=3"),
+        ("ORCH_GUARD", "off", "--shards 2 --guard off", "it belongs to --guard default"),
+    ],
+)
+def test_a_variable_beats_the_jobs_own_flag(orch, monkeypatch, is_repeated, variable, value, now, message):
+    run("--workers=3 --shards=2 --guard_opt spikes=off --guard-opt max-skips=3", "--shards", "9")
+    expected, started = parse_run(["--workers=3", *now.split(), "train.py", "--shards", "9"]).asked, []
+    monkeypatch.setenv(variable, value)
+    monkeypatch.setattr(run_command.command, "_execute", started.append)
+    assert orch(*["resume"] if is_repeated else ["run", "--resume", "train.py", "--shards", "9"])[0] == 0
+    assert replace(started[0].asked, resume=()) == expected
+    assert any(message in one for one in started[0].messages)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,9 @@ import click
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
+from orch_runtime.frontend.options import option_words
+from orch_runtime.frontend.options.kept_options import KeptOptions
+from orch_runtime.frontend.options.run_options import split_own
 from orch_runtime.frontend.output import job_outcome, resume_command
 from orch_runtime.frontend.resume import find_checkpoints, missing_marks
 
@@ -24,7 +27,8 @@ POLL_S = 0.1
 def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool) -> object:
     """Continue JOB, or the newest job, with its script, arguments and options.
 
-    To change any of them, use `orch run --resume`. The exit code is that of `orch run`.
+    To change any of them, use `orch run --resume`. Variables such as ORCH_GUARD replace their options here, too. The
+    exit code is that of `orch run`.
     """
     if name and job and name != job:
         raise click.UsageError(f"{name} and --job {job} name two jobs: give one of them")
@@ -33,6 +37,7 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
     missing_marks.write(path.parent, None, path.name, "")
     described = resume_command.continued(path)
     words = ("attach", "--job", path.name) if folder.is_unattended(path) else resume_command.words_of(described)
+    words = _below_environment(words)
     shown = shlex.join(["orch", *resume_command.without_secrets(described, words)])
     if dry_run:
         click.echo(shown)
@@ -48,6 +53,15 @@ def _find(name: str | None) -> Path:
     root = folder.home()
     originals = (folder.job_of(path) for path in folder.newest_first(root) if not find_checkpoints.is_copy(path))
     return folder.find(root, name or next(originals, None), living=False)
+
+
+def _below_environment(words: tuple[str, ...]) -> tuple[str, ...]:
+    """Return arguments after `orch` without the options that variables replace, because as flags they would win."""
+    if words[0] != "run" or not (variables := option_words.of_environment(os.environ)):
+        return words
+    own, kept = split_own(words[1:]), KeptOptions(variables, ())
+    kept.fill_in(option_words.parse(own))
+    return ("run", *option_words.as_words(kept.options), *words[1 + len(own) :])
 
 
 def _await_end(path: Path) -> None:

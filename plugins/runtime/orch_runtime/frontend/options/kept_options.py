@@ -65,7 +65,7 @@ class KeptOptions:
             self.messages.insert(0, f"options taken over: {shown(self.options)} (--without NAME leaves one out)")
 
     def fill_in(self, offered: Options) -> None:
-        """Choose those of a configuration file's options that the given ones neither replace nor contradict."""
+        """Choose those of the `offered` options that the given ones neither replace nor contradict."""
         self.options = without(offered, self._switched_off)
         self._override()
         self._drop_dependents(offered)
