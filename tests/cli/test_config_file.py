@@ -96,7 +96,9 @@ def test_the_first_file_that_concerns_orch_is_read():
         ("[run]\nresume-from = 3", "line 2: resume-from cannot be set in a file"),
         ("[run]\nnotify = json://hunter2\n", "line 2"),
         ("[run]\nworkers = 2\nmin-workers = 3", "more than --workers 2; options from orch.toml"),
-        ("[run]\nworkers = 0\nnotify = 'json://localhost/hunter2'", "orch.toml: --workers 0 --notify ... (see"),
+        ("[run]\nworkers = 0", "line 2: --workers must be at least 1"),
+        ("[run]\nworkers = 2\nmax-workers = 2000", "line 3: --max-workers 2000 is too many"),
+        ("[run]\nstall-after = 0\nnotify = 'json://localhost/hunter2'", "orch.toml: --stall-after 0 --notify ... (see"),
     ],
 )
 def test_a_mistake_is_refused_with_its_place(orch, text, message):

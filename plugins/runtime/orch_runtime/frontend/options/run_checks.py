@@ -36,13 +36,14 @@ DEVICE_FILES, DRIVER_GPUS = Path("/dev"), Path("/proc/driver/nvidia/gpus")
 VISIBLE_GPU = re.compile(r"\d+|(GPU|MIG)-.+")
 
 
+def worker_count(option: str, value: int) -> int:
+    if value > MOST_WORKERS:
+        refuse(f"{option} {value} is too many: a job can have at most {MOST_WORKERS} workers")
+    return from_1(option, value)
+
+
 def worker_numbers(workers: int | None, low: int | None, high: int | None, processes: int = 1) -> tuple[int, int, int]:
-    """Validate the worker counts and return (workers, minimum, maximum), with defaults that fit the given values."""
-    for option, value in (("--workers", workers), ("--min-workers", low), ("--max-workers", high)):
-        if value is not None:
-            at_least(option, value, 1)
-            if value > MOST_WORKERS:
-                refuse(f"{option} {value} is too many: a job can have at most {MOST_WORKERS} workers")
+    """Compare the worker counts and return (workers, minimum, maximum), with defaults that fit the given values."""
     low = low or 1
     if high is not None and low > high:
         refuse(f"--min-workers {low} is more than --max-workers {high}")

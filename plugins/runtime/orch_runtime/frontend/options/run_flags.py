@@ -27,11 +27,9 @@ Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated
 
 def declared() -> list[click.Parameter]:
     return [
-        _option(
+        _worker_count(
             "--workers",
-            "N",
             "Number of workers. Default: as many as the GPUs can hold; without GPUs, as the cores can, up to 4.",
-            type=int,
         ),
         _stored(
             "--procs-per-worker",
@@ -40,10 +38,8 @@ def declared() -> list[click.Parameter]:
             checks.processes,
             type=int,
         ),
-        _option("--min-workers", "N", "Pause training while there are fewer workers than this.  [1]", type=int),
-        _option(
-            "--max-workers", "N", "Upper limit for `orch scale`. Default: 1024, the most that orch supports.", type=int
-        ),
+        _worker_count("--min-workers", "Pause training while there are fewer workers than this.  [1]"),
+        _worker_count("--max-workers", "Upper limit for `orch scale`. Default: 1024, the most that orch supports."),
         _option(
             "--shards",
             "V",
@@ -309,6 +305,10 @@ def declared() -> list[click.Parameter]:
 
 def _option(name: str, metavar: str, text: str, **more: Any) -> click.Option:
     return click.Option([name], metavar=metavar, help=text, **more)
+
+
+def _worker_count(name: str, text: str) -> click.Option:
+    return _option(name, "N", text, type=int, callback=_checked_by(checks.worker_count))
 
 
 def _stored(
