@@ -47,7 +47,7 @@ AGENT = """#!/bin/sh
 trap 'sleep 1; echo left; exit' TERM
 echo "$ORCH_MACHINE $CUDA_VISIBLE_DEVICES"
 (trap 'echo a worker got SIGTERM' TERM; sleep 600 & wait) &
-wait
+while :; do sleep 600 & wait; done  # Slurm may signal the worker first, and its end must not end the agent
 """
 
 
