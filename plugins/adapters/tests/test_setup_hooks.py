@@ -99,3 +99,21 @@ def test_a_hook_is_complete_although_an_earlier_call_of_another_thread_ends_mean
         opening = pool.submit(open, "events", "ab", opener=opener)
         assert has_begun.wait(60)
         assert may_be_skipped(hook)
+
+
+def test_a_hook_runs_again_although_its_file_was_open_at_its_start(may_be_skipped, files):
+    earlier = in_other_thread(open, "metrics.log", "a")
+
+    def hook():
+        in_other_thread(earlier.close)
+        files.enter_context(closing(logging.FileHandler("metrics.log")))
+
+    assert not may_be_skipped(hook)
+
+
+def test_a_hook_that_closes_its_file_is_complete_although_another_thread_opens_it(may_be_skipped, files):
+    def hook():
+        Path("events").write_text("header")
+        files.enter_context(in_other_thread(open, "events", "ab"))
+
+    assert may_be_skipped(hook)

@@ -10,10 +10,11 @@ import tempfile
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import IO, Any
 
 from orch_adapters.job_setup.decisions import is_script_call, name_of_path, session_in_setup
-from orch_adapters.job_setup.open_files import OpenCall
+from orch_adapters.job_setup.open_files import open_watched
 from orch_adapters.job_setup.patching import replace_function
 from orch_runtime.api.training import AdapterSession
 
@@ -60,19 +61,19 @@ def _flushed_size(path: str) -> int | None:
 
 
 def _open(plain: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **options: Any) -> Any:
-    with OpenCall(file):
-        if mode not in ("w", "wt", "x", "a", "at") or not isinstance(file, str | os.PathLike):
-            return plain(file, mode, *args, **options)
-        path, session = os.path.abspath(file), session_in_setup()
-        if session is None or not is_script_call(file, "pandas.io.common"):
-            if session is None and mode[0] == "a" and path in _opened:
-                _appended.add(path)
-            return plain(file, mode, *args, **options)
-        continues = session.is_late and session.decisions.get(name_of_path(LOG, path)) and os.path.isfile(path)
-        opened = plain(file, "a" if continues else mode, *args, **options)
-        _opened[path] = weakref.ref(opened)
-        if continues:
-            with tempfile.TemporaryFile() as nowhere:
-                os.dup2(nowhere.fileno(), opened.fileno(), inheritable=False)
-            _muted.append((path, _opened[path]))
-        return opened
+    plain = partial(open_watched, plain)
+    if mode not in ("w", "wt", "x", "a", "at") or not isinstance(file, str | os.PathLike):
+        return plain(file, mode, *args, **options)
+    path, session = os.path.abspath(file), session_in_setup()
+    if session is None or not is_script_call(file, "pandas.io.common"):
+        if session is None and mode[0] == "a" and path in _opened:
+            _appended.add(path)
+        return plain(file, mode, *args, **options)
+    continues = session.is_late and session.decisions.get(name_of_path(LOG, path)) and os.path.isfile(path)
+    opened = plain(file, "a" if continues else mode, *args, **options)
+    _opened[path] = weakref.ref(opened)
+    if continues:
+        with tempfile.TemporaryFile() as nowhere:
+            os.dup2(nowhere.fileno(), opened.fileno(), inheritable=False)
+        _muted.append((path, _opened[path]))
+    return opened

@@ -1,71 +1,85 @@
 """The files that a piece of the script has left open, without those that other threads use meanwhile.
 
 A process's descriptors do not say which thread has opened them, and background threads open files at any moment:
-TensorBoard's writer does so for every event. The calls of ``open`` are therefore recorded with their threads.
+TensorBoard's writer does so for every event. The calls of ``open`` are therefore recorded with their threads. A new
+descriptor from any other source, such as a C library, counts as the watching thread's.
 """
 
+import io
 import os
+import stat
 import threading
+import weakref
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
-MOST_PATHS = 1000  # of each kind in a watch, which keeps the latest
+WRAPS_FILE_CALLS = True  # the pinning of files skips the frames of this module when it looks for the caller
+MOST_PATHS = 1000
 
-_calls: set["OpenCall"] = set()  # in progress
+_calls: dict[object, tuple[int, object]] = {}  # the thread and the file of each call in progress
 _watches: set["OpenFileWatch"] = set()
 
 
-class OpenCall:
-    """A context around a call of ``open``, which reports it to the watches before its descriptor exists."""
-
-    def __init__(self, file: object) -> None:
-        self.thread = threading.get_ident()
-        self.path = os.fsdecode(file) if isinstance(file, str | bytes | os.PathLike) else ""
-
-    def __enter__(self) -> None:
-        _calls.add(self)  # first, so that a watch that begins now finds the call there
+def open_watched(plain: Callable[..., Any], file: Any, *args: Any, **options: Any) -> Any:
+    """Call `plain`, the function ``open``. The watches learn of the call before its descriptor exists."""
+    key, thread = object(), threading.get_ident()
+    _calls[key] = thread, file  # first, so that a watch that begins now finds the call there
+    try:
         for watch in _watches.copy():
-            watch.note(self)
-
-    def __exit__(self, *_: object) -> None:
-        _calls.discard(self)
+            watch.note_call(thread, file)
+        opened = plain(file, *args, **options)
+    finally:
+        del _calls[key]
+    for watch in _watches.copy():
+        watch.note_result(thread, opened)
+    return opened
 
 
 class OpenFileWatch:
-    """A context that notices the files which its thread leaves open."""
+    """A context that notices the regular files which its thread leaves open."""
 
     def __init__(self) -> None:
         self._thread = threading.get_ident()
         self._before: set[str] = set()
-        self._own: deque[str] = deque(maxlen=MOST_PATHS)
-        self._of_others: deque[str] = deque(maxlen=MOST_PATHS)
+        self._own: weakref.WeakSet[io.IOBase] = weakref.WeakSet()
+        self._of_others: deque[str] = deque(maxlen=MOST_PATHS)  # the latest paths
 
     def __enter__(self) -> Self:
         _watches.add(self)
-        for call in _calls.copy():  # each earlier call is among these, or has ended before the next statement
-            self.note(call)
-        self._before = _present()
+        for thread, file in _calls.copy().values():  # each earlier call is among these, or has ended
+            self.note_call(thread, file)
+        self._before = _open_paths()
         return self
 
     def __exit__(self, *_: object) -> None:
         _watches.discard(self)
 
-    def note(self, call: OpenCall) -> None:
-        (self._own if call.thread == self._thread else self._of_others).append(call.path)
+    def note_call(self, thread: int, file: object) -> None:
+        if thread != self._thread and isinstance(file, str | bytes | os.PathLike):
+            self._of_others.append(os.fsdecode(file))
+
+    def note_result(self, thread: int, opened: object) -> None:
+        if thread == self._thread and isinstance(opened, io.IOBase):
+            self._own.add(opened)
 
     def has_left_file_open(self) -> bool:
-        """Return whether a further file is open, unless only other threads have opened it during the watch."""
-        new = _present() - self._before
-        return bool(new and new - (_real(self._of_others) - _real(self._own)))
+        if any(map(_is_open_and_regular, self._own)):
+            return True
+        new = _open_paths() - self._before
+        return bool(new and new.difference(map(os.path.realpath, self._of_others.copy())))
 
 
-def _real(paths: deque[str]) -> set[str]:
-    return {os.path.realpath(path) for path in paths.copy()}
+def _is_open_and_regular(file: io.IOBase) -> bool:
+    try:
+        return stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+    except (OSError, ValueError):
+        return False
 
 
-def _present() -> set[str]:
+def _open_paths() -> set[str]:
     """Return the real paths of the regular files that this process has open."""
     paths = set()
     for descriptor in Path("/proc/self/fd").iterdir():
