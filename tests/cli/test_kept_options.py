@@ -197,6 +197,17 @@ def test_a_variable_beats_the_jobs_own_flag(orch, monkeypatch, is_repeated, vari
     assert any(message in one for one in started[0].messages)
 
 
+def test_orch_resume_names_the_variables_that_change_its_command_but_no_secret(orch, monkeypatch):
+    run("--seed 3 --summary old.json --notify json://localhost/hunter2")
+    for name, value in {"SEED": "3", "SUMMARY": "new.json", "NOTIFY": "json://localhost/hunter3"}.items():
+        monkeypatch.setenv(f"ORCH_{name}", value)
+    assert orch("resume", "--dry-run") == (
+        0,
+        "orch run --resume --job mine --seed 3 --summary new.json train.py\n",
+        "orch: the environment comes before the job's own options: ORCH_SUMMARY, ORCH_NOTIFY\n",
+    )
+
+
 @pytest.mark.parametrize(
     ("before", "now", "workers"),
     [((8, 64), (4, 64), 4), ((8, 64), (0, 2), 2), ((0, 64), (0, 2), 2), ((4, 2), (4, 2), 8), ((0, 64), (0, 8), 8)],

@@ -37,7 +37,7 @@ def command(ctx: click.Context, name: str | None, job: str | None, dry_run: bool
     missing_marks.write(path.parent, None, path.name, "")
     described = resume_command.continued(path)
     words = ("attach", "--job", path.name) if folder.is_unattended(path) else resume_command.words_of(described)
-    words = _below_environment(words)
+    words = _with_variables(words)
     shown = shlex.join(["orch", *resume_command.without_secrets(described, words)])
     if dry_run:
         click.echo(shown)
@@ -55,13 +55,20 @@ def _find(name: str | None) -> Path:
     return folder.find(root, name or next(originals, None), living=False)
 
 
-def _below_environment(words: tuple[str, ...]) -> tuple[str, ...]:
-    """Return arguments after `orch` without the options that variables replace, because as flags they would win."""
-    if words[0] != "run" or not (variables := option_words.of_environment(os.environ)):
+def _with_variables(words: tuple[str, ...]) -> tuple[str, ...]:
+    """Return arguments after `orch` with the values of variables in place of the job's, which as flags would win."""
+    if words[0] != "run":
         return words
-    own, kept = split_own(words[1:]), KeptOptions(variables, ())
-    kept.fill_in(option_words.parse(own))
-    return ("run", *option_words.as_words(kept.options), *words[1 + len(own) :])
+    own, variables = split_own(words[1:]), option_words.of_environment(os.environ)
+    recorded = option_words.parse(own)
+    names = [str(option_words.by_flag()[flag].envvar) for flag in variables if variables[flag] != recorded.get(flag)]
+    if not names:
+        return words
+    click.echo(f"orch: the environment comes before the job's own options: {', '.join(names)}", err=True)
+    kept = KeptOptions(variables, ())
+    kept.fill_in(recorded)
+    new = option_words.as_words({flag: values for flag, values in variables.items() if flag in recorded})
+    return ("run", *option_words.as_words(kept.options), *new, *words[1 + len(own) :])
 
 
 def _await_end(path: Path) -> None:
