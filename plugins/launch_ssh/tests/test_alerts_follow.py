@@ -20,6 +20,7 @@ from tests.support.launched import JOB, Launched
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.clock,  # AllReport holds only while each process reports before its series is stale, after 5 s
     pytest.mark.thorough,
     pytest.mark.timeout(600),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
