@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_runtime.frontend.options.option_words import by_flag
 from tests.support.run_options import parse_run
 
 FILE = Path("orch.toml")
@@ -98,7 +99,7 @@ def test_the_first_file_that_concerns_orch_is_read():
         ("[run]\nworkers = 2\nmin-workers = 3", "more than --workers 2; options from orch.toml"),
         ("[run]\nworkers = 0", "line 2: --workers must be at least 1"),
         ("[run]\nworkers = 2\nmax-workers = 2000", "line 3: --max-workers 2000 is too many"),
-        ("[run]\nstall-after = 0\nnotify = 'json://localhost/hunter2'", "orch.toml: --stall-after 0 --notify ... (see"),
+        ("[run]\nsync = 'nope'\nnotify = 'json://localhost/hunter2'", "orch.toml: --sync nope --notify ... (see"),
     ],
 )
 def test_a_mistake_is_refused_with_its_place(orch, text, message):
@@ -106,6 +107,15 @@ def test_a_mistake_is_refused_with_its_place(orch, text, message):
     code, _, error = orch("run", "--show-config")
     assert (code, error.count("\n"), "hunter2" in error) == (2, 1, False)
     assert message in error
+
+
+@pytest.mark.parametrize(
+    "flag", [flag for flag, option in by_flag().items() if option.type.name.startswith(("integer", "float"))]
+)
+def test_every_number_out_of_range_is_refused_with_its_line(flag):
+    FILE.write_text(f"[run]\n\n{flag[2:]} = -1")
+    with pytest.raises(ConfigurationError, match=f"line 3: .*{flag}"):
+        parse()
 
 
 def test_each_setting_is_shown_with_its_origin_but_no_secret(orch, monkeypatch):

@@ -6,8 +6,15 @@ from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import read as read_launcher_options
 from orch_runtime.frontend.options.network_options import TOKEN, token, token_options
 from orch_runtime.frontend.options.observer_options import read_observers
-from orch_runtime.frontend.options.run_checks import JOB_NAME, MOST_WORKERS, refuse, script_to_run, sync_options
-from orch_runtime.frontend.options.run_flags import declared, is_default
+from orch_runtime.frontend.options.run_checks import (
+    JOB_NAME,
+    MOST_WORKERS,
+    is_default,
+    refuse,
+    script_to_run,
+    sync_options,
+)
+from orch_runtime.frontend.options.run_flags import declared
 from orch_runtime.frontend.options.run_options import RunOptions
 from orch_runtime.frontend.options.wrapped_commands import unwrap
 from orch_runtime.frontend.output.progress_line import ProgressLine

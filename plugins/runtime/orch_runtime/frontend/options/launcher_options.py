@@ -48,7 +48,7 @@ def on_options() -> list[click.Parameter]:
             metavar="K=V",
             help="An option of that launcher, such as partition=gpu. Can be given several times.",
             multiple=True,
-            callback=lambda ctx, param, value: checks.sync_options("--on-opt", value),
+            callback=checks.checked_by(checks.sync_options),
         ),
         click.Option(
             ["--per-host"],
@@ -56,12 +56,14 @@ def on_options() -> list[click.Parameter]:
             type=int,
             help="With --on: workers on each host. Default: ssh shares them out; the others: as many as the GPUs "
             "that a host has by --on-opt can hold, or one.",
+            callback=checks.checked_by(checks.from_1),
         ),
         click.Option(
             ["--spare-hosts"],
             metavar="N",
             type=int,
             help="With --on: keep N more hosts ready, so that a lost one is replaced without waiting in a queue.  [0]",
+            callback=checks.checked_by(checks.from_0),
         ),
         click.Option(
             ["--send-folder"],
@@ -100,17 +102,16 @@ def read(given: Mapping[str, Any], is_default: Callable[[str], bool]) -> On | No
         checks.refuse("--on needs --workers N: this host cannot know what the others have room for")
     if given["resume_from"]:
         checks.refuse("--resume-from does not work with --on: use --resume, which takes the newest checkpoint")
-    per_host = None if given["per_host"] is None else checks.from_1("--per-host", given["per_host"])
     return On(
         backend,
         target,
         given["on_options"],
-        per_host,
+        given["per_host"],
         given["host"],
         given["insecure"],
         given["dry_run"],
         given["detach"],
-        checks.from_0("--spare-hosts", given["spare_hosts"] or 0),
+        given["spare_hosts"] or 0,
         None if is_default("grace_s") else given["grace_s"],
         not is_default("coordinators"),
         given["send_folder"],

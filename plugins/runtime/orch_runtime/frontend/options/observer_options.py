@@ -7,7 +7,7 @@ import click
 
 from orch_core import plugins
 from orch_core.contracts import codec
-from orch_runtime.frontend.options.run_checks import refuse, seconds
+from orch_runtime.frontend.options.run_checks import checked_by, refuse, seconds
 from orch_runtime.observers.settings import NOTIFY_VARIABLE, STALL_AFTER_S, ObserverSettings
 
 NAMES = ("notify", "stall_after", "observer", "observer_opt")
@@ -29,6 +29,7 @@ def observer_options() -> list[click.Option]:
             metavar="SECONDS",
             type=float,
             default=STALL_AFTER_S,
+            callback=checked_by(seconds),
             help=f"Report a stall to --notify and observers after this long without a step.  [{STALL_AFTER_S:g}]",
         ),
         click.Option(
@@ -48,7 +49,7 @@ def observer_options() -> list[click.Option]:
 
 def read_observers(given: Mapping[str, Any]) -> str:
     """Return `JobFile.observers` for click's parameters, after each plugin has accepted its options."""
-    stall_after_s = seconds("--stall-after", given.get("stall_after", STALL_AFTER_S))
+    stall_after_s = given.get("stall_after", STALL_AFTER_S)
     options: dict[str, dict[str, str]] = {name: {} for name in given.get("observer", ())}
     urls, pairs = given.get("notify", ()), given.get("observer_opt", ())
     if HIDDEN in (*urls, *pairs):

@@ -1,6 +1,7 @@
 """Validators for the option values of `orch run`.
 
-Each error is one sentence that quotes the value, with exit code 2.
+Each error is one sentence that quotes the value, with exit code 2. A check of a single value belongs in its option's
+callback (`checked_by`), where the reader of the configuration file still knows the line.
 """
 
 import difflib
@@ -8,12 +9,12 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
 import click
@@ -34,6 +35,24 @@ SEED_LIMIT = 2**63
 JOB_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 DEVICE_FILES, DRIVER_GPUS = Path("/dev"), Path("/proc/driver/nvidia/gpus")
 VISIBLE_GPU = re.compile(r"\d+|(GPU|MIG)-.+")
+
+Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated value
+
+
+def checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:
+    """Return a click callback for `check`, which gets the flag or the variable with which the user set the value."""
+
+    def callback(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
+        is_nothing = value in (None, "") and is_default(ctx, param.name)
+        is_variable = ctx.get_parameter_source(param.name or "") is click.core.ParameterSource.ENVIRONMENT
+        return value if is_nothing else check(str(param.envvar) if is_variable else param.opts[0], value)
+
+    return callback
+
+
+def is_default(ctx: click.Context, name: str | None) -> bool:
+    """Return whether an option has its default value because the user did not set it."""
+    return name is not None and ctx.get_parameter_source(name) is click.core.ParameterSource.DEFAULT
 
 
 def worker_count(option: str, value: int) -> int:

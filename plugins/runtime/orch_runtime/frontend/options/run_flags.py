@@ -5,7 +5,6 @@ option therefore needs a field and an entry here. Values that depend on other op
 :mod:`orch_runtime.frontend.options.run_options`.
 """
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -17,12 +16,11 @@ from orch_core.contracts.job import JobSpec
 from orch_runtime.frontend.options import run_checks as checks
 from orch_runtime.frontend.options.launcher_options import on_options
 from orch_runtime.frontend.options.observer_options import observer_options
+from orch_runtime.frontend.options.run_checks import Check, checked_by
 from orch_runtime.frontend.options.shared import DASHBOARD_HOST, DASHBOARD_PORT
 
 DEFAULTS = JobSpec(JobName(""))
 COORDINATORS = 3
-
-Check = Callable[[str, Any], Any]  # (flag or variable name, value) -> validated value
 
 
 def declared() -> list[click.Parameter]:
@@ -46,7 +44,7 @@ def declared() -> list[click.Parameter]:
             "Cut each batch into V parts (shards), even after `orch scale`. Jobs with the same seed and shards end "
             "with the same weights, bit for bit. 3,5@120: 3 shards, and 5 from step 120 on. Default: one per worker.",
             envvar="ORCH_SHARDS",
-            callback=_checked_by(checks.reshardings),
+            callback=checked_by(checks.reshardings),
         ),
         _stored(
             "--recut-after",
@@ -77,7 +75,7 @@ def declared() -> list[click.Parameter]:
             metavar="K=V",
             help="An option of that plugin. Can be given several times.",
             multiple=True,
-            callback=_checked_by(checks.sync_options),
+            callback=checked_by(checks.sync_options),
         ),
         _option(
             "--guard",
@@ -94,7 +92,7 @@ def declared() -> list[click.Parameter]:
             help="An option of that plugin, such as non-finite=skip. Can be given several times.",
             multiple=True,
             envvar="ORCH_GUARD_OPT",
-            callback=_checked_by(checks.sync_options),
+            callback=checked_by(checks.sync_options),
         ),
         _option(
             "--skip-steps",
@@ -102,7 +100,7 @@ def declared() -> list[click.Parameter]:
             "Let these steps change nothing, such as 7,248-300. Can be given several times.",
             multiple=True,
             envvar="ORCH_SKIP_STEPS",
-            callback=_checked_by(_skip_steps),
+            callback=checked_by(_skip_steps),
         ),
         _option(
             "--coordinators",
@@ -111,7 +109,7 @@ def declared() -> list[click.Parameter]:
             f"coordinators are alive. With --on they run on different hosts, and 1 stays here.  [{COORDINATORS}]",
             type=int,
             default=COORDINATORS,
-            callback=_checked_by(checks.coordinators),
+            callback=checked_by(checks.coordinators),
         ),
         _stored("--consensus", "NAME", "Plugin that keeps the coordinators in agreement."),
         click.Option(
@@ -119,7 +117,7 @@ def declared() -> list[click.Parameter]:
             metavar="K=V",
             help="An option of that plugin. Can be given several times.",
             multiple=True,
-            callback=_checked_by(checks.sync_options),
+            callback=checked_by(checks.sync_options),
         ),
         _stored("--telemetry", "NAME", "Telemetry plugin. otlp sends to OTEL_EXPORTER_OTLP_ENDPOINT.  [none]"),
         _stored(
@@ -193,7 +191,7 @@ def declared() -> list[click.Parameter]:
             "N|Ts",
             f"Write a checkpoint every N steps, or every T seconds.  [{DEFAULTS.checkpoint_every_s:.0f}s]",
             default=f"{DEFAULTS.checkpoint_every_s:.0f}s",
-            callback=_checked_by(checks.interval),
+            callback=checked_by(checks.interval),
         ),
         _stored("--keep-last", "N", "Keep the newest N checkpoints.", checks.from_1, type=int),
         _option(
@@ -201,7 +199,7 @@ def declared() -> list[click.Parameter]:
             "N",
             f"Keep N older checkpoints, too, spread over the whole run.  [{DEFAULTS.keep_older}; 0 with --keep-last]",
             type=int,
-            callback=_checked_by(checks.from_0),
+            callback=checked_by(checks.from_0),
         ),
         _stored(
             "--keep-best",
@@ -248,14 +246,14 @@ def declared() -> list[click.Parameter]:
             "OPTION|all",
             "Do not take over this option of the resumed job, such as keep-best. Can be given several times.",
             multiple=True,
-            callback=_checked_by(_flags),
+            callback=checked_by(_flags),
         ),
         click.Option(["--no-dashboard"], is_flag=True, help="The same as --without dashboard."),
         _option(
             "--job",
             "NAME",
             "Name of the job and of its folder. Default: the script's name and the time.",
-            callback=_checked_by(checks.job_name),
+            callback=checked_by(checks.job_name),
         ),
         _option(
             "--summary",
@@ -263,7 +261,7 @@ def declared() -> list[click.Parameter]:
             "Write a summary of the job to FILE, as JSON.",
             type=click.Path(path_type=Path),
             envvar="ORCH_SUMMARY",
-            callback=_checked_by(checks.summary_file),
+            callback=checked_by(checks.summary_file),
         ),
         click.Option(
             ["--dashboard"],
@@ -287,7 +285,7 @@ def declared() -> list[click.Parameter]:
             "--dashboard-url",
             "URL",
             "Where a reverse proxy shows the web page: https://cluster.example/jobs/demo/",
-            callback=_checked_by(checks.page_url),
+            callback=checked_by(checks.page_url),
         ),
         *observer_options(),
         *on_options(),
@@ -308,7 +306,7 @@ def _option(name: str, metavar: str, text: str, **more: Any) -> click.Option:
 
 
 def _worker_count(name: str, text: str) -> click.Option:
-    return _option(name, "N", text, type=int, callback=_checked_by(checks.worker_count))
+    return _option(name, "N", text, type=int, callback=checked_by(checks.worker_count))
 
 
 def _stored(
@@ -322,7 +320,7 @@ def _stored(
     default = getattr(DEFAULTS, field)
     if default not in (None, ""):
         text += f"  [{default:g}]" if isinstance(default, float) else f"  [{default}]"
-    callback = None if check is None else _checked_by(check)
+    callback = None if check is None else checked_by(check)
     return click.Option([name, field], metavar=metavar, help=text, default=default, callback=callback, **more)
 
 
@@ -354,19 +352,3 @@ def _flags(option: str, values: tuple[str, ...]) -> tuple[str, ...]:
         if name != "all" and f"--{name}" not in known:
             checks.refuse(f"{option} {name!r} names no option of `orch run`: give one such as keep-best, or all")
     return tuple(known if "all" in names else (f"--{name}" for name in names))
-
-
-def _checked_by(check: Check) -> Callable[[click.Context, click.Parameter, Any], Any]:
-    """Return a click callback for `check`, which gets the flag or the variable with which the user set the value."""
-
-    def callback(ctx: click.Context, param: click.Parameter, value: Any) -> Any:
-        is_nothing = value in (None, "") and is_default(ctx, param.name)
-        is_variable = ctx.get_parameter_source(param.name or "") is click.core.ParameterSource.ENVIRONMENT
-        return value if is_nothing else check(str(param.envvar) if is_variable else param.opts[0], value)
-
-    return callback
-
-
-def is_default(ctx: click.Context, name: str | None) -> bool:
-    """Return whether an option has its default value because the user did not set it."""
-    return name is not None and ctx.get_parameter_source(name) is click.core.ParameterSource.DEFAULT

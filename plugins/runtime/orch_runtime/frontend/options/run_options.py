@@ -29,7 +29,8 @@ from orch_runtime.frontend.options.job_command import JobCommand
 from orch_runtime.frontend.options.launcher_options import On
 from orch_runtime.frontend.options.launcher_options import read as read_on
 from orch_runtime.frontend.options.observer_options import hide_secrets, read_observers
-from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared, is_default
+from orch_runtime.frontend.options.run_checks import is_default
+from orch_runtime.frontend.options.run_flags import COORDINATORS, DEFAULTS, declared
 from orch_runtime.frontend.options.setting_origins import ENVIRONMENT, RESUMED, SettingOrigins
 from orch_runtime.frontend.options.shared import (
     DASHBOARD_HOST,
