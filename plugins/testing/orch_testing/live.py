@@ -39,6 +39,7 @@ from orch_testing.polling import wait_until
 MARKER = "ORCH_TEST_MARKER"
 HANG_S = 120.0
 POLL_S = 0.1  # each status costs the test and the coordinators several milliseconds
+_ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")  # like `orch`, without the working directory's modules
 
 T = TypeVar("T")
 
@@ -108,10 +109,7 @@ class LiveJob:
         }
         cut = [] if shards is None else ["--shards", str(shards)]
         given = ["--workers", str(workers), "--seed", str(seed), *cut, *options]
-        self.command = [
-            *(sys.executable, "-m", "orch_core.cli.main", "run", "--job", name, "--summary", str(self.summary_path)),
-            *(*given, str(script), *args),
-        ]
+        self.command = [*_ORCH, "run", "--job", name, "--summary", str(self.summary_path), *given, str(script), *args]
         self.process: subprocess.Popen[bytes] | None = None
         self.inspector: Inspector | None = None
         self.began = 0.0
@@ -280,7 +278,7 @@ class LiveJob:
         Raises:
             Refused: If the subcommand fails.
         """
-        command = [sys.executable, "-m", "orch_core.cli.main", *argv, "--job", self.name]
+        command = [*_ORCH, *argv, "--job", self.name]
         done = subprocess.run(command, env=self.env, capture_output=True, text=True, timeout=timeout_s, check=False)
         if done.returncode != 0:
             raise Refused(f"orch {' '.join(argv)} ended with {done.returncode}: {done.stderr}")

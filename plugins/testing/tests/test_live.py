@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from orch_testing.live import MARKER
+from orch_testing.live import MARKER, LiveJob
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 WAIT_S = 30.0
@@ -33,6 +33,17 @@ def carrying(marker: str) -> list[psutil.Process]:
             if process.environ().get(MARKER) == marker and process.status() != psutil.STATUS_ZOMBIE:
                 found.append(process)
     return found
+
+
+@pytest.mark.cold
+@pytest.mark.live
+def test_modules_in_the_jobs_folder_do_not_replace_those_of_orch(tmp_path, monkeypatch):
+    (tmp_path / "click.py").write_text("raise SystemExit('the click.py of the user')")
+    monkeypatch.chdir(tmp_path)
+    with LiveJob(tmp_path, SMALL, workers=1, options=["--coordinators", "1"]) as job:
+        ended = job.finish()
+        assert ended.code == 0, ended.output
+        assert "finished" in job.orch("status")
 
 
 @pytest.mark.thorough
