@@ -122,6 +122,15 @@ def test_a_project_may_contain_the_source_of_the_orch_that_runs_it(project, monk
     assert project.run() == ["1", "None", str(vendored)]
 
 
+def test_a_module_that_was_added_to_a_vendored_orch_is_imported(project, monkeypatch):
+    vendored = project.folder / "vendor" / "orch_runtime"
+    shutil.copytree(Path(code_versions.__file__).parents[1], vendored)
+    monkeypatch.setenv("PYTHONPATH", str(vendored.parent))
+    project.pin({"train.py": "from orch_runtime import added; print(added.V)"})
+    project.write({"vendor/orch_runtime/added.py": "V=1"})
+    assert project.run() == ["1"]
+
+
 def test_a_module_that_the_script_generates_before_training_is_found_by_replacements_too(project):
     script = """
         import importlib.util, pathlib
