@@ -37,3 +37,19 @@ def test_a_resumed_job_keeps_its_workers_its_dashboard_and_its_result(tmp_path):
     summary = json.loads((job.home / job.name / "summary.json").read_text())
     plain = run_plain(tmp_path / "plain", SMALL, shards="2,3@4", env={"EPOCHS": "20", "ORCH_SKIP_STEPS": "95"})
     assert (summary["cuts"], summary["weights_sha256"]) == ("2,3@4", plain.summary["weights_sha256"])
+
+
+def test_orch_resume_trains_with_a_variable_in_place_of_the_jobs_own_flag(tmp_path):
+    env = {"EPOCHS": "20", "CRAWL_AT": "6", "GATE": str(tmp_path / "gate")}
+    with LiveJob(tmp_path, SMALL, workers=1, options=["--skip-steps", "95", "--coordinators", "1"], env=env) as job:
+        job.wait_step(6)
+        job.orch("stop")
+        assert job.finish().summary["status"] == "stopped"
+
+    env = {"EPOCHS": "20", "ORCH_SKIP_STEPS": "97"}
+    job = LiveJob(tmp_path, SMALL, env=env)
+    job.command = [sys.executable, "-m", "orch_core.cli.main", "resume"]
+    with job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    assert ended.summary["weights_sha256"] == run_plain(tmp_path / "plain", SMALL, env=env).summary["weights_sha256"]
