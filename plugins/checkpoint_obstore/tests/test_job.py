@@ -110,5 +110,5 @@ def test_a_server_that_hangs_when_training_ends_delays_the_end_by_less_than_a_mi
     test_ends.set()
     assert ended.code == 0, ended.output[-3000:]
     assert took_s < 50
-    assert "the last checkpoint is missing, and the older ones are good" in ended.output
+    assert "the last checkpoint is missing; `orch checkpoint ls` shows if there is an older one" in ended.output
     assert len(manifests.found(BucketStore(f"{PLACE}/live"))) == 1
