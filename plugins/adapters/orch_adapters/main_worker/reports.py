@@ -42,14 +42,22 @@ class MissedReports:
         if not self._session.is_in_setup and self._session.is_fast_forwarding:
             yield False
             return
+        duty = self.record(report, names)
+        yield not self._journal.has_ever(duty)
+        if self._session.is_main:
+            self._journal.complete(duty)
+
+    def record(self, report: Any, names: Iterable[object] = ()) -> Duty:
+        """Keep a report for the main worker's successor, and return the duty to send it.
+
+        The adapters of release 0.1.1 call this in place of `sending`, so their successor may repeat a step's reports.
+        """
         self.catch_up()
         is_before_passes = self._session.is_before_exchange
         duty = self._journal.next_duty(f"{zlib.crc32(repr((sorted(map(str, names)), is_before_passes)).encode()):x}")
         if object_changes.can_send(report, REPORT_BYTES):
             self._reports.append((duty, object_changes.detached(report)))
-        yield not self._journal.has_ever(duty)
-        if self._session.is_main:
-            self._journal.complete(duty)
+        return duty
 
     def after_exchange(self) -> None:
         if self._session.main_worker is not None:

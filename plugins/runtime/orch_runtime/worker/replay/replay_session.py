@@ -73,7 +73,8 @@ class ReplaySession(Session):
         loops._is_alone = False  # a rehearsal repeats the loop's body even if there is one shard
 
     def begin(self, *, seeds: bool = True) -> None:
-        self._observer.select_device()
+        if hasattr(self._observer, "select_device"):  # the plugin of release 0.1.1 lacks it
+            self._observer.select_device()
         super().begin(seeds=seeds)
 
     def run_script(self) -> None:
