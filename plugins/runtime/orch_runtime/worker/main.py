@@ -88,8 +88,6 @@ def main(argv: Sequence[str]) -> int:
             session.failure_save.start()
         _set_rank_variables(setting, guard)
         attach_run(session)
-        if setting.spec.integrations:
-            activate_integrations(session)
         code = _execute(setting, control, session, bridge, argv)
         if isinstance(control, ControlThread):
             control.update_exit_report()
@@ -223,6 +221,8 @@ def _execute(
     setting: WorkerSettings, control: Control, session: Session, bridge: ControlBridge, argv: Sequence[str]
 ) -> int:
     try:
+        if setting.spec.integrations:
+            activate_integrations(session)
         run = program(argv)
         with missing_init.refused(session):
             try:
