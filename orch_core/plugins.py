@@ -317,7 +317,8 @@ class Plugins:
         except OrchError:
             raise
         except Exception as error:
-            raise PluginError(f"{self.find(kind, name)} failed in {hook}: {_cause(error)}") from error
+            plugin = self.find(kind, name)
+            raise PluginError(f"{plugin} failed in {hook}: {_cause(error)}{_upgrade_advice(plugin)}") from error
 
     def _caller(self, hook: str, module: ModuleType) -> pluggy.HookCaller:
         others = [plugin for plugin in self._manager.get_plugins() if plugin is not module]
@@ -423,8 +424,18 @@ def _import(plugin: Available, entry: EntryPoint) -> ModuleType:
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # sys.exit() in a plugin must not end orch
-        raise PluginError(f"{plugin} cannot be loaded from {entry.value}: {_cause(error)}") from error
+        why = f"{_cause(error)}{_upgrade_advice(plugin)}"
+        raise PluginError(f"{plugin} cannot be loaded from {entry.value}: {why}") from error
     return module
+
+
+def _upgrade_advice(plugin: Available) -> str:
+    """Return the end of an error message for one of orch's own plugins from another release, and otherwise ""."""
+    extra = EXTRAS.get((plugin.kind, plugin.name), "")
+    is_own = extra and plugin.dist.startswith("orch-") and extra in plugin.dist
+    if not is_own or plugin.version.partition("+")[0] == __version__:
+        return ""
+    return f"; for the plugin that belongs to {CORE} {__version__}, run {install_command(extra)}"
 
 
 def missing(kind: str, name: str) -> str:

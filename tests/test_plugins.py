@@ -178,6 +178,21 @@ def test_a_plugin_for_another_core_is_refused_before_it_is_imported(install: Ins
         scan(site).load("sync", "new")
 
 
+@pytest.mark.parametrize("source", ["import gone", PLAIN.replace("dict(", "gone(")], ids=["import", "hook"])
+@pytest.mark.parametrize(
+    ("dist", "core", "has_advice"),
+    [("orch-sync-topk", "1.3", True), ("orch-sync-topk", "1.2", False), ("their-topk", "1.3", False)],
+)
+def test_only_our_plugin_of_another_release_fails_with_the_command_to_upgrade(
+    install, site, monkeypatch, source, dist, core, has_advice
+):
+    monkeypatch.setattr("orch_core.plugins.__version__", core)
+    install(dist, "t_earlier", source, name="topk")
+    with pytest.raises(PluginError, match="gone") as failure:
+        scan(site).make_sync("topk", {})
+    assert ("run pip install" in str(failure.value)) == has_advice
+
+
 def test_a_plugin_for_this_core_is_loaded(install: Install, site: Path) -> None:
     needs = ("orch-core>=0.1,<0.2", "orch-core>=9; extra == 'future'")
     install("orch-sync-fit", "t_fit", PLAIN, name="fit", requires=needs)
