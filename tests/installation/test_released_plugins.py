@@ -1,0 +1,122 @@
+"""Real jobs with today's core and the plugins of earlier releases, as after an upgrade that names no extras.
+
+The plugins are built from the repository's history.
+"""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import urllib.request
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from orch_testing.live import HANG_S, LiveJob, plain_weights, run_job
+from tests.support.frameworks import check_curves
+from tests.support.tiers import thorough_except
+
+ROOT = Path(__file__).parents[2]
+SMALL = ROOT / "tests" / "scripts" / "small.py"
+RELEASES = ("f5a2894", "aa0622f", "566e0ff", "59abd4f0", "bc9e95a2")
+ONE_COORDINATOR = ("--coordinators", "1")
+
+pytestmark = [pytest.mark.live, pytest.mark.cold]
+
+
+@pytest.fixture
+def install(tmp_path_factory, monkeypatch):
+    """Return a function that makes new processes prefer some plugins of a release to the installed ones."""
+    source, site = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("site")
+
+    def install(release, *plugins):
+        archive = subprocess.run(["git", "archive", release], cwd=ROOT, capture_output=True, check=False)
+        if archive.returncode:
+            pytest.skip(f"needs a clone with commit {release}")
+        subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True)
+        for plugin in plugins:
+            folder = source / "plugins" / plugin
+            wheel = python("-c", "from hatchling.build import *; print(build_wheel('dist'))", cwd=folder).strip()
+            with zipfile.ZipFile(folder / "dist" / wheel) as files:
+                files.extractall(site)
+        monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(site), str(ROOT)]))
+        found = python("-c", f"import importlib.util as u; print(u.find_spec('orch_{plugins[0]}').origin)", cwd=source)
+        assert found.startswith(str(site))
+
+    return install
+
+
+def python(*words, **options):
+    command = [sys.executable, "-P", *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=3 * HANG_S, check=False, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def orch(*words, **options):
+    return python("-m", "orch_core.cli.main", *words, **options)
+
+
+def shown_step(dashboard):
+    with urllib.request.urlopen(f"{dashboard}/api/v1/job", timeout=HANG_S) as answer:
+        return json.load(answer)["status"].get("step")
+
+
+def logging_script(plugin):
+    return ROOT / "plugins" / plugin / "tests" / "scripts" / "logs.py"
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_job_with_a_dashboard_survives_a_kill(install, tmp_path, release):
+    expected, gate = plain_weights(SMALL), tmp_path / "gate"
+    later = ["checkpoint_local"] * (release in RELEASES[1:]) + ["guard"] * (release in RELEASES[4:])
+    install(release, "consensus_raft", "sync_allreduce", "telemetry_otlp", "dashboard_panel", *later)
+    options, env = ["--dashboard", "--dashboard-port", "0"], {"GATE": str(gate), "CRAWL_AT": "3"}
+    with LiveJob(tmp_path, SMALL, workers=2, options=options, env=env) as job:
+        job.wait_step(3)
+        address = re.search(r"dashboard: (http://[^/\s]+)", job.output())[1]
+        job.until("a step in the dashboard", lambda: shown_step(address))
+        job.kill_worker("w0.1")
+        gate.touch()
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    assert (ended.summary["weights_sha256"], len(ended.summary["recoveries"])) == (expected, 1)
+
+
+@pytest.mark.parametrize(
+    ("plugin", "variant", "column"),
+    thorough_except(
+        [
+            in_ci := ("integration_transformers", "accelerate", "early"),
+            ("integration_transformers", "trl", "grad_norm"),
+            ("integration_lightning", "logger", "logit"),
+        ],
+        [in_ci],
+    ),
+)
+def test_the_last_releases_adapter_logs_as_plain_python_despite_a_death(install, tmp_path, plugin, variant, column):
+    install(RELEASES[-1], plugin)
+    check_curves(tmp_path, logging_script(plugin), variant, deaths="0@8", names={column})
+
+
+@pytest.mark.thorough
+def test_the_last_releases_commands_work(install, tmp_path):
+    install(RELEASES[-1], "check", "jobs", "replay", "torchrun")
+    with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=ONE_COORDINATOR) as job:
+        assert job.finish().code == 0
+        there = {"cwd": tmp_path, "env": job.env}
+        assert job.name in orch("jobs", **there)
+        orch("replay", "--verify", **there)
+        orch("check", "--accept-shard-dependence", SMALL, **there)
+        orch("torchrun", "--nproc-per-node", "2", ROOT / "plugins/torchrun/tests/scripts/ddp.py", **there)
+
+
+@pytest.mark.thorough
+def test_an_adapter_that_needs_its_own_core_is_refused_with_the_command_to_upgrade(install, tmp_path):
+    install("59abd4f0", "integration_lightning")
+    ended = run_job(tmp_path, logging_script("integration_lightning"), "logger", workers=1, options=ONE_COORDINATOR)
+    assert (ended.code, ended.summary["restarts"]) == (2, 0), ended.output
+    assert re.search(r"orch: w0\.1: .* run pip install .*\[lightning\]", ended.output)
