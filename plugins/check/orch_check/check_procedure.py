@@ -14,6 +14,7 @@ from orch_check.trace_files import ACCELERATED, MAIN, PLAIN, REPLACEMENT, SAVED,
 
 KILL_AFTER = 4  # the framework adapters split batches only after the first three steps
 STEPS_AFTER_KILL = 3  # a shorter script is killed earlier, to leave these
+WEIGHT_SCALES = (1.001, 0.999, 1.002)  # several, because a repeated run may meet a tie of its own
 HINTS = {
     sandbox.OVERLAY: "The check gives it no network: if it downloads or streams something, add --allow-network.",
     sandbox.READ_ONLY: "Here the check lets it write only below the working directory: give it relative output paths.",
@@ -136,6 +137,8 @@ class Check:
                 result.error = error
                 return
             comparison = compare.compare_shards(reference, main, tolerance, varied.traces[PLAIN], rounding())
+        if tolerance == compare.TOLERANCE and not self.lossy and (step := compare.step_of_tie(comparison)):
+            comparison = self._without_tie(step, tolerance) or comparison
         result.not_compared += comparison.not_compared
         result.ignored += comparison.ignored
         if comparison.differences:
@@ -143,6 +146,24 @@ class Check:
             result.findings.append(finding)
         elif not compare.start_alike(reference, main):
             result.error = Error(NOT_CHECKED, "The dependence on the number of shards could not be tested.")
+
+    def _without_tie(self, step: int, tolerance: float) -> compare.Comparison | None:
+        """Repeat both runs from slightly scaled weights, and return their comparison if they agree in every step.
+
+        The data stays the same, so a dependence on the shards returns in `step`, whereas a tie does not.
+        """
+        for scale in WEIGHT_SCALES:
+            plain = self._run(f"plain Python with weights times {scale}", workers=False, weight_scale=scale)
+            job = self._run(f"two workers with weights times {scale}", workers=True, weight_scale=scale)
+            if self._plain_error(plain) or _job_error(job):
+                break
+            traces = plain.traces[PLAIN], job.traces[MAIN]
+            again = compare.compare_shards(*traces, tolerance)
+            if not compare.start_alike(*traces) or any(found.step == step for found in again.differences):
+                break
+            if not again.differences and not again.inconclusive:
+                return again
+        return None
 
     def _run(self, name: str, *, workers: bool, **orders: Any) -> Outcome:
         self.progress(name, 0)

@@ -20,6 +20,7 @@ WEIGHT_TOLERANCE = 0.05  # of the distance moved: Adam makes whole steps of grad
 SMALL_TENSOR = 0.1  # a gradient counts as at least this share of the whole one, since it may be only rounding errors
 ZERO = 1e-4  # a logged value counts as at least this large
 JUMP = 10.0  # rounding errors grow by less than this factor in one step
+TIE = 0.05  # ... unless they tip a ReLU or a maximum the other way, which is suspected up to this difference
 NOISE_FACTOR = 4.0  # a difference must be this many times the one that other random numbers make
 NOISE_STEPS = 4  # ... over at least this many steps
 ROUNDING_FACTOR = 3.0  # a difference must be this many times the one that other rounding makes
@@ -126,6 +127,15 @@ def compare_shards(
         result.ignored.append(f"{', '.join(measurements)}, taken by name to measure time or memory")
         result.not_compared += result.ignored
     return result
+
+
+def step_of_tie(comparison: Comparison) -> int | None:
+    """Return the step of the first difference if a tipped ReLU or maximum could cause it, and otherwise None.
+
+    Such a tie changes the gradients a little, and nothing else in its step.
+    """
+    first = min(comparison.differences, key=lambda found: (found.step, found.quantity == GRADIENTS), default=None)
+    return first.step if first and first.quantity == GRADIENTS and first.relative <= TIE else None
 
 
 def compare_kill(

@@ -34,6 +34,7 @@ class Instructions:
     kill_after: int | None = None  # the main worker kills itself after this many steps
     other_random_numbers: bool = False  # keep the initial weights and the data order, and change what passes draw
     other_rounding: bool = False  # of matrix products, once the script has an optimizer
+    weight_scale: float = 1.0  # multiplies the initial weights
 
 
 @dataclass(slots=True)

@@ -48,6 +48,14 @@ def result(report):
     return report["exit_code"], [finding["kind"] for finding in report["findings"]]
 
 
+@pytest.mark.live
+@pytest.mark.parametrize(
+    ("variant", "expected"), [("tie", (0, [])), pytest.param("always", (1, ["shards"]), marks=pytest.mark.thorough)]
+)
+def test_a_tipped_relu_is_told_from_a_small_dependence_on_the_shards(check, variant, expected):
+    assert result(check("--steps", "7", Path(__file__).parent / "scripts" / "tie.py", variant)) == expected
+
+
 def test_a_script_that_fails_under_plain_python_has_its_own_exit_code(check, tmp_path):
     (tmp_path / "train.py").write_text("raise ValueError('no data')")
     report = check(tmp_path / "train.py")

@@ -41,10 +41,11 @@ def kill(replacement, survivor=None, calm=None):
     return compare_kill({"w0.1": calm or trace(), "w1.1": calm or trace()}, jobs, TOLERANCE)
 
 
-def checked(monkeypatch, plain, job, varied=None, *, accept=False):
+def checked(monkeypatch, plain, job, varied=None, *, accept=False, scaled_jobs=()):
     """Return the JSON and the text of a check with these traces, in which the kill changes nothing."""
     killed = {"w0.1": Trace(job.steps[:4]), "w0.2": Trace(job.steps[4:])}
-    runs = iter([{"plain": plain}, {"w0.1": job}, killed, {"plain": varied or plain}])
+    scaled = [run for one in scaled_jobs for run in ({"plain": plain}, {"w0.1": one})]
+    runs = iter([{"plain": plain}, {"w0.1": job}, killed, {"plain": varied or plain}, *scaled])
     monkeypatch.setattr(Check, "_run", lambda *_, **__: Outcome(next(runs)))
     result = Check(SimpleNamespace(isolation="none"), None, None, 10, None, accept, lossy=False).perform()
     return json.loads(report.as_json(result)), report.as_text(result)
@@ -121,6 +122,31 @@ def test_a_difference_is_reported_at_its_first_step():
 
 def test_weights_differ_although_the_gradients_do_not():
     assert found(compare_shards(trace(), trace(moved=2.0), TOLERANCE)) == {"weights": 1}
+
+
+def jump(size, at=4, **options):
+    return trace(lambda step: size * (step >= at), **options)
+
+
+@pytest.mark.parametrize(
+    ("scaled_jobs", "code"),
+    [
+        pytest.param([trace()], 0, id="it is gone"),
+        pytest.param([jump(0.005, at=7), trace()], 0, id="another tie first"),
+        pytest.param([jump(0.005), trace()], 1, id="it returns"),
+        pytest.param([jump(0.005, at=7)] * 3, 1, id="no pair agrees"),
+        pytest.param([trace(lambda step: 1e-6 * 4**step)] * 3, 1, id="drift could hide it"),
+        pytest.param([trace(start=2.0)], 1, id="other initial weights"),
+        pytest.param([Trace()], 1, id="no steps"),
+    ],
+)
+def test_a_small_jump_is_a_finding_unless_runs_from_scaled_weights_agree(monkeypatch, scaled_jobs, code):
+    assert checked(monkeypatch, trace(), jump(0.005), scaled_jobs=scaled_jobs)[0]["exit_code"] == code
+
+
+@pytest.mark.parametrize("job", [jump(0.1), jump(0.005, logged=lambda step: {LOSS: 1.0 + (step >= 4)})])
+def test_a_large_jump_or_another_loss_is_not_taken_for_a_tie(monkeypatch, job):
+    assert checked(monkeypatch, trace(), job, scaled_jobs=[trace()])[0]["exit_code"] == 1
 
 
 def test_a_gradual_drift_is_no_finding_but_is_named():

@@ -33,6 +33,8 @@ def install() -> None:
         control_randomness.vary(recorder)
     if instructions.other_rounding:
         after_import("torch", control_randomness.vary_rounding)
+    if instructions.weight_scale != 1:
+        after_import("torch", lambda torch: control_randomness.scale_weights(instructions.weight_scale, torch))
 
 
 def disable_trackers() -> None:

@@ -64,6 +64,19 @@ def vary_rounding(torch: Any) -> None:
     wrap(torch.optim.Optimizer, "__init__", make_optimizer)
 
 
+def scale_weights(scale: float, torch: Any) -> None:
+    """Multiply parameters by `scale` when an optimizer is created for them."""
+
+    def make_optimizer(original: Callable[..., None], optimizer: Any, *args: Any, **kwargs: Any) -> None:
+        original(optimizer, *args, **kwargs)
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.requires_grad:
+                    parameter.data.mul_(scale)
+
+    wrap(torch.optim.Optimizer, "__init__", make_optimizer)
+
+
 class _Reseeder:
     """Reseeds the global generators of a framework script once, after the first training batch has been chosen.
 
