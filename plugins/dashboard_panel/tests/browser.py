@@ -57,7 +57,7 @@ class Tab:
         self.faults: list[str] = []
         page.set_default_timeout(WAIT_MS)
         page.on("console", lambda message: self._on_console(message.type, message.text))
-        page.on("pageerror", lambda error: self.faults.append(f"error: {error}"))
+        page.on("pageerror", lambda error: self.faults.append(f"error: {error.stack or error}"))
         page.on("request", self._note)
         page.on("websocket", lambda socket: self._check(socket.url))
 
@@ -107,7 +107,7 @@ class Tab:
         """Close the tab and assert that it recorded no faults."""
         self.faults += self.page.locator("p.failed").all_inner_texts()
         self.page.close()
-        assert self.faults == [], self.faults
+        assert self.faults == [], "\n".join(self.faults)
 
     def _on_console(self, kind: str, text: str) -> None:
         if kind in ("error", "warning"):

@@ -184,7 +184,7 @@ def test_acting_without_the_token_is_said(open_page: Callable[..., Tab]) -> None
     for button in ("Remove", "Replace", "Scale"):  # which are Panel's widgets
         with tab.page.expect_console_message(lambda message: "401" in message.text):
             tab.page.get_by_role("button", name=button).click()
-    tab.faults[:] = [fault for fault in tab.faults if "401" not in fault]  # the browser logs the failed request
+    tab.faults[:] = [fault for fault in tab.faults if "status of 401" not in fault]  # the browser logs each one
     tab.page.goto(f"{tab.address}?token=synthetic")
     tab.page.locator("#page-overview .alert", has_text="Straggler").get_by_text("Acknowledge").click()
     expect(tab.page.locator("#page-overview .alert", has_text="acknowledged by the dashboard")).to_have_count(1)
@@ -298,9 +298,8 @@ def test_the_page_names_no_other_server(address: str) -> None:
 @needs_chromium
 def test_a_closed_tab_leaves_nothing(browser: Browser, address: str) -> None:
     """The dashboard reports its number of viewers as a metric, at intervals."""
-    tab = browser.new_page()
-    tab.goto(address)
-    tab.wait_for_selector("html[data-ready=yes]")
+    tab = Tab(browser.new_page(), address)
+    tab.open()
     assert viewers(address, lambda count: count == 1)
     tab.close()
     assert viewers(address, lambda count: count == 0)
