@@ -97,14 +97,14 @@ def test_a_job_with_a_dashboard_survives_a_kill(install, tmp_path, release):
         [in_ci],
     ),
 )
-def test_the_last_releases_adapter_logs_as_plain_python_despite_a_death(install, tmp_path, plugin, variant, column):
-    install(RELEASES[-1], plugin)
+def test_an_old_releases_adapter_logs_as_plain_python_despite_a_death(install, tmp_path, plugin, variant, column):
+    install("bc9e95a2", plugin)
     check_curves(tmp_path, logging_script(plugin), variant, deaths="0@8", names={column})
 
 
 @pytest.mark.thorough
-def test_the_last_releases_commands_work(install, tmp_path):
-    install(RELEASES[-1], "check", "jobs", "replay", "torchrun")
+def test_an_old_releases_commands_work(install, tmp_path):
+    install("bc9e95a2", "check", "jobs", "replay", "torchrun")
     with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=ONE_COORDINATOR) as job:
         assert job.finish().code == 0
         there = {"cwd": tmp_path, "env": job.env}
