@@ -162,6 +162,9 @@ class Check:
             if not compare.start_alike(*traces) or any(found.step == step for found in again.differences):
                 break
             if not again.differences and not again.inconclusive:
+                note = report.TIE.format(step=step, scale=scale)
+                again.not_compared.append(note)
+                again.ignored.append(note)
                 return again
         return None
 

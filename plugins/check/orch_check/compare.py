@@ -49,7 +49,7 @@ class Comparison:
     differences: list[Difference] = field(default_factory=list)  # the first of each quantity
     not_compared: list[str] = field(default_factory=list)
     inconclusive: list[str] = field(default_factory=list)  # quantities whose differences may have a harmless cause
-    ignored: list[str] = field(default_factory=list)  # the notes in `not_compared` that say nothing about training
+    ignored: list[str] = field(default_factory=list)  # the notes in `not_compared` that do not limit the verdict
     before_kill: bool = False  # the two jobs differ without the kill, too
 
 

@@ -23,6 +23,10 @@ NO_FILES = (
     "the saved files, because the check has found none: save outside of hidden and cache folders, and set TMPDIR to a "
     "local disk"
 )
+TIE = (
+    "a small jump of the gradients in step {step}, because both runs agree from initial weights times {scale}: "
+    "rounding has probably tipped a ReLU or a maximum"
+)
 SHOWN_DIFFERENCES = 5
 WIDTH = 110
 

@@ -163,4 +163,5 @@ def test_framework_scripts_pass(check, words, source):
 @pytest.mark.parametrize(("name", "kinds"), [("digits", []), ("bytegpt", []), ("diloco", ["shards"])])
 def test_the_examples_pass(check, name, kinds):
     report = check(*[ACCEPT] * len(kinds), EXAMPLES / name / "train.py")
-    assert (*result(report), report["not_compared"], report["steps"]) == (0, kinds, [], 10)
+    notes = [note for note in report["not_compared"] if "tipped a ReLU" not in note]  # ties depend on the processor
+    assert (*result(report), notes, report["steps"]) == (0, kinds, [], 10)

@@ -141,7 +141,9 @@ def jump(size, at=4, **options):
     ],
 )
 def test_a_small_jump_is_a_finding_unless_runs_from_scaled_weights_agree(monkeypatch, scaled_jobs, code):
-    assert checked(monkeypatch, trace(), jump(0.005), scaled_jobs=scaled_jobs)[0]["exit_code"] == code
+    document, text = checked(monkeypatch, trace(), jump(0.005), scaled_jobs=scaled_jobs)
+    assert document["exit_code"] == code
+    assert ("Ignored:\n  * a small jump of the gradients in step 4" in text) == (code == 0)
 
 
 @pytest.mark.parametrize("job", [jump(0.1), jump(0.005, logged=lambda step: {LOSS: 1.0 + (step >= 4)})])
