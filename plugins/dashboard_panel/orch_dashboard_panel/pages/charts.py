@@ -119,6 +119,8 @@ class LineCard(_ChartCard):
     `height` is in pixels. With `pans`, the viewer can drag the chart sideways.
     """
 
+    _most_flags = 0
+
     def _new_plot(self) -> models.Plot:
         plot: Any = super()._new_plot()
         ticker = models.BasicTicker(desired_num_ticks=5)
@@ -150,13 +152,16 @@ class LineCard(_ChartCard):
             y=[low + 0.03 * (high - low)] * len(chart.marks),
         )  # fmt: skip
         places = markers.placed(chart.flags, chart.start, chart.end, self._pixels())
-        rows = [places.get(flag, (0, "left")) for flag in chart.flags]
+        # Bokeh's Text fails if it is painted while its colour column shrinks, so invisible flags keep the length.
+        self._most_flags = max(self._most_flags, len(chart.flags))
+        flags = [*chart.flags, *[markers.Marker(np.nan, "")] * (self._most_flags - len(chart.flags))]
+        rows = [places.get(flag, (0, "left")) for flag in flags]
         self._layer(
-            "flags", _flag_glyphs, x=[self._x(flag.at_s) for flag in chart.flags],
+            "flags", _flag_glyphs, x=[self._x(flag.at_s) for flag in flags],
             y=[high - 0.085 * (high - low) * row for row, _ in rows], align=[side for _, side in rows],
             offset=[markers.APART * (1 if side == "left" else -1) for _, side in rows],
-            text=[flag.label if flag in places else "" for flag in chart.flags],
-            color=[colors.get(flag.hue, GREY) for flag in chart.flags], behind=[colors.get("card")] * len(rows),
+            text=[flag.label if flag in places else "" for flag in flags],
+            color=[colors.get(flag.hue, GREY) for flag in flags], behind=[colors.get("card")] * len(rows),
         )  # fmt: skip
 
 
