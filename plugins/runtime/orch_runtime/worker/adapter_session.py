@@ -257,6 +257,4 @@ class AdapterLoop(LoaderLoop):
             iteration.watch(None)
             passes.end()
         iteration.watch(None)
-        self._carried.leave()
-        self._context.current_pass.end()
         self._end(iteration)

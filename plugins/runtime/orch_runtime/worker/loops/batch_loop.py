@@ -386,6 +386,7 @@ class BatchLoop:
 
     def leave(self, passes: Passes) -> None:
         """End the inner loop, and seed the random number generators for the post-backward code."""
+        passes.close()
         self.in_inner, self.inner_done, self._is_reported = False, True, False
         self.context.reporter.note(None)
         self._watch.enter(OPTIMIZER)

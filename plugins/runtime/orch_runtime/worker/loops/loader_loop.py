@@ -32,6 +32,7 @@ from orch_runtime.worker.data.loader import Loader
 from orch_runtime.worker.internals import frame_variables
 from orch_runtime.worker.internals.backward_patch import intercept_backward
 from orch_runtime.worker.internals.loop_body import OTHER_LOOP, Body, Done, variables_again
+from orch_runtime.worker.internals.loop_exit import is_breaking
 from orch_runtime.worker.loops.batch_loop import Batch, BatchLoop
 from orch_runtime.worker.loops.passes import Passes
 from orch_runtime.worker.state.loop_variables import LoopVariables
@@ -119,8 +120,17 @@ class LoaderLoop:
         self._stage = IterationStage.OVER  # the error may keep this object alive
 
     def __del__(self) -> None:
-        if self._iteration is not None:
-            self._iteration.watch(None)
+        """End a pass that the script leaves by `break`. After an exception it stays open, for the failure's report."""
+        if self._iteration is None:
+            return
+        self._iteration.watch(None)
+        if self._stage is IterationStage.PASS and is_breaking(sys._getframe().f_back):
+            self._iteration.passes.abandon()
+        elif self._stage is IterationStage.LATE and is_breaking(sys._getframe().f_back):
+            self._context.guard.wrong(
+                f"the script has skipped batch {self._steps.cursor.batch} and then left the loop before its update, "
+                f"while other shards have a gradient for it: put `break` after optimizer.step()"
+            )
 
     def _next(self) -> Any:
         """Return the samples for the next iteration, after finishing the current step if it had no backward pass."""

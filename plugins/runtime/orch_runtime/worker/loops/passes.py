@@ -136,8 +136,31 @@ class Passes:
         """Undo :meth:`load` or :meth:`load_few`, because the loaded samples do not count as a pass of this worker."""
         self._context.prepared.reshard()
         self._steps.restore_buffers()
-        self._steps.carried.leave()
-        self._context.current_pass.end()
+        self.close()
+
+    def close(self) -> None:
+        """End the loaded pass if it is still open, and discard what the script has logged and carried in it.
+
+        A pass is loaded before its shard is assigned, and a new view may leave this worker without any.
+        """
+        if self._is_open:
+            self._steps.carried.leave()
+            self._context.current_pass.end()
+
+    def abandon(self) -> None:
+        """End the loaded pass after a `break`, so that the code after the loop does not depend on its shard."""
+        if not self._is_open:
+            return
+        if len(set(self._bounds)) == 2:  # an undivided batch leaves what it does in plain PyTorch
+            self.close()
+        else:
+            self.drop()
+            seed_all(pass_seed(self._context.spec.seed, self.step, Shard(0)), self._context.generator)
+        self._context.reporter.note(None)
+
+    @property
+    def _is_open(self) -> bool:
+        return self._report is not None and self._report is self._context.current_pass.report
 
     def _load(self, task: ShardSamples, *, spare: bool = False, late: bool = False) -> Any:
         self._watch.enter(DATA)
