@@ -23,6 +23,7 @@ FORWARDED = {
     "orch_core.testing.netns": "orch_testing.netns",
     "orch_core.testing.sync": "orch_testing.sync",
 }
+LEGACY = "orch_runtime.legacy.modules"  # finds the former internal modules that released plugins import
 
 
 def name(attribute: str) -> Any:
@@ -41,8 +42,9 @@ class _Finder:
     """An importer that gives a module of another distribution a second name."""
 
     def find_spec(self, fullname: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        is_module = fullname in FORWARDED and fullname.count(".") > 1
-        return ModuleSpec(fullname, self) if is_module else None  # type: ignore[arg-type]  # Loader is slow to import
+        if fullname in FORWARDED and fullname.count(".") > 1:
+            return ModuleSpec(fullname, self)  # type: ignore[arg-type]  # Loader is slow to import
+        return _import(LEGACY).find_spec(fullname) if fullname.startswith("orch_core.") else None
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Let Python create a placeholder, which :meth:`exec_module` replaces."""

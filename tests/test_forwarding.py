@@ -1,12 +1,14 @@
 """Names that have moved to other distributions stay importable from `orch_core`."""
 
 import importlib
+import pkgutil
 import sys
 
 import pytest
 
 import orch_core
 from orch_core.forwarding import FORWARDED
+from orch_runtime.legacy import modules as legacy
 
 MODULES = [name for name in FORWARDED if name.count(".") > 1]
 
@@ -20,6 +22,11 @@ def test_a_forwarded_module_is_the_module_itself(name):
 def test_a_forwarded_name_is_the_object_itself(name):
     attribute = name.removeprefix("orch_core.")
     assert getattr(orch_core, attribute) is getattr(importlib.import_module(FORWARDED[name]), attribute)
+
+
+@pytest.mark.parametrize("name", [*legacy.MODULES, *legacy.NAMES])
+def test_a_former_module_or_name_still_has_a_successor(name):
+    assert pkgutil.resolve_name(f"orch_core.{name}" if ":" in name else f"orch_core.{name}:__file__")
 
 
 def test_other_names_are_missing_as_usual():

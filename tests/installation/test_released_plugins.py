@@ -44,6 +44,7 @@ def install(tmp_path_factory, monkeypatch):
         monkeypatch.setenv("PYTHONPATH", os.pathsep.join([str(site), str(ROOT)]))
         found = python("-c", f"import importlib.util as u; print(u.find_spec('orch_{plugins[0]}').origin)", cwd=source)
         assert found.startswith(str(site))
+        return site
 
     return install
 
@@ -103,20 +104,40 @@ def test_an_old_releases_adapter_logs_as_plain_python_despite_a_death(install, t
 
 
 @pytest.mark.thorough
-def test_an_old_releases_commands_work(install, tmp_path):
-    install("bc9e95a2", "check", "jobs", "replay", "torchrun")
+@pytest.mark.parametrize(
+    ("plugin", "variant"), [("integration_transformers", "accelerate"), ("integration_lightning", "logger")]
+)
+def test_an_adapter_that_imports_former_modules_gives_todays_weights(install, tmp_path_factory, plugin, variant):
+    def weights():
+        folder = tmp_path_factory.mktemp("job")
+        ended = run_job(folder, logging_script(plugin), variant, workers=2, shards=2, options=ONE_COORDINATOR)
+        assert ended.code == 0, ended.output
+        return ended.summary["weights_sha256"]
+
+    expected = weights()
+    install("59abd4f0", plugin)
+    assert weights() == expected
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("release", ["59abd4f0", pytest.param("bc9e95a2", marks=pytest.mark.thorough)])
+def test_an_old_releases_commands_work(install, tmp_path, release):
+    install(release, "check", "jobs", "torchrun", *["replay"] * (release == "bc9e95a2"))
     with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=ONE_COORDINATOR) as job:
         assert job.finish().code == 0
         there = {"cwd": tmp_path, "env": job.env}
         assert job.name in orch("jobs", **there)
-        orch("replay", "--verify", **there)
+        assert "loss" in orch("jobs", "export", job.name, **there)
+        if release == "bc9e95a2":
+            orch("replay", "--verify", **there)
         orch("check", "--accept-shard-dependence", SMALL, **there)
         orch("torchrun", "--nproc-per-node", "2", ROOT / "plugins/torchrun/tests/scripts/ddp.py", **there)
 
 
 @pytest.mark.thorough
-def test_an_adapter_that_needs_its_own_core_is_refused_with_the_command_to_upgrade(install, tmp_path):
-    install("59abd4f0", "integration_lightning")
+def test_an_adapter_that_cannot_be_imported_is_refused_with_the_command_to_upgrade(install, tmp_path):
+    site = install("59abd4f0", "integration_lightning")
+    (site / "orch_integration_lightning" / "trainer.py").write_text("import orch_core.removed")
     ended = run_job(tmp_path, logging_script("integration_lightning"), "logger", workers=1, options=ONE_COORDINATOR)
     assert (ended.code, ended.summary["restarts"]) == (2, 0), ended.output
     assert re.search(r"orch: w0\.1: .* run pip install .*\[lightning\]", ended.output)
