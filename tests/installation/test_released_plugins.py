@@ -3,11 +3,13 @@
 The plugins are built from the repository's history.
 """
 
+import importlib.util
 import json
 import os
 import re
 import subprocess
 import sys
+import tempfile
 import urllib.request
 import zipfile
 from pathlib import Path
@@ -15,7 +17,10 @@ from pathlib import Path
 import pytest
 
 from orch_testing.live import HANG_S, LiveJob, plain_weights, run_job
+from orch_testing.netns import Hosts, why_not
+from ray_cluster import RayCluster
 from tests.support.frameworks import check_curves
+from tests.support.launched import Launched
 from tests.support.tiers import thorough_except
 
 ROOT = Path(__file__).parents[2]
@@ -141,3 +146,20 @@ def test_an_adapter_that_cannot_be_imported_is_refused_with_the_command_to_upgra
     ended = run_job(tmp_path, logging_script("integration_lightning"), "logger", workers=1, options=ONE_COORDINATOR)
     assert (ended.code, ended.summary["restarts"]) == (2, 0), ended.output
     assert re.search(r"orch: w0\.1: .* run pip install .*\[lightning\]", ended.output)
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
+@pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="`make install-all-tools` installs Ray")
+def test_a_launcher_that_keeps_its_helper_process_starts_agents_after_the_fork(install, tmp_path):
+    install("566e0ff", "launch_ray")
+    with (
+        tempfile.TemporaryDirectory(prefix="ray-") as folder,
+        Hosts(("a", "b")) as hosts,
+        Launched(hosts["a"], tmp_path, RayCluster(hosts, Path(folder)).environment) as job,
+    ):
+        job.start("--workers", "1", "--on", "ray")
+        job.wait_for(lambda status: status["step"])
+        job.orch("stop")
+        assert job.end() == 0, job.output()

@@ -114,6 +114,7 @@ def start(claimed: JobFolder, job: JobFile, words: Sequence[str] = (), *, may_mo
     code = FAILED
     try:
         _leave_terminal(messages)
+        _forget_inherited_helper()
         job = replace(job, agent_pid=os.getpid())
         claimed.write(job)
         claimed.sign()
@@ -158,6 +159,12 @@ def _leave_terminal(messages: int) -> None:
     os.close(messages)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, SIGNALS)
+
+
+def _forget_inherited_helper() -> None:
+    """Make the Ray launcher of commit 566e0ff start its own helper process. It predates `Launcher.detach`."""
+    if driver := sys.modules.get("orch_launch_ray.driver"):
+        driver.connected.cache_clear()
 
 
 def _serve(claimed: JobFolder, job: JobFile, own: Submission, words: Sequence[str]) -> int:
