@@ -25,7 +25,7 @@ UPDATE_AND_PAINT = """async data => {
 def test_flags_that_leave_a_chart_disappear_without_an_error():
     line = Line(label="loss", x=np.arange(100.0), y=np.arange(100.0), color="#00ff00")
     flags = [Marker(at_s, f"w{at_s} lost") for at_s in (10, 40, 70)]
-    counts = iter([1, 1, 3, 1])
+    counts = iter([1, 1, 0, 3, 1, 0])
     card = LineCard("Loss", lambda _: Lines(lines=[line], start=0, end=100, flags=flags[: next(counts)]), key="loss")
 
     def next_plot():
@@ -37,9 +37,9 @@ def test_flags_that_leave_a_chart_disappear_without_an_error():
         tab = Tab(browser.new_page(), "about:blank")
         tab.page.set_content(file_html(next_plot(), "inline"))
         tab.page.wait_for_function("() => Bokeh.documents[0]?.is_idle")
-        one, three, one_again = (
+        one, none, three, one_again, none_again = (
             tab.page.evaluate(UPDATE_AND_PAINT, dict(next_plot().select_one({"name": "loss:flags"}).data))
-            for _ in range(3)
+            for _ in range(5)
         )
         tab.close()
-    assert one == one_again != three
+    assert none == none_again != one == one_again != three
