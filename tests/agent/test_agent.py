@@ -9,6 +9,7 @@ import time
 import uuid
 from pathlib import Path
 
+import psutil
 import pytest
 
 from orch_runtime.local import proc
@@ -60,6 +61,11 @@ class Run:
             except (OSError, IndexError):
                 continue
         return found
+
+    def kill_worker(self, worker):
+        """Send SIGKILL to a worker, but not to its helpers, which have its environment and may have lower PIDs."""
+        (process,) = (one for one in psutil.Process(self.process.pid).children() if worker_of(one.pid) == worker)
+        process.kill()
 
     def wait_for_files(self, *names):
         wait_until(lambda: all((self.folder / n).exists() for n in names), f"{names} never came")
@@ -152,8 +158,7 @@ def test_a_used_up_job_ends_without_any_leader(run):
 def test_a_killed_worker_is_replaced_by_the_next_incarnation(run):
     job = run(worker=WAITS, leader="starts")
     job.wait_for_files("up-w0.1", "up-w1.1")
-    victim = next(pid for pid in job.living() if worker_of(pid) == "w0.1")
-    os.kill(victim, signal.SIGKILL)
+    job.kill_worker("w0.1")
     job.wait_for_files("up-w0.2")
     job.process.send_signal(signal.SIGINT)
     assert job.end()[0]["exit_code"] == 130
@@ -224,8 +229,8 @@ def test_helpers_of_a_killed_worker_go_with_it(run):
     wait_until(lambda: sum(worker_of(pid) == "w0.1" for pid in job.living()) >= 3, "some never came")
     mine = {pid for pid in job.living() if worker_of(pid) == "w0.1"}
     assert len(mine) == 3
-    os.kill(min(mine), signal.SIGKILL)
-    wait_until(lambda: not mine & set(job.living()), "helpers stayed")
+    job.kill_worker("w0.1")
+    wait_until(lambda: not mine & set(job.living()), lambda: f"some of {mine} are still among {job.living()}")
     job.process.send_signal(signal.SIGINT)
     assert job.end()[0]["exit_code"] == 130
     assert not job.living()
@@ -237,7 +242,7 @@ def test_a_killed_guardian_is_no_harm(run):
     guardian = next(pid for pid, command in job.living().items() if "orphan_guardian.py" in command)
     os.kill(guardian, signal.SIGKILL)
     wait_until(lambda: proc.state(guardian) in ("Z", "X", ""), "the guardian stayed")
-    os.kill(next(pid for pid in job.living() if worker_of(pid) == "w0.1"), signal.SIGKILL)
+    job.kill_worker("w0.1")
     job.wait_for_files("up-w0.2")
     job.process.kill()
     job.nothing_left(within_s=5)
