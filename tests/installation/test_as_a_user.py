@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from orch_core import __version__
-from orch_testing.live import LiveJob, plain_weights
+from orch_testing.live import LiveJob
 
 TREE = Path(__file__).parents[2]
 PROJECTS = [TREE / "pyproject.toml", *TREE.glob("plugins/*/pyproject.toml")]
@@ -82,8 +82,11 @@ def build_tools(tmp_path_factory):
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory):
     """Provide the digest of the weights that the README's script has under plain Python."""
-    (script := tmp_path_factory.mktemp("plain") / "train.py").write_text(SCRIPT)
-    return plain_weights(script, shards=3)
+    folder = tmp_path_factory.mktemp("plain")
+    (folder / "train.py").write_text(SCRIPT)
+    env = os.environ | {"ORCH_SEED": "7", "ORCH_SHARDS": "3", "ORCH_SUMMARY": "summary.json", "OMP_NUM_THREADS": "1"}
+    subprocess.run([sys.executable, "train.py"], cwd=folder, env=env, check=True)  # too long for `plain_weights`
+    return json.loads((folder / "summary.json").read_text())["weights_sha256"]
 
 
 @pytest.fixture
