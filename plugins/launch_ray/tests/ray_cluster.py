@@ -28,6 +28,7 @@ class RayCluster:
         token.write_text(os.urandom(32).hex())
         self.environment: Mapping[str, str] = {
             **os.environ,
+            "HOME": str(private_home(folder)),
             "RAY_ADDRESS": address,
             "RAY_AUTH_TOKEN_PATH": str(token),
             "TMPDIR": str(folder),
@@ -53,6 +54,18 @@ class RayCluster:
                 stderr=subprocess.STDOUT,
             )
         assert started.wait(START_S) == 0, said.read_text()
+
+
+def private_home(folder: Path) -> Path:
+    """Create a home folder for Ray's processes, with which they do not query cloud metadata addresses.
+
+    Even with usage statistics off, Ray's head node asks the metadata services of three clouds where it is running,
+    unless the home folder has the configuration file of a cluster that Ray has launched.
+    """
+    home = folder / "home"
+    home.mkdir()
+    (home / "ray_bootstrap_config.yaml").write_text("provider: {type: local}\n")
+    return home
 
 
 def runs_an_agent(host: Host) -> bool:
