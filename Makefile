@@ -31,13 +31,16 @@ ARGS    ?=
 PYTEST   := OMP_NUM_THREADS=1 PATH="$(CURDIR)/$(TOOLS)/bin:$$PATH:$(CURDIR)/$(BIN)" $(PY) -m pytest
 # More processes than cores, because many tests wait.
 PARALLEL := -n 3 --dist worksteal
+# Each target that runs tests records their CPU times, and prints the largest.
+TIMES     = build/cpu-times-$@.jsonl
 # A selection by ARGS has its own file, so that it neither uses nor ends an unfinished run of all tests.
 RESULTS  := build/test-$(if $(ARGS),some,all)$(if $(PART),-$(subst /,-of-,$(PART))).jsonl
 
 # Runs the tests that OPTIONS select, and those with time limits alone. Exit code 5 means that a run has no test.
 parallel_then_alone = \
-	$(PYTEST) $(1) -m "not clock" $(PARALLEL) --durations 25 $(ARGS); parallel=$$?; [ $$parallel != 2 ] || exit 2; \
-	$(PYTEST) $(1) -m clock --durations 5 $(ARGS); case $$parallel,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
+	rm -f $(TIMES); \
+	$(PYTEST) $(1) -m "not clock" $(PARALLEL) --cpu-times $(TIMES) $(ARGS); parallel=$$?; [ $$parallel != 2 ] || exit 2; \
+	$(PYTEST) $(1) -m clock --cpu-times $(TIMES) $(ARGS); case $$parallel,$$? in 0,0|0,5|5,0) ;; *) exit 1;; esac
 
 # Where the environment forbids Python to keep what it has compiled, every process compiles torch again: 2 s each time.
 unexport PYTHONDONTWRITEBYTECODE
@@ -71,7 +74,7 @@ help: ## Show this list
 ##@ Test (ARGS="-k name" or ARGS=PATH selects tests)
 
 test: $(COMPILED) ## Run the quick tests, among them real jobs with kills
-	@$(PYTEST) --tier quick $(PARALLEL) $(ARGS)
+	@rm -f $(TIMES); $(PYTEST) --tier quick $(PARALLEL) --cpu-times $(TIMES) $(ARGS)
 
 test-system: $(COMPILED) install-system-tools ## Run the rest of CI: mutants, and every feature from end to end
 	@$(call parallel_then_alone,--tier system)

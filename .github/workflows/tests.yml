@@ -28,6 +28,11 @@ jobs:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run
+      - if: always()
+        uses: actions/upload-artifact@v4
+        with:
+          name: cpu-times
+          path: build/cpu-times-*.jsonl
 
   all:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'

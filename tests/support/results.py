@@ -5,9 +5,7 @@ that the file lists as passed are not run again. Failed and skipped tests are.
 """
 
 import json
-import os
 from collections import defaultdict
-from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -20,7 +18,7 @@ class Results:
 
     def __init__(self, path: Path, *, writes: bool) -> None:
         self._path, self._writes = path, writes
-        self._passed, self._cpu_s = passed_tests(path), 0.0
+        self._passed = passed_tests(path)
         self._reports: defaultdict[str, list[pytest.TestReport]] = defaultdict(list)
 
     def pytest_report_header(self) -> str:
@@ -28,18 +26,6 @@ class Results:
 
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         keep_only(config, items, lambda item: item.nodeid not in self._passed)
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-        """Add the CPU time of a test and of the processes that it has waited for to its last report."""
-        report = yield
-        if report.when == "teardown":
-            before, self._cpu_s = self._cpu_s, sum(os.times()[:4])
-            report.user_properties.append(("cpu_seconds", round(self._cpu_s - before, 2)))
-        return report
-
-    def pytest_collection_finish(self) -> None:
-        self._cpu_s = sum(os.times()[:4])
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record a test after its teardown, which can still fail it."""
