@@ -17,7 +17,7 @@ OPTIONS = ["--coordinators", "1", "--transport", "collective", "--overlap", "on"
 JOBS = [(3, "cpu", 4), (2, "cpu", 16), (3, "cpu", 17), (4, "cpu", 17), (3, "accelerator", 4)]
 
 
-@pytest.mark.parametrize(("workers", "device", "kills"), thorough_except(JOBS, JOBS[:1]))
+@pytest.mark.parametrize(("workers", "device", "kills"), thorough_except(JOBS, [(3, "cpu", 4)]))
 def test_nobody_hangs_and_no_bit_changes(tmp_path, workers, device, kills):
     chance = random.Random(workers)
     with LiveJob(tmp_path, SCRIPT, str(10**9), device, workers=workers, shards=5, options=OPTIONS) as job:

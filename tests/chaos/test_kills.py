@@ -3,7 +3,7 @@
 import random
 import signal
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +19,6 @@ LONG = {"EPOCHS": "20", "PAUSE": "0.06", "CRAWL_AT": "80"}  # of 100 steps: the 
 LONGER = {**LONG, "EPOCHS": "40", "CRAWL_AT": "180"}
 SHARDS = 6  # two for each of three workers, three for each of two
 GATE = "gate"  # in the job's folder; see `hurry`
-
-
-def some(cases: Collection[str]) -> list[object]:
-    """Return the cases, of which CI runs every other one. The simulator goes through all of them, and many more."""
-    return thorough_except(cases, [*cases][::2])
 
 
 pytestmark = pytest.mark.live
@@ -127,7 +122,7 @@ def check_fired(job: LiveJob, armed: str) -> None:
     assert unfired(job, armed) == []
 
 
-@pytest.mark.parametrize("point", some(ONE_WORKER))
+@pytest.mark.parametrize("point", thorough_except(ONE_WORKER, ["contributed", "applied", "before-first-view"]))
 def test_a_worker_killed_at(point: str, tmp_path: Path) -> None:
     armed = f"{point}:{ONE_WORKER[point]}:kill@w1.1"
     with small(tmp_path, workers=3, env={**CALM, "ORCH_FAILPOINTS": armed}) as job:
@@ -138,12 +133,18 @@ def test_a_worker_killed_at(point: str, tmp_path: Path) -> None:
 PARTNERS = ("another worker", "the leader")
 POINTS = (*ONE_WORKER, "hello-sent", "state-half-sent", "state-half-received", "followed")
 PAIRS = [(point, partner) for point in POINTS for partner in PARTNERS]
+PAIRS_IN_CI = [
+    ("contributed", "another worker"),
+    ("applied", "the leader"),
+    ("hello-sent", "another worker"),
+    ("state-half-received", "the leader"),
+]
 
 
-@pytest.mark.parametrize(("point", "partner"), thorough_except(PAIRS, PAIRS[::5]))
+@pytest.mark.parametrize(("point", "partner"), thorough_except(PAIRS, PAIRS_IN_CI))
 def test_a_failpoint_with_a_second_death(point: str, partner: str, tmp_path: Path) -> None:
     """Points of joins and view changes need a first death that brings them about: then there are three. The simulator
-    searches through such pairs; a fifth of them is enough for CI, with both partners and both kinds of points."""
+    searches through such pairs; four are enough for CI, with both partners and both kinds of points."""
     needs_first = point not in ONE_WORKER
     step = ONE_WORKER.get(point, "2" if point == "hello-sent" else "*")  # a hello's step is its view
     victim = {"state-half-sent": "w0.1", "state-half-received": "w2.2", "followed": "w2.2"}.get(point, "w1.1")
@@ -164,7 +165,15 @@ def test_a_failpoint_with_a_second_death(point: str, partner: str, tmp_path: Pat
         check(hurry(job, 3), LONG)
 
 
-@pytest.mark.parametrize("case", some(TWO_WORKERS))
+TWO_DEATHS_IN_CI = [
+    "in two shards",
+    "while greeting",
+    "the joiner in the middle of the state",
+    "the rest of the view but one",
+]
+
+
+@pytest.mark.parametrize("case", thorough_except(TWO_WORKERS, TWO_DEATHS_IN_CI))
 def test_two_deaths(case: str, tmp_path: Path) -> None:
     with disturbed(tmp_path, {**LONG, "ORCH_FAILPOINTS": TWO_WORKERS[case]}, workers=3) as job:
         job.until("two deaths", lambda: not unfired(job, TWO_WORKERS[case]))
@@ -181,7 +190,7 @@ def test_a_death_while_a_state_is_copied_in_a_view(armed: str, tmp_path: Path) -
         check_fired(job, armed)
 
 
-@pytest.mark.parametrize("point", some(COORDINATORS))
+@pytest.mark.parametrize("point", thorough_except(COORDINATORS, ["before-end-commit", "persist", "send"]))
 def test_a_coordinator_killed_at(point: str, tmp_path: Path) -> None:
     armed = f"{point}:{COORDINATORS[point]}:kill@c0"
     with disturbed(tmp_path, {**LONG, "ORCH_FAILPOINTS": armed}, workers=2) as job:
@@ -271,7 +280,7 @@ MOMENTS: dict[str, Callable[[LiveJob], object]] = {
 }
 
 
-@pytest.mark.parametrize("moment", some(MOMENTS))
+@pytest.mark.parametrize("moment", thorough_except(MOMENTS, ["it makes its folder", "its workers start"]))
 def test_an_orch_run_leaves_nothing_that_is_killed_while(moment: str, tmp_path: Path) -> None:
     with small(tmp_path, workers=3, env={**LONG, "EPOCHS": "400", "LOADERS": "1"}) as job:
         job.until(moment, lambda: MOMENTS[moment](job))

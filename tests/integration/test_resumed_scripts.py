@@ -42,9 +42,9 @@ def step():
 EPOCHS = 4
 
 
-def some(one, other):
-    """Return all pairs. CI runs each of `one` with one of `other`, in turn."""
-    return thorough_except(itertools.product(one, other), [*zip(one, itertools.cycle(other))])
+def pairs(one, other, in_ci):
+    """Return all pairs of cases. `in_ci` maps a case of `one` to the case of `other` with which CI runs it."""
+    return thorough_except(itertools.product(one, other), in_ci.items())
 
 
 def train(folder, loops, *, epochs=EPOCHS, **env):
@@ -99,9 +99,10 @@ BEGINNINGS = {
     "a layer is frozen": "model[0].requires_grad_(epoch == 0)",
     "weights are changed": "torch._foreach_mul_([p.data for p in model.parameters()], 0.9)",
 }
+ENDS_IN_CI = {"the learning rate is set": "stopped", "a layer is frozen": "finished", "weights are changed": "stopped"}
 
 
-@pytest.mark.parametrize(("beginning", "end"), some(BEGINNINGS, ["stopped", "finished"]))
+@pytest.mark.parametrize(("beginning", "end"), pairs(BEGINNINGS, ["stopped", "finished"], ENDS_IN_CI))
 def test_what_is_done_before_the_first_batch_of_an_epoch_counts_in_a_job_that_begins_with_it(beginning, end, tmp_path):
     loops = f"""
         for epoch in run.epochs(int(os.environ["EPOCHS"])):
@@ -150,9 +151,10 @@ SEVERAL = {
                 run.save(f"part{part}.pt", optimizer.state_dict())
     """,
 }
+STOPS_IN_CI = {"two steps with each batch": "4", "two loops in each epoch": "16"}
 
 
-@pytest.mark.parametrize(("loops", "stop_at"), some(SEVERAL, ["4", "16"]))
+@pytest.mark.parametrize(("loops", "stop_at"), pairs(SEVERAL, ["4", "16"], STOPS_IN_CI))
 def test_a_job_with_several_steps_per_batch_or_loops_per_epoch_goes_on_where_it_was(loops, stop_at, tmp_path):
     check(tmp_path, SEVERAL[loops], STOP_AT=stop_at)
 

@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
@@ -51,6 +51,14 @@ def main(scenarios: Mapping[str, Callable[[], Any]], adopt: Callable[[], None]) 
         name = names.pop(0)
         found[name] = [_in_fork(scenarios[name], lambda: None), _in_fork(scenarios[name], adopt)]
     print(json.dumps(found))
+
+
+def by_tier(names: Iterable[str], in_ci: Sequence[str]) -> list[object]:
+    """Return two lists of scenarios for `parametrize`: those `in_ci`, and the others with the mark `thorough`."""
+    import pytest
+
+    others = [name for name in names if name not in in_ci]
+    return [pytest.param(in_ci, id="in CI"), pytest.param(others, id="others", marks=pytest.mark.thorough)]
 
 
 def run(

@@ -34,7 +34,14 @@ def may_have_quick_tests(source: str) -> bool:
 
 
 def thorough_except(cases: Iterable[object], in_ci: Collection[object]) -> list[object]:
-    """Return `cases` for `parametrize`, with the mark `thorough` on those that are not `in_ci`."""
+    """Return `cases` for `parametrize`, with the mark `thorough` on those that are not `in_ci`.
+
+    List `in_ci` by name and not by position, so that a new case does not change what CI runs. Raises ValueError if it
+    names a case that does not exist.
+    """
+    cases = [*cases]
+    if unknown := [case for case in in_ci if case not in cases]:
+        raise ValueError(f"CI is meant to run cases that do not exist: {unknown}")
     return [
         pytest.param(
             *(case if isinstance(case, tuple) else [case]), marks=() if case in in_ci else pytest.mark.thorough

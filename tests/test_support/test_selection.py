@@ -81,6 +81,12 @@ def test_only_a_live_test_in_ci_proves_a_feature(marks, counts):
     assert (features.objections({"healing"}, [test]) == []) is counts
 
 
+def test_a_case_of_ci_cannot_be_renamed_unnoticed():
+    assert [bool(case.marks) for case in tiers.thorough_except("ab", ["b"])] == [True, False]
+    with pytest.raises(ValueError, match="do not exist"):
+        tiers.thorough_except("ab", ["c"])
+
+
 def test_plugins_and_commands_are_features_without_being_listed():
     assert {"launch_ssh", "orch attach", "orch jobs"} <= features.features(TREE)
 

@@ -9,15 +9,24 @@ from orch_dashboard_panel.insights import INSIGHTS
 from orch_dashboard_panel.replay import replay
 from orch_dashboard_panel.rules import default_rules
 from recordings.judge import wrong
-from recordings.judged import JOBS, Judged
+from recordings.judged import JOBS
+from tests.support.tiers import thorough_except
 
 pytestmark = pytest.mark.slow
 
+BY_NAME = {job.name: job for job in JOBS}
+IN_CI = [
+    "calm", "bad-place", "slow-disk", "evaluations", "slow-worker", "hang", "spot-night", "not-replaced",
+    "script-restarts", "one-slow-recovery", "holds-the-interpreter", "elections", "two-are-lost", "one-is-not-replaced",
+    "stand-in", "two-leaders", "one-slow-commit", "long-steps", "half-speed", "slow-moment", "slow-and-dead",
+    "waits-for-data", "waits-for-others", "uneven", "slow-loss", "diverges", "not-finite", "leak", "full-memory",
+    "two-cores", "broken-device", "full-disk", "lost-telemetry", "refused-points",
+]  # fmt: skip
 
-@pytest.mark.parametrize(
-    "job", [pytest.param(job, id=job.name, marks=[pytest.mark.thorough] * (at % 2)) for at, job in enumerate(JOBS)]
-)
-def test_what_is_said_about_a_job_is_right(job: Judged) -> None:
+
+@pytest.mark.parametrize("name", thorough_except(BY_NAME, IN_CI))
+def test_what_is_said_about_a_job_is_right(name: str) -> None:
+    job = BY_NAME[name]
     assert wrong(job, replay(job.store(), default_rules(), job.tick_s)) == []
 
 

@@ -30,12 +30,21 @@ EXPECTED = {
     "WebLoader with stages, three batches": (False, "every worker reads all of WebLoader"),
     "DataLoader subclass": (False, None),
 }
+IN_CI = [
+    "arguments of log",
+    "outputs",
+    "root of a mean",
+    "macro F1, two batches",
+    "confusion matrix",
+    "batch sampler",
+    "WebLoader with stages, three batches",
+]
 
 
-@pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.thorough)])
-def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path, half):
-    expected = dict([*EXPECTED.items()][half::2])
-    scenarios.check(scenarios.run(SCRIPT, tmp_path, [*expected], ENVIRONMENT), expected, BATCH)
+@pytest.mark.parametrize("names", scenarios.by_tier(EXPECTED, IN_CI))
+def test_a_module_computes_and_logs_what_it_does_under_plain_python(tmp_path, names):
+    found = scenarios.run(SCRIPT, tmp_path, names, ENVIRONMENT)
+    scenarios.check(found, {name: EXPECTED[name] for name in names}, BATCH)
 
 
 @pytest.mark.thorough

@@ -35,6 +35,20 @@ TRAINER = {
     "standard deviation": (False, "trainer.own"),
     "no room for trials": (False, "a trial has run out of the device's memory"),
 }
+TRAINER_IN_CI = [
+    "mean",
+    "four micro-batches",
+    "tokens",
+    "totals",
+    "logs in compute_loss",
+    "wrapped loader",
+    "contrastive",
+    "contrastive, three micro-batches",
+    "class weights",
+    "sum",
+    "BatchNorm",
+    "standard deviation",
+]
 LOOPS = {
     "totals": (True, None),
     "meter": (False, "losses.total"),
@@ -49,13 +63,11 @@ LOOPS = {
 }
 
 
-@pytest.mark.parametrize("half", [0, pytest.param(1, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("names", scenarios.by_tier(TRAINER, TRAINER_IN_CI))
 @pytest.mark.proves("same result or a message")
-def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, half):
-    expected = dict([*TRAINER.items()][half::2])
-    scenarios.check(
-        scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, [*expected], ENVIRONMENT), expected, BATCH
-    )
+def test_a_trainer_computes_what_it_computes_under_plain_python(tmp_path, names):
+    found = scenarios.run(SCRIPTS / "trainer_scenarios.py", tmp_path, names, ENVIRONMENT)
+    scenarios.check(found, {name: TRAINER[name] for name in names}, BATCH)
 
 
 @pytest.mark.thorough

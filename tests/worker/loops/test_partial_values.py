@@ -123,9 +123,8 @@ def warnings(capfd):
     return [line for line in capfd.readouterr().err.splitlines() if line.startswith("orch: ")]
 
 
-@pytest.mark.parametrize(
-    ("loss", "warning", "explicit"), [*((*one, True) for one in LOSSES), *((*one, False) for one in LOSSES[::3])]
-)
+@pytest.mark.parametrize("explicit", [True, False])
+@pytest.mark.parametrize(("loss", "warning"), LOSSES)
 def test_a_loss_is_named_once_if_its_gradient_differs_from_that_of_plain_pytorch(alone, capfd, loss, warning, explicit):
     found = gradient(alone(shards=2), loss, explicit=explicit)
     assert torch.allclose(found, gradient(None, loss), rtol=1e-3, atol=1e-4) == (warning is None)
