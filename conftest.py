@@ -10,9 +10,14 @@ import hypothesis
 import psutil
 import pytest
 
+from tests.support import timeout_factor  # first, as its docstring explains
+
+# isort: split
+from orch_testing import live
+from orch_testing.polling import hang_limit
 from tests.support import open_sockets, warm
 
-GRACE_S = 5.0  # to finish what is already ending
+GRACE_S = hang_limit(5.0)  # to finish what is already ending
 HELPERS = ("resource_tracker", "forkserver", warm.NAME)  # there is one of each for the whole session
 
 pytest_plugins = ["tests.support.tiers", "tests.support.results", "tests.support.cpu_time", "tests.support.features"]
@@ -22,7 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.getgroup("orch").addoption("--cold", action="store_true", help="start every process as it starts for users")
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
     """Set up Hypothesis and warm starts, and keep children from inheriting signals that a background job ignores."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -35,6 +40,7 @@ def pytest_configure() -> None:
     # On some CPUs, peft's import of bitsandbytes would download a kernel and run it.
     os.environ["LOCAL_KERNELS"] = f"kernels-community/quantization-bitsandbytes={os.devnull}"
     os.environ.pop("ORCH_NOTIFY", None)  # or the developer would get a message for each test
+    config.pluginmanager.register(timeout_factor)
     warm.install()
     open_sockets.install()
 
@@ -59,6 +65,15 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.collect()
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _reference_runs_are_shared(tmp_path_factory: pytest.TempPathFactory, worker_id: str) -> None:
+    """Give all pytest processes of this run one folder for the results of `plain_weights`."""
+    own = tmp_path_factory.getbasetemp()
+    folder = (own if worker_id == "master" else own.parent) / "references"
+    folder.mkdir(exist_ok=True)
+    os.environ[live.REFERENCES] = str(folder)
 
 
 @pytest.fixture(autouse=True)

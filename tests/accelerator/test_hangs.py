@@ -13,6 +13,7 @@ SCRIPT = Path(__file__).parents[1] / "scripts" / "device_hangs.py"
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.real_timeouts,
     pytest.mark.skipif(torch.accelerator.is_available(), reason="a real device cannot be made to hang safely"),
 ]
 

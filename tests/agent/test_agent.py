@@ -13,12 +13,12 @@ import psutil
 import pytest
 
 from orch_runtime.local import proc
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 pytestmark = pytest.mark.slow
 
 PROGRAM = Path(__file__).with_name("host_program.py")
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 
 
 class Run:

@@ -10,8 +10,9 @@ from orch_runtime.agent.spawn.death_watch import DeathWatch
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.local import lifeline
 from orch_runtime.local.lifeline import Lifeline
+from orch_testing.polling import hang_limit
 
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 BIG = 512 << 20
 PROGRAM = f"""
 import os, time

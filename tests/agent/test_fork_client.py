@@ -28,11 +28,11 @@ from orch_runtime.agent.spawn.environment import (
 from orch_runtime.agent.spawn.fork_client import SLOW_S, ForkClient
 from orch_runtime.agent.spawn.log_pump import LogPump
 from orch_runtime.agent.spawn.process import Spawner
-from orch_testing.polling import await_until
+from orch_testing.polling import await_until, hang_limit
 
 pytestmark = pytest.mark.slow
 
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 
 
 class Bench:

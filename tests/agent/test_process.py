@@ -11,8 +11,9 @@ import pytest
 from orch_runtime.agent.spawn import orphan_guardian
 from orch_runtime.agent.spawn.process import Spawner
 from orch_runtime.local import syscalls
+from orch_testing.polling import hang_limit
 
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 
 
 def refuse(*_):

@@ -215,6 +215,7 @@ def test_a_worker_and_the_leader_die_together(tmp_path: Path) -> None:
     assert summary["leader_changes"]
 
 
+@pytest.mark.real_timeouts
 def test_a_stopped_worker_is_replaced_and_does_no_harm_when_it_thaws(tmp_path: Path) -> None:
     with disturbed(tmp_path, LONG, workers=3) as job:
         job.wait_step(5)

@@ -36,7 +36,7 @@ MOST_WORKERS = 6
 LONG_FREEZE_S = 3.0  # longer than silence is tolerated
 JOINER_S = 5.0  # how long a new life is waited for
 
-pytestmark = [pytest.mark.live]
+pytestmark = [pytest.mark.live, pytest.mark.real_timeouts]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from orch_runtime.local import proc
+from orch_testing.polling import hang_limit
 
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 PROGRAM = """
 import ctypes, os, signal, sys
 from orch_core.cli import container_init

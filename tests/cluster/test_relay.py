@@ -5,8 +5,9 @@ from contextlib import closing
 
 from orch_core.contracts.address import split
 from orch_runtime.cluster.relay import Relay
+from orch_testing.polling import hang_limit
 
-WAIT_S = 20.0
+WAIT_S = hang_limit(20.0)
 
 
 def address(server: socket.socket) -> str:

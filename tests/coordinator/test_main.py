@@ -229,6 +229,7 @@ def wait_for_words(job: Job, name: str, words: str) -> None:
     wait_until(lambda: words in (job.folder / f"{name}.log").read_text(), job.logs, timeout_s=HANG_S)
 
 
+@pytest.mark.real_timeouts
 def test_a_minority_says_that_it_has_no_quorum_until_the_others_are_back(job: Job) -> None:
     job.start()
     leader = job.status(led)["leader"]
@@ -241,6 +242,7 @@ def test_a_minority_says_that_it_has_no_quorum_until_the_others_are_back(job: Jo
     job.status(led)
 
 
+@pytest.mark.real_timeouts
 def test_a_stopped_leader_is_left_and_takes_its_place_again_as_a_follower(job: Job) -> None:
     async def scenario() -> str:
         async with LeaderStream(job.addresses, TOKEN, "w0.1") as stream, asyncio.timeout(HANG_S):

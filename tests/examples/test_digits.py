@@ -10,8 +10,9 @@ import pytest
 import torch
 
 from orch_testing.live import Ended, LiveJob, run_plain
+from orch_testing.polling import hang_limit
 
-HANGS_S = 280  # a bound on hangs, not on speed
+HANGS_S = hang_limit(280)  # a bound on hangs, not on speed
 SCRIPT = Path(__file__).parents[2] / "examples" / "digits" / "train.py"
 
 

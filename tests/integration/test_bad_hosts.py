@@ -21,7 +21,7 @@ LIMIT_S = 90.0
 SEIZE, DETACH, TRACE_EXIT = 0x4206, 17, 0x40  # ptrace(2)
 thorough = pytest.mark.thorough
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.real_timeouts]
 
 
 @pytest.fixture(scope="module")

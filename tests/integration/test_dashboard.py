@@ -20,10 +20,10 @@ from browser import CHARTS, CHROMIUM, MISSING, TIMELESS, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
 from orch_testing.live import LiveJob, members, plain_weights
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
-WAIT_S = 60.0
+WAIT_S = hang_limit(60.0)
 POLL_S = 0.1
 SHARDS, EPOCHS, STEPS = 6, "60", "300"
 FIGURE = r"[\d.]+\s*m?s"

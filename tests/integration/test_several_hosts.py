@@ -15,7 +15,7 @@ from tests.support.several_hosts import SeveralHosts
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 ENV = {"EPOCHS": "60", "PAUSE": "0.05", "CRAWL_AT": "280"}  # and until the gate is open
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.real_timeouts]
 
 
 def hosts(folder: Path) -> SeveralHosts:

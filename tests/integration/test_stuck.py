@@ -11,7 +11,7 @@ from orch_testing.live import LiveJob, plain_weights
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 CALM = {"EPOCHS": "4", "PAUSE": "0.01"}
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.real_timeouts]
 
 
 def plain() -> str:

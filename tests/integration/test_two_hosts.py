@@ -59,6 +59,7 @@ INTERRUPTED = 130
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.real_timeouts,
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
 ]
 

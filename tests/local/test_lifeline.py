@@ -9,8 +9,9 @@ import pytest
 
 from orch_runtime.local import lifeline
 from orch_runtime.local.lifeline import Lifeline, killed_by
+from orch_testing.polling import hang_limit
 
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 HOLDS = """
 import ctypes, os, sys, threading, time
 from orch_runtime.local import lifeline

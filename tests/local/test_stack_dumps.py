@@ -11,8 +11,9 @@ import pytest
 
 from orch_core.contracts.stack_messages import Unknown
 from orch_runtime.local import stack_dumps, stack_frames
+from orch_testing.polling import hang_limit
 
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 HANGS = {
     "deadlock": "lock = threading.Lock(); lock.acquire(); lock.acquire()",
     "loop": "while True: pass",

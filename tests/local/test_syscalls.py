@@ -8,8 +8,9 @@ import subprocess
 import pytest
 
 from orch_runtime.local import syscalls
+from orch_testing.polling import hang_limit
 
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 
 
 def test_a_process_gets_a_signal_through_its_descriptor_which_can_be_read_when_it_has_ended():

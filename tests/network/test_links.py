@@ -10,8 +10,9 @@ import pytest
 from orch_core.contracts.address import joined
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import hosts, links
+from orch_testing.polling import hang_limit
 
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 
 
 def address(listener: socket.socket) -> str:

@@ -21,9 +21,10 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from orch_core.contracts.errors import ConfigurationError
 from orch_core.network import certificate_authority, links, tls
 from orch_core.network.certificate_authority import Identity, identity
+from orch_testing.polling import hang_limit
 
 TOKEN, ANOTHER = "0123456789abcdef" * 2, "fedcba9876543210" * 2
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close with a reset
 
 

@@ -117,6 +117,7 @@ def test_a_seed_is_a_schedule():
 
 
 @pytest.mark.slow
+@pytest.mark.real_timeouts
 def test_a_seed_is_the_same_schedule_in_every_process():
     command = [sys.executable, "-m", "tests.simulator", "--seeds", "20", "--processes", "1", "--json"]
     found = []

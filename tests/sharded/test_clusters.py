@@ -16,7 +16,7 @@ from tests.sharded import test_lockstep
 from tests.sharded.test_lockstep import SHARDS, UNDER_TEST, Job, check_summary
 from tests.support.launched import JOB, Launched, members
 
-pytestmark = [pytest.mark.live, pytest.mark.thorough, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.live, pytest.mark.real_timeouts, pytest.mark.thorough, pytest.mark.timeout(1800)]
 needs_hosts = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 
 

@@ -215,6 +215,7 @@ def test_a_paused_job_gives_its_state_to_a_new_worker(tmp_path):
 
 
 @pytest.mark.thorough
+@pytest.mark.real_timeouts
 def test_workers_with_a_stopped_process_are_replaced_and_others_leave_when_asked(tmp_path):
     with Job(tmp_path) as job:
         for rank, number in [(1, signal.SIGSTOP), (0, signal.SIGSTOP), (1, signal.SIGTERM), (0, signal.SIGTERM)]:
@@ -245,6 +246,7 @@ def test_an_exception_in_one_process_ends_the_job_with_its_own_message(tmp_path,
 
 @pytest.mark.thorough
 @pytest.mark.skipif(netns.why_not() is not None, reason=str(netns.why_not()))
+@pytest.mark.real_timeouts
 def test_a_job_on_two_hosts_with_tls_survives_a_death_and_a_partition(tmp_path):
     controls = tmp_path / "controls"
     controls.mkdir()

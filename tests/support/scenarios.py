@@ -17,8 +17,10 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Any
 
+from orch_testing.polling import hang_limit
+
 SHARDS = 3
-HANG_S = 600
+HANG_S = hang_limit(600)
 ROUTINE = re.compile(r"trains on orch|^trials check|^trial \d+ took")  # messages that every job prints
 _sizes: SimpleQueue[int] = SimpleQueue()  # not a list, whose changes orch would undo and merge
 

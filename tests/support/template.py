@@ -40,6 +40,7 @@ IMPORTED = (
     *("orch_runtime.frontend.code_pinning", "orch_runtime.frontend.output.job_outcome", "orch_runtime.plugin"),
     *("orch_runtime.frontend.resume.checkpoint_choice", "orch_runtime.local.own_packages", "orch_guard.default_guard"),
     *("orch_consensus_raft.replica", "orch_sync_allreduce.strategy", "orch_checkpoint_local.store"),
+    *("orch_runtime.cli.commands.checkpoint", "orch_runtime.cli.commands.status", "orch_runtime.cli.job_client"),
     *("cryptography.hazmat.backends.openssl", "cryptography.hazmat.primitives.serialization"),
     *("cryptography.x509", "encodings.idna", "packaging.requirements", "rich.console", "rich.table"),
 )
@@ -149,6 +150,8 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
         netns.enter(order.network)
     if order.leads_session:
         os.setsid()
+    if order.leads_group:
+        os.setpgid(0, 0)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
     if order.starts_jobs:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -159,7 +162,7 @@ def _become(fds: Sequence[int]) -> Sequence[str]:
         theirs.close()
         warm.install(warm.Template(ours))
     if order.environment.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
-        sys.path[:0] = warm.PROJECT_PATH.split(os.pathsep)
+        sys.path[:0] = order.environment["PYTHONPATH"].split(os.pathsep)
     forking.adapt(order.environment)
     _show(order)
     _open_streams(order.environment, "-u" in warm.split_flags(order.command)[0])

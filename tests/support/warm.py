@@ -6,13 +6,16 @@ processes. After :func:`install`, ``subprocess`` forks them from a *template* th
 
 The new process is a child of the requester, with the requested arguments, environment, descriptors and working
 directory, also as seen in /proc. ``tests/test_support/test_warm.py`` checks that both ways to start look the same. A
-forked `orch run` or torchrun gets its own template, from which it starts its processes. Scripts that begin by importing
-a large library are forked from a further template that has it (:mod:`tests.support.preloads`).
+forked `orch run` or torchrun gets its own template, from which it starts its processes, and so does a script if its
+environment has `STARTS_PROCESSES`. Scripts that begin by importing a large library are forked from a further template
+that has it (:mod:`tests.support.preloads`).
 """
 
+import importlib.machinery
 import itertools
 import json
 import os
+import pkgutil
 import socket
 import subprocess
 import sys
@@ -21,6 +24,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from orch_core import timeouts
 from orch_runtime.agent.spawn import exec_wrapper
 from orch_runtime.agent.spawn.environment import LARGE_MODELS
 from orch_runtime.local.shared_memory import memory_file
@@ -31,23 +35,27 @@ NAME = "tests.support.template"
 ROOM = 16384  # bytes for the environment of any process, and a quarter of it for its arguments
 COMMAND = "orch_core.cli.main"
 TORCHRUN = "torch.distributed.run"
+DETACHED = "orch_runtime.cluster.submit.local_daemon"
 MODULES = (
     NAME,
     COMMAND,
     TORCHRUN,
     "orch_integration_transformers.wrappers.main",
+    DETACHED,
+    "orch_testing.sync_runner",
     "orch_torchrun.process.fork_server",
     "orch_runtime.coordinator.main",
     "orch_runtime.worker.main",
     "orch_runtime.worker.fork_server_start",
 )
-STARTS_JOBS = ("run", "resume", "agent", "worker", "torchrun")  # subcommands
+STARTS_JOBS = ("run", "resume", "agent", "worker", "torchrun", "plugins")  # subcommands
+STARTS_PROCESSES = "TEST_STARTS_PROCESSES"  # a variable
 
 #: What libraries and Python itself read only when a process begins, so that it is the template's for all.
 SETTLED = {"OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "7", "GLIBC_TUNABLES": LARGE_MODELS}
 #: What the template sets up in each process.
 ADAPTED = ("PYTHONIOENCODING", "PYTHONUNBUFFERED", "PYTHONUTF8")
-#: The one PYTHONPATH that it sets up too, because these folders have neither start-up code nor any of its modules.
+#: A PYTHONPATH that is known to have neither start-up code nor any of the template's modules.
 PROJECT_PATH = os.pathsep.join([f"{sys.prefix}/trackers", str(Path(__file__).parents[1] / "scripts")])
 
 cold = False  # whether everything starts as it does for users
@@ -64,12 +72,15 @@ class Order:
     leads_session: bool
     ends_with_parent: bool
     network: str = ""  # the file of another network namespace
+    leads_group: bool = False
 
     @property
     def starts_jobs(self) -> bool:
         """Whether the command starts further processes and therefore gets its own template."""
-        is_job = COMMAND in self.command and any(verb in self.command for verb in STARTS_JOBS)
-        return is_job or TORCHRUN in self.command
+        match split_flags(self.command)[1]:
+            case ["-m", module, *words]:
+                return module in (TORCHRUN, DETACHED) or (module == COMMAND and not {*words}.isdisjoint(STARTS_JOBS))
+        return STARTS_PROCESSES in self.environment
 
 
 class Template:
@@ -90,14 +101,27 @@ class Template:
             return False
         if any(environment.get(name, value) != value for name, value in SETTLED.items()):
             return False
+        if self._is_of_job and timeouts.factor_in(environment) != timeouts.FACTOR:
+            return False
         names = {n for n in environment.keys() | self._environment.keys() if n.startswith(("PYTHON", "LD_"))}
-        if environment.get("PYTHONPATH") == PROJECT_PATH and "PYTHONPATH" not in self._environment:
+        if "PYTHONPATH" not in self._environment and _only_adds_modules(environment.get("PYTHONPATH", "")):
             names.remove("PYTHONPATH")
         return all(environment.get(n) == self._environment.get(n) for n in names - SETTLED.keys() - set(ADAPTED))
+
+    def with_timeouts(self, environment: Mapping[str, str]) -> "Template":
+        """Return a template that has imported orch with the timeout factor of `environment`."""
+        if (factor := timeouts.factor_in(environment)) == timeouts.factor_in(self._environment):
+            return self
+        if factor not in self._derived:
+            self._derived[factor] = other = Template()
+            other._environment = self._environment | {timeouts.VARIABLE: str(factor)}
+        return self._derived[factor]
 
     def preloading(self, modules: Sequence[str], environment: Mapping[str, str]) -> "Template":
         """Return a template that has also imported `modules`, with those variables of `environment` that they read."""
         if self._is_of_job or not modules:  # a job's template has the modules of its script already
+            return self
+        if environment.get("PYTHONPATH", PROJECT_PATH) != PROJECT_PATH:  # no other test would use that template
             return self
         read = {name: value for name, value in environment.items() if name.startswith(preloads.READ_AT_IMPORT)}
         if (key := (*modules, *sorted(read.items()))) not in self._derived:
@@ -164,7 +188,7 @@ class Popen(subprocess.Popen[Any]):
         network, words = _on_host([os.fsdecode(word) for word in (args if isinstance(args, list | tuple) else [args])])
         command, is_launched = _unwrapped(words)
         environment = os.environ if env is None else env
-        plain = (executable, shell, gid, gids, uid, umask, group) == (None, False, None, None, None, -1, -1)
+        plain = (executable, shell, gid, gids, uid, umask) == (None, False, None, None, None, -1) and group in (-1, 0)
         known = plain and close_fds and preexec_fn in (None, end_with_parent) and is_ours(command)
         if cold or not known or _is_on_other_host() or not _template.fits(environment):
             options = (executable, preexec_fn, close_fds, pass_fds, cwd, env)
@@ -178,9 +202,11 @@ class Popen(subprocess.Popen[Any]):
             leads_session,
             is_launched or preexec_fn is not None,
             network,
+            leads_group=group == 0,
         )
         given = [number if pipe == -1 else pipe for number, pipe in enumerate((pipes[0], pipes[3], pipes[5]))]
-        template = _template.preloading(preloads.modules_for(command, cwd or ".", environment), environment)
+        modules = preloads.modules_for(command, cwd or ".", environment)
+        template = _template.with_timeouts(environment).preloading(modules, environment)
         self.pid = template.fork(order, cwd or ".", [*given, *pass_fds])
         self._child_created = True
         self._close_pipe_fds(*pipes)  # type: ignore[attr-defined]
@@ -200,6 +226,18 @@ def split_flags(command: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the flags of a Python command that the template supports, and the words after them."""
     flags = [*itertools.takewhile(("-P", "-u").__contains__, command[1:])]
     return flags, [*command[1 + len(flags) :]]
+
+
+def _only_adds_modules(python_path: str) -> bool:
+    """Return whether a PYTHONPATH is set, and has neither start-up code nor a module that hides an installed one."""
+    folders = python_path.split(os.pathsep)
+    if python_path == PROJECT_PATH or not all(map(os.path.isabs, folders)):
+        return python_path == PROJECT_PATH
+    others = [folder for folder in sys.path if folder not in folders]
+    return not any(
+        module.name.endswith("customize") or importlib.machinery.PathFinder.find_spec(module.name, others)
+        for module in pkgutil.iter_modules(folders)
+    )
 
 
 def _on_host(command: list[str]) -> tuple[str, list[str]]:

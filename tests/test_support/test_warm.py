@@ -110,6 +110,15 @@ def test_a_forked_process_is_what_a_cold_start_makes(start, tmp_path, is_of_job)
     assert [len({*drawn}) for drawn in zip(seeds, of_sibling, of_cold, strict=True)] == [3] * len(seeds)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("module", "is_forked"), [("new_plugin", True), ("numpy", False), ("sitecustomize", False)])
+def test_a_python_path_prevents_a_fork_only_if_it_could_change_the_template(start, tmp_path, module, is_forked):
+    (site := tmp_path / "site").mkdir()
+    (site / f"{module}.py").write_text("print('found')")
+    program = f"import sys, {module}; print('torch' in sys.modules)"
+    assert start(False, program=program, env={"PYTHONPATH": str(site)}).stdout.split() == ["found", str(is_forked)]
+
+
 @pytest.mark.skipif(netns.why_not() is not None, reason=str(netns.why_not()))
 def test_it_is_forked_on_another_host_too(tmp_path, monkeypatch):
     script = tmp_path / "where.py"

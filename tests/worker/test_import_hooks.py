@@ -7,8 +7,9 @@ import textwrap
 import pytest
 
 from orch_runtime.worker.internals.import_hooks import ImportHooks
+from orch_testing.polling import hang_limit
 
-HANG_S = 120
+HANG_S = hang_limit(120)
 
 
 @pytest.fixture

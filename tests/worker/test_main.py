@@ -10,10 +10,11 @@ from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Failure
 from orch_core.plugins import FLUSH_S
 from orch_testing.otlp import Receiver
+from orch_testing.polling import hang_limit
 
 pytestmark = pytest.mark.slow
 
-HANG_S = 120
+HANG_S = hang_limit(120)
 EVICTED = 75
 #: A C call that never returns. Sleeping would not do: a signal ends it, and then the script might be through first.
 LOCK_TWICE = "mutex = ctypes.create_string_buffer(64); [ctypes.CDLL(None).pthread_mutex_lock(mutex) for _ in '12']"

@@ -19,14 +19,14 @@ import pytest
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
 from orch_testing.die_with_parent import end_with_parent
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 from tests.support.ports import is_listening
 
 PROGRAM = "azurite-blob"
 ACCOUNT = "devstoreaccount1"
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="  # everybody's
 VERSION = "2021-08-06"
-START_S = 60.0
+START_S = hang_limit(60.0)
 
 pytestmark = [
     pytest.mark.slow,

@@ -19,14 +19,14 @@ from orch_checkpoint_obstore import clouds
 from orch_checkpoint_obstore.store import BucketStore
 from orch_core.testing.checkpoint import CheckpointSuite
 from orch_testing.die_with_parent import end_with_parent
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 from tests.support.intensity import by_intensity
 from tests.support.ports import is_listening
 from tests.support.power_cuts import survive_power_cuts
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
 PROGRAMS = ("radosgw", "radosgw-admin", "ceph", "ceph-mon", "ceph-osd")
-START_S = 60.0
+START_S = hang_limit(60.0)
 SETTINGS = """\
 [global]
 fsid = {cluster}

@@ -22,10 +22,10 @@ from orch_consensus_raft.transport import Transport
 from orch_core.contracts.consensus import Leadership, ReplicaSpec
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
-from orch_testing.polling import await_until
+from orch_testing.polling import await_until, hang_limit
 
 A, B, C = (CoordinatorId(name) for name in ("c0", "c1", "c2"))
-PATIENCE_S = 20.0
+PATIENCE_S = hang_limit(20.0)
 
 
 def bound() -> socket.socket:

@@ -8,11 +8,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from orch_core.network.certificate_authority import identity
+from orch_testing.polling import hang_limit
 
 NAME = "cluster.example"
 TOKEN = "0123456789abcdef0123456789abcdef"  # for the certificate
 LIMIT = 1 << 20
-START_S = 20.0
+START_S = hang_limit(20.0)
 
 
 class Proxy:

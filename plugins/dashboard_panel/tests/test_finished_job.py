@@ -14,10 +14,11 @@ from websockets.sync.client import connect
 from browser import CHARTS, CHROMIUM, MISSING, Tab, chromium
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel.process import DashboardProcess
+from orch_testing.polling import hang_limit
 from synthetic import LASTED_S, past
 
 DAY_S = 86_400.0
-WAIT_S = 20.0
+WAIT_S = hang_limit(20.0)
 
 
 @pytest.fixture(scope="module")

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 RULES = str(files("orch_dashboard_panel") / "default_rules.yaml")
-WAIT_S = 60.0
+WAIT_S = hang_limit(60.0)
 CONFIGURATION = """
 global: {{scrape_interval: 1s, evaluation_interval: 1s}}
 rule_files: ['{rules}']

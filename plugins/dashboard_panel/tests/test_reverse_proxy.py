@@ -18,6 +18,7 @@ from playwright.sync_api import Browser, expect
 from browser import CHROMIUM, MISSING, Tab, chromium
 from orch_dashboard_panel.access_control import page_token
 from orch_dashboard_panel.reverse_proxy import relative
+from orch_testing.polling import hang_limit
 from proxy import NAME, Proxy, certificate, proxied
 
 DOCS = Path(__file__).parents[3] / "docs/reference/dashboard/README.md"
@@ -39,7 +40,7 @@ http {{
   }}
 }}
 """
-START_S = 20.0
+START_S = hang_limit(20.0)
 
 
 @contextmanager

@@ -23,10 +23,10 @@ from orch_core.contracts.errors import PluginError
 from orch_core.contracts.ids import JobName
 from orch_dashboard_panel import server
 from orch_dashboard_panel.process import DashboardProcess
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 TOKEN = "0123456789abcdef"
-WAIT_S = 20.0
+WAIT_S = hang_limit(20.0)
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from orch_demo.command import NAMES, load, play
 from orch_demo.scenario_context import Stage
 from orch_testing import netns
 
-pytestmark = pytest.mark.live
+pytestmark = [pytest.mark.live, pytest.mark.real_timeouts]
 TIMED = ("efficiency", "faults", "partition", "scaling", "storm")  # they claim speeds, or that pauses are short
 TESTED = [name for name in NAMES if name != "night"]  # the dashboard's tests look at that one
 MARKS = dict.fromkeys(TIMED, pytest.mark.clock)

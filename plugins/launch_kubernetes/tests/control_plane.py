@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from kubelet import Kubelet
 from orch_testing.netns import Host
+from orch_testing.polling import hang_limit
 
 PROGRAMS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl")
 CONTROLLERS = (
@@ -23,7 +24,7 @@ CONTROLLERS = (
     "taint-eviction-controller",
 )
 README = Path(__file__).parents[1] / "README.md"
-START_S = 180.0
+START_S = hang_limit(180.0)
 KUBECONFIG = """\
 apiVersion: v1
 kind: Config

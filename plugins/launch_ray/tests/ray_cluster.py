@@ -7,10 +7,11 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from orch_testing.netns import Host, Hosts
+from orch_testing.polling import hang_limit
 
 RAY = (sys.executable, "-m", "ray.scripts.scripts")
 PORT = 6379
-START_S = 180.0  # a node needs 5 s, and a minute where everything is busy
+START_S = hang_limit(180.0)  # a node needs 5 s, and a minute where everything is busy
 STORE = 80_000_000  # bytes of memory for objects; there are none
 
 

@@ -22,6 +22,7 @@ HAS_RAY = importlib.util.find_spec("ray") is not None
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.real_timeouts,
     pytest.mark.thorough,
     pytest.mark.timeout(900),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from orch_testing.netns import Host
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 CONFIGURATION = """\
 ClusterName=lab
@@ -32,7 +32,7 @@ PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
 NODE = "NodeName={name} NodeAddr={address} {size} State=UNKNOWN"
 SMALL, BY_CORES = "CPUs=2 RealMemory=1000", "SelectTypeParameters=CR_Core\n"
-START_S = 20.0
+START_S = hang_limit(20.0)
 
 
 class Cluster:

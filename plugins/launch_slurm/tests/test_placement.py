@@ -19,6 +19,7 @@ from orch_testing.polling import wait_until
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.real_timeouts,
     pytest.mark.thorough,
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(

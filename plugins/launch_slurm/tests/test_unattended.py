@@ -15,6 +15,7 @@ from tests.support.launched import JOB, ORCH, Launched, Status, members
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.real_timeouts,
     pytest.mark.timeout(500),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
     pytest.mark.skipif(

@@ -88,6 +88,7 @@ def test_orch_torchrun_reports_a_stall_and_a_failure_with_a_command_that_keeps_t
 
 @ON_HOSTS
 @pytest.mark.parametrize("mode", ["run", pytest.param("torchrun", marks=pytest.mark.thorough)])
+@pytest.mark.real_timeouts
 def test_another_host_sends_the_messages_after_the_submitting_host_is_lost(tmp_path, mode):
     with (
         Hosts("abcz") as hosts,
@@ -117,6 +118,7 @@ def test_another_host_sends_the_messages_after_the_submitting_host_is_lost(tmp_p
 
 @ON_HOSTS
 @pytest.mark.thorough
+@pytest.mark.real_timeouts
 def test_a_job_that_has_lost_its_only_coordinator_reports_its_stall_and_its_end(tmp_path):
     (tmp_path / "begin").touch()
     with (

@@ -11,13 +11,14 @@ import torch
 from orch_core.contracts.errors import ConfigurationError
 from orch_runtime.worker.diagnostics.reproducibility import OTHER_SAMPLES
 from orch_runtime.worker.internals import split_by_rank
+from orch_testing.polling import hang_limit
 from plugins.streams.tests.sources import Numbers, Unrepeatable, Whole
 from plugins.streams.tests.test_stream_loader import batches_of, plain, script_with
 from tests.worker.loops.threaded_job import Job, strategy
 
 __all__ = ["strategy"]  # a fixture
 
-HANG_S = 120
+HANG_S = hang_limit(120)
 
 
 def own_rank():

@@ -29,9 +29,9 @@ import pytest
 from orch_core.contracts.consensus import Committed, Consensus, Leadership, ReplicaMembership
 from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
-from orch_testing.polling import await_until
+from orch_testing.polling import await_until, hang_limit
 
-PATIENCE_S = 30.0
+PATIENCE_S = hang_limit(30.0)
 POLL_S = 0.005  # for conditions that the contract has no event for
 
 _A, _B, _C = (CoordinatorId(f"c{number}") for number in (7, 8, 9))  # replicas that join

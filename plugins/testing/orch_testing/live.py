@@ -13,7 +13,9 @@ Example::
     assert ended.summary["weights_sha256"] == plain_weights(SCRIPT)
 """
 
+import fcntl
 import functools
+import hashlib
 import json
 import os
 import signal
@@ -34,10 +36,12 @@ from orch_runtime.api.connections import Inspector
 from orch_runtime.api.host import marked_processes, stat_fields
 from orch_testing.die_with_parent import end_with_parent
 from orch_testing.polling import Hung as Hung
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 MARKER = "ORCH_TEST_MARKER"
-HANG_S = 120.0
+REFERENCES = "ORCH_TEST_REFERENCES"
+HANG_S = hang_limit(120.0)
+ENDING_S = hang_limit(5.0)  # for the other processes of a job, once `orch run` has exited
 POLL_S = 0.1  # each status costs the test and the coordinators several milliseconds
 _ORCH = (sys.executable, "-P", "-m", "orch_core.cli.main")  # like `orch`, without the working directory's modules
 
@@ -265,7 +269,7 @@ class LiveJob:
 
     # acting
 
-    def orch(self, *argv: str, timeout_s: float = 60.0) -> str:
+    def orch(self, *argv: str, timeout_s: float = HANG_S / 2) -> str:
         """Run an orch subcommand against this job.
 
         Args:
@@ -314,7 +318,7 @@ class LiveJob:
         status = self.wait("all coordinators", lambda s: all(c["pid"] for c in s["coordinators"]))
         return {c["id"]: int(c["pid"]) for c in status["coordinators"]}
 
-    def finish(self, timeout_s: float = HANG_S, grace_s: float = 5.0) -> Ended:
+    def finish(self, timeout_s: float = HANG_S, grace_s: float = ENDING_S) -> Ended:
         """Wait for the job to end.
 
         Args:
@@ -437,7 +441,8 @@ def run_plain(
 def plain_weights(script: Path, *, shards: int | str = DEFAULT_SHARDS, **env: str) -> str:
     """Return the reference `weights_sha256` of a script: that of a run under plain Python with seed 7.
 
-    The result is cached for the rest of the process.
+    The result is cached for the rest of the process. Processes whose ORCH_TEST_REFERENCES names the same folder
+    also share it.
 
     Args:
         script: The training script.
@@ -447,6 +452,18 @@ def plain_weights(script: Path, *, shards: int | str = DEFAULT_SHARDS, **env: st
     Raises:
         AssertionError: If the script fails or writes no summary.
     """
+    if not (shared := os.environ.get(REFERENCES)):
+        return _train_alone(script, shards, env)
+    key = repr((str(script), Path(script).read_bytes(), str(shards), sorted(env.items())))
+    with Path(shared, hashlib.sha256(key.encode()).hexdigest()).open("a+") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)  # another process may be training it
+        file.seek(0)
+        if not (digest := file.read()):
+            file.write(digest := _train_alone(script, shards, env))
+    return digest
+
+
+def _train_alone(script: Path, shards: int | str, env: Mapping[str, str]) -> str:
     with tempfile.TemporaryDirectory() as folder:
         ended = run_plain(Path(folder), script, shards=shards, env=env)
     assert ended.code == 0, ended.output

@@ -1,11 +1,20 @@
 """Polling for tests, for conditions that have no event to wait on, such as a file or another process's status."""
 
 import asyncio
+import os
 import time
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-TIMEOUT_S = 60.0
+from orch_core import timeouts
+
+
+def hang_limit(seconds: float) -> float:
+    """Return a test's limit on a wait that only detects a hang, multiplied by ORCH_TIMEOUT_FACTOR."""
+    return seconds * timeouts.factor_in(os.environ)
+
+
+TIMEOUT_S = hang_limit(60.0)
 INTERVAL_S = 0.005
 
 T = TypeVar("T")

@@ -39,11 +39,12 @@ from orch_runtime.api.dataplane import (
     Window,
     reach,
 )
+from orch_testing.polling import hang_limit
 from orch_testing.sync_rules import Broken, Gradients, Observation, RuleBroken, observe
 
 T = TypeVar("T")
 
-JOIN_S = 60.0  # a bound on hangs, not on speed
+JOIN_S = hang_limit(60.0)  # a bound on hangs, not on speed
 BUCKET_BYTES = 80_000  # small enough that the suite's model has several buckets
 
 

@@ -9,10 +9,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from orch_testing import live
 from orch_testing.live import MARKER, LiveJob
+from orch_testing.polling import hang_limit
 
 SMALL = Path(__file__).parents[3] / "tests" / "scripts" / "small.py"
-WAIT_S = 30.0
+WAIT_S = hang_limit(30.0)
 PROGRAM = """
 import sys, time
 from pathlib import Path
@@ -61,3 +63,14 @@ def test_the_job_of_a_killed_test_ends_with_it(tmp_path: Path) -> None:
     for process in left:
         process.kill()
     assert not left
+
+
+def test_a_reference_run_is_shared_until_its_script_changes(tmp_path, monkeypatch):
+    runs = []
+    monkeypatch.setattr(live, "_train_alone", lambda *arguments: runs.append(arguments) or f"digest {len(runs)}")
+    monkeypatch.setenv(live.REFERENCES, str(tmp_path))
+    weights, script = live.plain_weights.__wrapped__, tmp_path / "train.py"  # as in a new process each time
+    script.write_text("first")
+    assert [weights(script), weights(script), weights(script, EPOCHS="2")] == ["digest 1", "digest 1", "digest 2"]
+    script.write_text("second")
+    assert weights(script) == "digest 3"

@@ -15,9 +15,10 @@ import psutil
 import pytest
 
 from orch_testing.netns import Host, Hosts, why_not
+from orch_testing.polling import hang_limit
 
 SILENCE_S = 0.3  # long for one bridge
-HANG_S = 10.0
+HANG_S = hang_limit(10.0)
 
 pytestmark = pytest.mark.skipif(why_not() is not None, reason=str(why_not()))
 

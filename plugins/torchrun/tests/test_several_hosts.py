@@ -18,6 +18,7 @@ from torchrun_jobs import DDP, IN_NAMESPACES, PATIENCE_S, Command, lose
 
 pytestmark = [
     pytest.mark.live,
+    pytest.mark.real_timeouts,
     pytest.mark.timeout(2 * PATIENCE_S),
     pytest.mark.skipif(why_not() is not None, reason=str(why_not())),
 ]

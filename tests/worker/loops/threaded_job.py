@@ -33,9 +33,9 @@ from orch_runtime.worker.standalone import standalone_bridge
 from orch_runtime.worker.view.control_bridge import ControlBridge, Ended
 from orch_runtime.worker.view.peers import Listener, Peers
 from orch_runtime.worker.view.state_receiver import StateReceiver
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
-HANG_S = 120.0
+HANG_S = hang_limit(120.0)
 SHARDS, EPOCHS, BATCH, SAMPLES = 5, 3, 10, 40
 STEPS = EPOCHS * SAMPLES // BATCH
 

@@ -32,7 +32,7 @@ from orch_runtime.worker.sharded import local_shards, whole_tensors
 from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_testing.checkpoint import MemoryStore
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 WORKERS = ("w0.1", "w1.1")
@@ -46,7 +46,7 @@ WHOLE = {
     "buffer": torch.tensor(5),
 }
 DIMENSION = {"rows": 0, "columns": 1, "one": 0, "copied": None}
-HANG_S = 20
+HANG_S = hang_limit(20)
 
 
 class Sharded:

@@ -35,12 +35,12 @@ from orch_runtime.worker.state.history import History
 from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.state.tensorfile import parse, pieces
 from orch_testing.checkpoint import MemoryStore, write_empty
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
 FACTS = {"job": "test", "started_at": 1.5, "seed": 7}
 TENSORS = [torch.arange(12.0).view(3, 4), torch.tensor(5), torch.zeros(0), torch.full((7,), 1.5, dtype=torch.bfloat16)]
 WORKERS = tuple(WorkerId(f"w{place}.1") for place in range(5))
-HANG_S = 20
+HANG_S = hang_limit(20)
 POLLS = 12  # more than the writing of a part takes
 
 
@@ -682,7 +682,7 @@ def test_a_store_that_hangs_at_the_end_holds_nobody_up_and_a_slow_one_gets_its_t
     member.checkpoints.end(ViewNumber(1), lambda: snapshot(18))
     began = time.monotonic()
     member.checkpoints.close()
-    assert time.monotonic() - began < HANG_S / 2
+    assert time.monotonic() - began < 10
     assert [order for order, _ in member.unsaved] == [1], "one that was never ordered, so that the leader hears of it"
     assert "the last checkpoint is missing; `orch checkpoint ls` shows if there is an older one" in member.unsaved[0][1]
     store.go_on.set()

@@ -19,10 +19,10 @@ from orch_runtime.worker.settings import WorkerSettings
 from orch_runtime.worker.view.control_bridge import Announcement, ControlBridge
 from orch_runtime.worker.view.control_thread import ControlThread, fail_on_callback_errors, steps_per_s
 from orch_runtime.worker.view.recovery_clock import RecoveryClock
-from orch_testing.polling import await_until
+from orch_testing.polling import await_until, hang_limit
 from tests.support.control import ControlPlane
 
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 
 
 class Member:

@@ -17,8 +17,9 @@ from orch_runtime.protocol.worker.member_events import LinkAccepted, LinkOpened,
 from orch_runtime.worker.sharded.local_rank_thread import LocalRankThread
 from orch_runtime.worker.view.peers import LinkWatch, Listener, Peers
 from orch_runtime.worker.view.state_sender import StateSender
+from orch_testing.polling import hang_limit
 
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 A, B = WorkerId("w0.1"), WorkerId("w1.1")
 
 

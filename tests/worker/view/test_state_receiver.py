@@ -21,10 +21,10 @@ from orch_runtime.worker.view.control_bridge import ControlBridge
 from orch_runtime.worker.view.greetings import LENGTH, Greeting
 from orch_runtime.worker.view.state_receiver import StateReceiver
 from orch_runtime.worker.view.token_proof import admit
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 from tests.worker.view.test_state_sender import snapshot
 
-HANG_S = 20.0
+HANG_S = hang_limit(20.0)
 
 
 class Member:

@@ -22,9 +22,9 @@ from orch_runtime.worker.state.snapshot import Snapshot
 from orch_runtime.worker.view import state_sender as module
 from orch_runtime.worker.view.greetings import framed
 from orch_runtime.worker.view.state_sender import StateSender
-from orch_testing.polling import wait_until
+from orch_testing.polling import hang_limit, wait_until
 
-HANG_S = 60.0
+HANG_S = hang_limit(60.0)
 FOLLOWER = WorkerId("w2.2")
 
 

@@ -7,9 +7,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from orch_runtime.worker.view.token_proof import NONCE_BYTES, OPENING, PROOF_BYTES, admit, greet_and_wait
+from orch_testing.polling import hang_limit
 
 TOKEN, ADDRESS, GREETING = "the job's token", "127.0.0.1:1", b"hello"
-HANG_S = 30.0
+HANG_S = hang_limit(30.0)
 
 
 @pytest.fixture

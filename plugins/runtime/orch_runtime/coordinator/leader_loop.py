@@ -31,6 +31,7 @@ from orch_core.contracts.errors import ConfigurationError, LeadershipLost
 from orch_core.contracts.ids import CoordinatorId
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import AgentStatus, ProcessState, Status, WorkerStatus
+from orch_core.timeouts import scaled
 from orch_runtime.coordinator import save_spans
 from orch_runtime.coordinator.consensus_membership import ConsensusMembership
 from orch_runtime.coordinator.election_monitor import ElectionMonitor
@@ -48,7 +49,7 @@ MEASURED_S = 1.0  # metrics are exported this often, so that a missing leader sh
 REST_S = 200e-6  # between two rounds of the loop, for each worker: about ten times what a round costs
 RESTS_FROM = 9  # workers
 COMMANDS_LIMIT = 16
-RESIGN_AFTER_S = 3.0  # the leader resigns after this long without a status; doubles each time in a row
+RESIGN_AFTER_S = scaled(3.0)  # the leader resigns after this long without a status; doubles each time in a row
 RESIGN_AFTER_LIMIT_S = 60.0
 
 logger = logging.getLogger(__name__)

@@ -12,14 +12,15 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_f
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage, Unreachable
 from orch_core.network.calls import channel, met_other_job, met_plain_server
 from orch_core.network.hosts import leaves_host
+from orch_core.timeouts import scaled
 from orch_runtime.rpc import wire
 from orch_runtime.rpc.tls_mismatch import EARLIER_RELEASE
 from orch_runtime.rpc.v1 import control_pb2 as pb
 from orch_runtime.rpc.v1 import control_pb2_grpc
 from orch_runtime.status_types import CoordinatorRow, StatusJson
 
-INSPECT_S = 1.0
-COMMAND_S = 5.0
+INSPECT_S = scaled(1.0)
+COMMAND_S = scaled(5.0)
 WHO = "cli"
 
 

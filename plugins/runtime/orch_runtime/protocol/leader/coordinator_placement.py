@@ -26,10 +26,11 @@ from orch_core.contracts.cluster_state import ClusterState, Replica
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
 from orch_core.contracts.status import AgentStatus
+from orch_core.timeouts import scaled
 from orch_runtime.protocol.leader.failure_detector import STALE_S, Observed
 
-LOST_S = 3.0  # a coordinator that crashes is restarted within this time
-CATCH_UP_S = 20.0  # for a new coordinator to start and to receive the log
+LOST_S = scaled(3.0)  # a coordinator that crashes is restarted within this time
+CATCH_UP_S = scaled(20.0)  # for a new coordinator to start and to receive the log
 PROBATION_S = 1.2  # the backend lists a learner that has never answered as unheard within this time
 EVEN_S = 2 * CATCH_UP_S  # an even number of voters waits this long for a new coordinator that works
 SURPLUS_S = 3.0  # all agents report to a new leader within this time, so the group does not shrink earlier

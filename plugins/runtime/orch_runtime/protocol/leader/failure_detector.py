@@ -27,6 +27,7 @@ from typing import Generic, NamedTuple, TypeAlias, TypeVar
 from orch_core.contracts.cluster_state import ClusterState, View
 from orch_core.contracts.ids import BEFORE_FIRST_STEP, AgentId, CoordinatorId, GlobalStep, Step, ViewNumber, WorkerId
 from orch_core.contracts.status import AgentStatus, Phase, ProcessReport, ProcessState, WorkerStatus
+from orch_core.timeouts import scaled
 from orch_runtime.protocol.exit_codes import how_it_ended, in_local_rank
 from orch_runtime.protocol.sharding.optimizer_holders import lost, nothing
 from orch_runtime.protocol.worker.member import EVICTED
@@ -35,9 +36,9 @@ HEARTBEAT_S = 0.5  # how often every worker and agent sends a status; the limits
 MISSED_S = 1.2 * HEARTBEAT_S
 STALE_S = 2 * HEARTBEAT_S
 GREET_S = HEARTBEAT_S  # a worker that is back exchanges hellos within this time, because peers keep redialing
-SILENCE_S = 2.0
+SILENCE_S = scaled(2.0)
 LARGE_JOB_SILENCE_S = 15.0  # for a large job's leader, which may be overloaded; keepalives find one that is gone in 4 s
-STALL_S = 30.0
+STALL_S = scaled(30.0)
 UNHEARD_S = 600.0
 STEP_FACTOR = 1.5  # the others wait this many typical steps for the next one before a silent member goes
 PAUSE_S = 10.0  # ... and this much longer once it has taken part in a step during its silence

@@ -33,13 +33,14 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
+from orch_core.timeouts import scaled
 from orch_runtime.protocol.leader import device_hangs
 from orch_runtime.protocol.leader.device_hangs import PATIENCE_STEPS, STALLED_S, Outcome, stalled_s
 from orch_runtime.protocol.leader.failure_detector import Heard, Observed, is_stale
 from orch_runtime.protocol.leader.views import install
 from orch_runtime.protocol.leader.worker_lifecycle import DEATHS_KEPT
 
-PATIENCE_S = 10.0
+PATIENCE_S = scaled(10.0)
 TRIAL_PATIENCE_S = 600.0
 STACKS_S = 3.0  # if the agent has not sent the stacks by then, the event is published without them
 SLOWER_FACTOR, SLOWER_S = 10, 600.0  # a wait is reported if it exceeds the last reported one by either

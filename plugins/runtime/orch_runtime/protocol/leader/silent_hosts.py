@@ -8,12 +8,13 @@ from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationSt
 from orch_core.contracts.host_messages import SilentHost
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId, worker_id
 from orch_core.contracts.status import ProcessState
+from orch_core.timeouts import scaled
 from orch_runtime.protocol.leader.failure_detector import HEARTBEAT_S, SILENCE_S, STALE_S, Observed
 
 SILENT_KEPT, REMEMBERED_KEPT = 256, 4096  # in the cluster state, and by the leader; most lost hosts never return
 BATCH = 64  # events in one commit. Too many would displace others before any agent has received them
 LARGE_JOB_REST_S = 1.0  # between two batches: hosts seem silent to an overloaded leader, and a commit goes to all
-FIRST_REPORT_S = 6.0  # an agent finds a new leader within this time
+FIRST_REPORT_S = scaled(6.0)  # an agent finds a new leader within this time
 
 
 class SilentHosts:

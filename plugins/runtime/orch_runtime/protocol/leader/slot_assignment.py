@@ -31,10 +31,11 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
 from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.status import AgentProgress, Offer, ProcessState
+from orch_core.timeouts import scaled
 from orch_runtime.protocol.leader.bad_hosts import Capacity, is_set_aside, machine_of, set_aside
 from orch_runtime.protocol.leader.failure_detector import STALL_S, TICK_S, Observed
 
-LOST_S = 3.0
+LOST_S = scaled(3.0)
 MAIN_S = 60.0  # from the loss of the main worker's host: many platforms have replaced one by then
 NOBODY = AgentId("")
 CLAIM_S = 2 * LOST_S  # a slot that another agent has held for this long stays with that agent

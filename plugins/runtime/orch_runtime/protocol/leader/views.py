@@ -55,6 +55,7 @@ from orch_core.contracts.ids import (
 )
 from orch_core.contracts.job import UNHEARD, JobStatus
 from orch_core.contracts.status import Phase, WorkerStatus
+from orch_core.timeouts import scaled
 from orch_runtime.protocol.leader import main_worker
 from orch_runtime.protocol.leader.admission import joiners, ready
 from orch_runtime.protocol.leader.failure_detector import (
@@ -82,7 +83,8 @@ from orch_runtime.protocol.leader.recutting import stays_until
 from orch_runtime.protocol.leader.slot_assignment import without_device
 from orch_runtime.protocol.sharding.optimizer_holders import lost
 
-START_PATIENCE_S = 10.0  # view 1 begins without the rest, this long after the last worker reported or became ready
+# view 1 begins without the rest, this long after the last worker reported or became ready
+START_PATIENCE_S = scaled(10.0)
 # additional wait if a missing worker's host, which may be booting, could have a newer checkpoint
 NEWEST_PATIENCE_S = 60.0
 HAND_OVER_S = 30.0  # for a drained worker, whose strategy state may have to wait for a slow step

@@ -9,10 +9,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from orch_core.contracts.ids import WorkerId, worker_order
+from orch_core.timeouts import scaled
 
 FORMING_DEADLINE_S = 1.0  # for a link to a neighbour, when a view starts
 ON_DEMAND_DEADLINE_S = 2.0  # for any other link: as long as an existing link may be silent
-SLOW_PEER_S = 30.0  # for a peer whose kernel has accepted: as long as the leader lets a running process be silent
+# for a peer whose kernel has accepted: as long as the leader lets a running process be silent
+SLOW_PEER_S = scaled(30.0)
 CHECK_S = 0.25  # between two checks
 
 
