@@ -100,10 +100,11 @@ def test_when_all_owners_of_a_parameter_die_training_goes_on_from_a_checkpoint(t
 @pytest.mark.thorough
 def test_every_optimizer_that_can_have_owners_trains_to_the_same_weights(tmp_path: Path) -> None:
     script = SMALL.with_name("owned_optimizers.py")
-    env = {"EPOCHS": "6", "PAUSE": "0.03"}
+    env = {"EPOCHS": "6", "PAUSE": "0.03", "GATE": str(tmp_path / GATE)}
     with LiveJob(tmp_path, script, shards=3, env=env, workers=3, options=["--sync", "paramserver"]) as job:
         job.wait_step(8)
         job.kill_worker("w1.1")
+        (tmp_path / GATE).touch()
         ended = job.finish()
     assert ended.code == 0, ended.output[-4000:]
     assert ended.summary is not None

@@ -85,7 +85,7 @@ def test_a_job_goes_on_with_any_number_of_workers(tmp_path, script, epochs, step
 
 @pytest.mark.parametrize("script", [SMALL, ROLLOUTS], ids=["the-same-data", "data-anew-in-each-epoch"])
 def test_a_job_that_was_stopped_within_an_epoch_goes_on_there(tmp_path, script):
-    env = {"EPOCHS": "100", "PAUSE": "0.02"}
+    env = {"EPOCHS": "100", "PAUSE": "0.02", "CRAWL_AT": "16", "GATE": "never-opened"}
     options = ["--coordinators", "1", "--checkpoint-every", "1"]
     with LiveJob(tmp_path, script, workers=1, shards=2, options=options, env=env) as job:
         job.wait_step(8)

@@ -19,8 +19,9 @@ def shards_of(status, place):
 
 @pytest.mark.thorough
 def test_a_slow_worker_carries_fewer_shards_and_changes_no_bit(tmp_path: Path) -> None:
-    with LiveJob(tmp_path, SMALL, workers=3, env=SLOW) as job:
+    with LiveJob(tmp_path, SMALL, workers=3, env={**SLOW, "GATE": str(tmp_path / "gate")}) as job:
         job.wait("a lighter deal for w1", lambda s: (n := shards_of(s, "w1")) is not None and 0 < n < 4)
+        (tmp_path / "gate").touch()
         ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
     assert ended.summary is not None
@@ -30,7 +31,9 @@ def test_a_slow_worker_carries_fewer_shards_and_changes_no_bit(tmp_path: Path) -
 
 @pytest.mark.thorough
 def test_an_equal_deal_stays_equal(tmp_path: Path) -> None:
-    with LiveJob(tmp_path, SMALL, workers=3, env=SLOW, options=["--deal", "equal"]) as job:
+    env = {**SLOW, "GATE": str(tmp_path / "gate")}
+    with LiveJob(tmp_path, SMALL, workers=3, env=env, options=["--deal", "equal"]) as job:
         job.wait_step(30)
         assert shards_of(job.status(), "w1") == 4
+        (tmp_path / "gate").touch()
         assert job.finish().code == 0

@@ -45,7 +45,7 @@ def test_a_worker_and_the_leader_are_replaced_on_a_full_disk(tmp_path):
 
 @pytest.mark.thorough
 def test_the_other_hosts_learn_of_a_full_disk_and_the_weights_do_not(tmp_path):
-    env = {"EPOCHS": "30", "PAUSE": "0.05"}
+    env = {"EPOCHS": "30", "PAUSE": "0.05", "GATE": str(tmp_path / "gate")}
     with small_disk(tmp_path / "b") as disk, SeveralHosts(tmp_path, SMALL, env) as job:
         join = job.start_coordinators("127.0.0.1", 1, "--workers", "2", "--shards", str(DEFAULT_SHARDS))
         for name in "ab":
@@ -54,6 +54,7 @@ def test_the_other_hosts_learn_of_a_full_disk_and_the_weights_do_not(tmp_path):
         fill(disk)
         os.kill(next(row["pid"] for row in status["workers"] if row["host"] == "b"), signal.SIGKILL)
         job.wait_until_told("a", "the disk of b that holds")
+        (tmp_path / "gate").touch()
         assert (job.end("a"), job.end("b")) == (0, 0), job.outputs()
     summary = json.loads((tmp_path / "b.json").read_text())
     assert (summary["weights_sha256"], summary["restarts"]) == (plain_weights(SMALL, EPOCHS=env["EPOCHS"]), 1)

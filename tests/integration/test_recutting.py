@@ -8,6 +8,7 @@ import pytest
 from orch_testing.live import LiveJob, members, plain_weights, run_job
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "tight_memory.py"
+STEPS = 120  # of the script
 FITS = "12"  # samples: a quarter of the batch
 
 pytestmark = pytest.mark.live
@@ -16,7 +17,8 @@ thorough = pytest.mark.thorough
 
 def drained(folder, *options, **env):
     flags = ["--recut-after", "0.2", *options]
-    return LiveJob(folder, SCRIPT, workers=4, shards=None, options=flags, env={**env, "GATE": str(folder / "gate")})
+    env |= {"GATE": str(folder / "gate"), "PAUSE": "0.2", "CRAWL_AT": str(STEPS - 40)}
+    return LiveJob(folder, SCRIPT, workers=4, shards=None, options=flags, env=env)
 
 
 def drain(job):
@@ -44,7 +46,7 @@ def repeatable_cuts(job, **env):
     ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
     summary = ended.summary
-    assert (summary["steps"], summary["lost_steps"], summary["bit_exact"]) == (300, 0, True)
+    assert (summary["steps"], summary["lost_steps"], summary["bit_exact"]) == (STEPS, 0, True)
     assert re.search(rf"repeat with +--seed 7 --shards {summary['cuts']}\n", ended.output)
     assert summary["weights_sha256"] == plain_weights(SCRIPT, shards=summary["cuts"], **env)
     return re.sub(r"@\d+", "", summary["cuts"])

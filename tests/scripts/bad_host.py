@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 
 import orch_core as orch
 from orch_testing import fake_device, fake_host
+from orch_testing.gate import Gate
 
 fault = os.environ.get("FAULT", "")
 while "ORCH_WORKER" in os.environ and not Path("go").exists():
@@ -29,6 +30,7 @@ model = torch.nn.Linear(6, 3).to(run.device)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 run.prepare(model, optimizer)
 
+gate = Gate(400, lambda: not Path("slow").exists(), pause_s=0.4)
 for _ in run.epochs(100):
     for batch in run.batches(data, batch_size=16):
         for x, y in batch:
@@ -39,4 +41,4 @@ for _ in run.epochs(100):
             F.cross_entropy(model(x.to(run.device)), y.to(run.device)).backward()
         optimizer.step()
         optimizer.zero_grad()
-        time.sleep(0.4 if Path("slow").exists() else 0.0)
+        gate.wait(run.step)

@@ -1,11 +1,10 @@
 """A small model on the fake device, for jobs in which devices fail.
 
-Each worker prints the device that it trains on. While the file `slow` exists, steps are slow.
+Each worker prints the device that it trains on. While the file `slow` exists, steps are slow and the last one waits.
 ON_CPU=1 keeps the model on the CPU. TOO_BIG=w1.2: that worker runs out of memory. OTHER=w1.2: it has other versions.
 """
 
 import os
-import time
 from pathlib import Path
 
 import torch
@@ -14,6 +13,7 @@ from torch.utils.data import TensorDataset
 
 import orch_core as orch
 from orch_testing import fake_device
+from orch_testing.gate import Gate
 
 me = os.environ.get("ORCH_WORKER", "nobody")
 fake_device.install()
@@ -40,9 +40,7 @@ for _ in run.epochs(10):
             if not has_trained:
                 has_trained = True
                 print(f"{me} trains on {'cpu' if device.type == 'cpu' else torch.fake.number()}.", flush=True)
-            until = time.monotonic() + 0.15 * run.step  # two minutes in all
-            while Path("slow").exists() and time.monotonic() < until:
-                time.sleep(0.02)
+            Gate(40, lambda: not Path("slow").exists(), pause_s=0.15 * run.step).wait(run.step)
         optimizer.step()
         optimizer.zero_grad()
 if run.is_main:

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 import orch_core as orch
 from orch_runtime.local import local_ranks
+from orch_testing.gate import Gate
 
 
 def hang():
@@ -41,9 +42,7 @@ for _ in run.epochs(steps=40):
             raise ValueError(f"a mistake of rank {rank}")
         if run.step == 2 and os.environ.get("EXIT") == str(rank):
             os._exit(0)
-        until = time.monotonic() + 0.15 * run.step  # two minutes in all
-        while Path("slow").exists() and time.monotonic() < until:
-            time.sleep(0.02)
+        Gate(40, lambda: not Path("slow").exists(), pause_s=0.15 * run.step).wait(run.step)
 
 if os.environ.get("EXIT") == "end":
     while not rank and not local_ranks.current().has_lost_one():

@@ -18,6 +18,7 @@ from torch import nn
 import orch_core as orch
 from orch_checkpoint_local.store import LocalStore
 from orch_runtime.worker.checkpoint import save_schedule
+from orch_testing.gate import Gate
 
 KIND, SLOT = os.environ.get("KIND", ""), os.environ.get("ORCH_WORKER", "").partition(".")[0]
 EPOCHS = int(os.environ.get("EPOCHS", "4"))  # of 12 steps
@@ -32,6 +33,10 @@ def is_ordered(fault, step):
                 order.unlink()
                 return True
     return False
+
+
+def goal():
+    return int(Path("orders/goal").read_text())
 
 
 def loss_of(outputs, targets, step):
@@ -50,7 +55,8 @@ def after_step(step):
     if is_ordered("die", step):
         os.kill(os.getpid(), signal.SIGKILL)
     with suppress(FileNotFoundError):
-        time.sleep(0.3 if step >= int(Path("orders/goal").read_text()) else 0.02 * (step < 48))
+        time.sleep(0.02 * (step < min(48, goal())))
+        Gate(12 * EPOCHS, lambda: step < goal(), pause_s=0.3).wait(step)
 
 
 def put(store, key, data, put=LocalStore.put):

@@ -1,7 +1,6 @@
 """One small network for each optimizer whose parameters can have owners, and one that cannot."""
 
 import os
-import time
 
 import torch
 import torch.nn.functional as F
@@ -9,6 +8,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
+from orch_testing.gate import Gate
 
 ALONE = {"Adafactor": {"lr": 0.01}, "Muon": {"lr": 0.01}, "Adagrad": {"lr": 0.05}, "SGD": {"lr": 0.1, "momentum": 0.9}}
 KINDS = [*("SGD", "Adam", "AdamW", "NAdam", "RAdam", "Adamax", "Adagrad", "Adadelta", "RMSprop", "Rprop", "ASGD")]
@@ -32,7 +32,9 @@ for kind in [*KINDS, "Unknown"]:
 schedule = torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.99)
 run.prepare(*models, *optimizers, schedule)
 
-for _epoch in run.epochs(int(os.environ.get("EPOCHS", "4"))):
+epochs = int(os.environ.get("EPOCHS", "4"))
+gate = Gate.from_environment(steps=8 * epochs)
+for _epoch in run.epochs(epochs):
     for batch in run.batches(data, 24):
         for x, y in batch:
             loss = sum(F.cross_entropy(model(x), y) for model in models)
@@ -43,4 +45,4 @@ for _epoch in run.epochs(int(os.environ.get("EPOCHS", "4"))):
             optimizer.step()
             optimizer.zero_grad()
         schedule.step()
-        time.sleep(float(os.environ.get("PAUSE", "0")))
+        gate.wait(run.step)

@@ -5,13 +5,14 @@ import itertools
 import os
 import signal
 import threading
-import time
+from dataclasses import replace
 
 import torch
 import torch.nn.functional as F
 from torch.utils.data import TensorDataset
 
 import orch_core as orch
+from orch_testing.gate import Gate
 
 
 class Net(torch.nn.Module):
@@ -39,11 +40,10 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, 200)
 scaler = torch.amp.GradScaler("cpu", init_scale=256.0, enabled=os.environ.get("SCALER", "1") == "1")
 run.prepare(model, optimizer, scheduler, scaler)
 ballast = b"1" * ((int(os.environ.get("BALLAST_MEBIBYTES", "0"))) << 20)
-pause = float(os.environ.get("PAUSE", "0"))
+epochs = int(os.environ.get("EPOCHS", "3"))
+gate = Gate.from_environment(steps=5 * epochs)
 if os.environ.get("ORCH_WORKER", "").split(".")[0] == os.environ.get("SLOW_PLACE", "nobody"):
-    pause *= 5
-gate = os.environ.get("GATE", "")  # once there is such a file nothing pauses any more
-crawl_at = float(os.environ.get("CRAWL_AT", "inf"))  # until then the steps from here on take for ever
+    gate = replace(gate, pause_s=5 * gate.pause_s)
 workers = int(os.environ.get("LOADERS", "0"))
 
 
@@ -78,22 +78,14 @@ def die() -> None:
 
 STUCK_IN = {"deadlock": deadlock, "loop": loop, "c_call": c_call, "die": die}
 
-
-def rest() -> None:
-    if not gate:
-        time.sleep(pause)
-    elif not os.path.exists(gate):
-        time.sleep(pause if run.step < crawl_at else 1.0)
-
-
-for epoch in run.epochs(int(os.environ.get("EPOCHS", "3"))):
+for epoch in run.epochs(epochs):
     for batch in run.batches(data, batch_size=48, num_workers=workers):
         for x, y in batch:
             hang()
             loss = F.cross_entropy(model(x), y)
             scaler.scale(loss).backward()
             run.log(loss=loss, samples=len(x))
-            rest()
+            gate.wait(run.step)
         scaler.unscale_(optimizer)
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         scaler.step(optimizer)

@@ -13,10 +13,12 @@ import torch.nn.functional as F
 from torch.utils.data import IterableDataset, TensorDataset, get_worker_info
 
 import orch_core as orch
+from orch_testing.gate import Gate
 
 LOOP, WORKER = os.environ.get("LOOP", "explicit"), os.environ.get("ORCH_WORKER", "")
 FITS = int(os.environ.get("FITS", "1000")) if WORKER.startswith(os.environ.get("TIGHT_SLOT", "")) else 1000
-GATE, UNFREEZE_AT = os.environ.get("GATE", ""), int(os.environ.get("UNFREEZE_AT", "0"))
+STEPS, UNFREEZE_AT = int(os.environ.get("STEPS", "120")), int(os.environ.get("UNFREEZE_AT", "0"))
+GATE = Gate.from_environment(STEPS)
 
 
 class Rows(IterableDataset):
@@ -61,11 +63,10 @@ def update():
     optimizer.step()
     if not UNFREEZE_AT:
         optimizer.zero_grad()
-    if GATE and not os.path.exists(GATE):
-        time.sleep(0.1 if run.step < 200 else 1.0)
+    GATE.wait(run.step)
 
 
-for _ in run.epochs(steps=int(os.environ.get("STEPS", "300"))):
+for _ in run.epochs(steps=STEPS):
     if LOOP == "explicit":
         for batch in run.batches(data, batch_size=48):
             begin()

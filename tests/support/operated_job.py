@@ -34,7 +34,7 @@ class OperatedJob:
         self.live.__exit__()
 
     def start(self, words: str, goal: int = 0) -> None:
-        """Start `orch WORDS`, and wait until it has named its job. From step `goal` on it trains slowly."""
+        """Start `orch WORDS`, and wait until it has named its job. From step `goal` on it is slow, and cannot end."""
         self.live.__exit__()
         self.aim_at(goal)
         live = self.live = LiveJob(self.folder, "train.py", env=self.env)
