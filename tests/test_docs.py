@@ -57,6 +57,7 @@ NOT_HERE = {  # what a command has in it -> why it does not run here
     "sync:largest": "it needs a package that pip installs; the fixture `author` does without pip",
 }
 ENDLESS, SHORT = "run.epochs(100_000)", "run.epochs(2)"
+STEP = "optimizer.step()"
 
 
 def blocks(page: Path) -> dict[str, str]:
@@ -233,11 +234,14 @@ class Reader:
                 if "/" not in name:
                     (folder / name).write_text(text)
         self.script = (folder / "train.py").read_text()
-        assert "run.epochs(200)" in self.script
+        assert "run.epochs(200)" in self.script and STEP in self.script
 
     def train(self, epochs: str) -> None:
         """Have the script of the quick start train for so long."""
-        (self.folder / "train.py").write_text(self.script.replace("run.epochs(200)", epochs))
+        script = self.script.replace("run.epochs(200)", epochs)
+        if epochs == ENDLESS:  # at full speed it would use all cores
+            script = "import time\n" + script.replace(STEP, f"{STEP}; time.sleep(0.1)")
+        (self.folder / "train.py").write_text(script)
 
     def type(self, line: str) -> str:
         words = shlex.split(re.sub(r"--workers \d+", "--workers 2", line), comments=True)  # as many as CI has cores

@@ -105,7 +105,7 @@ def test_actions(action: str, code: int) -> None:
 @pytest.mark.slow
 def test_the_points_are_exactly_those_that_the_code_reaches() -> None:
     files = [*TREE.glob("orch_core/**/*.py"), *TREE.glob("plugins/*/orch_*/**/*.py")]
-    assert {name for path in files for name in _reached(path)} == set(POINTS)
+    assert {name for path in files if "reach(" in path.read_text() for name in _reached(path)} == set(POINTS)
 
 
 def _reached(path: Path) -> Iterator[str]:

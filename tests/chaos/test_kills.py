@@ -15,8 +15,9 @@ from tests.support.tiers import thorough_except
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
 CALM = {"EPOCHS": "3", "PAUSE": "0.02"}
-LONG = {"EPOCHS": "20", "PAUSE": "0.06", "CRAWL_AT": "80"}  # of 100 steps: the last ones wait for the gate
-LONGER = {**LONG, "EPOCHS": "40", "CRAWL_AT": "180"}
+LONG = {"EPOCHS": "8", "PAUSE": "0.1", "CRAWL_AT": "28"}  # of 40 steps: the last ones wait for the gate
+KILLS = by_intensity(3, high=5)
+LONGER = {**LONG, "EPOCHS": str(4 * KILLS), "CRAWL_AT": str(15 * KILLS)}
 SHARDS = 6  # two for each of three workers, three for each of two
 GATE = "gate"  # in the job's folder; see `hurry`
 
@@ -64,9 +65,8 @@ def test_what_the_main_worker_does_after_the_loops_is_done_although_it_dies_in_t
 @pytest.mark.proves("runtime", "sync_allreduce", "orch run", "no lost step", "failures do not change the result")
 def test_killed_workers_cost_no_step_and_no_bit(tmp_path: Path) -> None:
     rng = random.Random(1)
-    kills = by_intensity(3, high=5)
     with disturbed(tmp_path, LONGER, workers=3, options=["--max-restarts", "99"]) as job:
-        for _ in range(kills):
+        for _ in range(KILLS):
             status = job.wait_members(3)
             rows = members(status)
             victim = rng.choice(rows)
@@ -77,7 +77,7 @@ def test_killed_workers_cost_no_step_and_no_bit(tmp_path: Path) -> None:
             now = {w["id"]: w["pid"] for w in after["workers"]}
             assert survivors.items() <= now.items(), "a survivor was restarted"
         summary = check(hurry(job, 3), LONGER)
-    assert summary["restarts"] >= kills - 1
+    assert summary["restarts"] >= KILLS - 1
     assert summary["recoveries"]
 
 
@@ -152,7 +152,7 @@ def test_a_failpoint_with_a_second_death(point: str, partner: str, tmp_path: Pat
     armed.append(f"{point}:{step}:kill@{victim}")
     if partner == "another worker":
         armed.append(
-            f"outer-body:40:kill@{'w0.1' if victim == 'w1.1' else 'w1.1'}"
+            f"outer-body:25:kill@{'w0.1' if victim == 'w1.1' else 'w1.1'}"
             if needs_first
             else f"{point}:{step}:kill@w2.1"
         )
@@ -305,7 +305,8 @@ def test_every_worker_dies_at_once_and_the_summary_counts_the_lost_steps(tmp_pat
 
 @pytest.mark.clock
 def test_lost_steps_are_counted_although_the_leader_dies_with_the_workers(tmp_path: Path) -> None:
-    with disturbed(tmp_path, LONG, workers=2, options=["--checkpoint", "off"]) as job:
+    env = {"EPOCHS": "10", "PAUSE": "0.06", "CRAWL_AT": "40"}
+    with disturbed(tmp_path, env, workers=2, options=["--checkpoint", "off"]) as job:
         job.wait_step(28)  # the committed step lags by up to 1.25 s, which is 7 steps
         leading = job.leader_pid()
         for row in members(job.wait_members(2)):
@@ -315,4 +316,4 @@ def test_lost_steps_are_counted_although_the_leader_dies_with_the_workers(tmp_pa
     assert ended.code == 0, ended.output[-4000:]
     assert ended.summary is not None
     assert ended.summary["lost_steps"] >= 20
-    assert ended.summary["weights_sha256"] == undisturbed(LONG)
+    assert ended.summary["weights_sha256"] == undisturbed(env)

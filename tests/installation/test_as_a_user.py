@@ -19,12 +19,17 @@ from pathlib import Path
 import pytest
 
 from orch_core import __version__
-from orch_testing.live import LiveJob
+from orch_testing.live import LiveJob, plain_weights
 
 TREE = Path(__file__).parents[2]
 PROJECTS = [TREE / "pyproject.toml", *TREE.glob("plugins/*/pyproject.toml")]
 INSTALLATION = "docs/reference/installation.md"
-SCRIPT = re.search(r"```python\n(# train.py\n.*?)```", (TREE / "README.md").read_text(), re.DOTALL)[1]
+#: The README's script trains long enough for a person to kill a worker. Here it is short, and waits at a gate instead.
+EDITS = {
+    "import torch\n": "import torch\nfrom orch_testing.gate import Gate\n",
+    "run.epochs(200)": "run.epochs(6)",
+    "optimizer.step()\n": "optimizer.step()\n        Gate.from_environment(steps=150).wait(run.step)\n",
+}
 
 pytestmark = [pytest.mark.live, pytest.mark.timeout(1800), pytest.mark.proves("installation")]
 
@@ -47,6 +52,7 @@ class Environment:
         The isolated builds take their tools from the folder `build_tools`, because each would search the index anew.
         """
         self.env |= {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(build_tools)}
+        self.env["PIP_NO_WARN_CONFLICTS"] = "0"  # means off; each build would parse all requirements of those packages
         reused = self.folder / "reused"
         reused.mkdir()
         for entry in Path(sysconfig.get_path("purelib")).iterdir():
@@ -82,11 +88,7 @@ def build_tools(tmp_path_factory):
 @pytest.fixture(scope="module")
 def weights(tmp_path_factory):
     """Provide the digest of the weights that the README's script has under plain Python."""
-    folder = tmp_path_factory.mktemp("plain")
-    (folder / "train.py").write_text(SCRIPT)
-    env = os.environ | {"ORCH_SEED": "7", "ORCH_SHARDS": "3", "ORCH_SUMMARY": "summary.json", "OMP_NUM_THREADS": "1"}
-    subprocess.run([sys.executable, "train.py"], cwd=folder, env=env, check=True)  # too long for `plain_weights`
-    return json.loads((folder / "summary.json").read_text())["weights_sha256"]
+    return plain_weights(write_script(tmp_path_factory.mktemp("plain")), shards=3)
 
 
 @pytest.fixture
@@ -107,16 +109,26 @@ def command(page, beginning):
     return re.search(rf"^\$ ({re.escape(beginning)}.*)", (TREE / page).read_text(), re.MULTILINE)[1]
 
 
+def write_script(folder):
+    """Write the README's script with `EDITS` into a folder, and return its path."""
+    source = re.search(r"```python\n(# train.py\n.*?)```", (TREE / "README.md").read_text(), re.DOTALL)[1]
+    for old, new in EDITS.items():
+        assert source.count(old) == 1, old
+        source = source.replace(old, new)
+    (script := folder / "train.py").write_text(source)
+    return script
+
+
 def train_as_the_readme_says(environment, folder, weights):
     """Run the README's job, kill its main worker, load the dashboard, and compare the weights with plain Python's."""
     assert {version.removesuffix("+local") for version in environment.orch_distributions().values()} == {__version__}
     folder.mkdir()
-    script = folder / "train.py"
-    script.write_text(SCRIPT)
+    script = write_script(folder)
     *words, name = shlex.split(command("README.md", "orch run"), comments=True)
     assert {"--sync=allreduce", "--dashboard"} <= {*words}
     job = LiveJob(folder, script)
     job.env = environment.env | {key: value for key, value in job.env.items() if key.startswith(("ORCH", "OMP"))}
+    job.env |= {"GATE": str(folder / "gate"), "PAUSE": "0.2", "CRAWL_AT": "100"}
     added = f"--job={job.name}", f"--summary={job.summary_path}", "--seed=7", "--shards=3", "--dashboard-port=0"
     job.command = [*words, *added, name]
     with job:
@@ -124,13 +136,13 @@ def train_as_the_readme_says(environment, folder, weights):
         job.wait_out(job.kill_worker("w0.1"))
         address = job.until("the dashboard's address", lambda: re.search(r"http://[\w.]+:\d+", job.output()))[0]
         job.until("the workers on the dashboard", lambda: "w1.1" in fetch(f"{address}/api/v1/job"))
-        subprocess.run(["orch", "scale", "1"], env=job.env, check=True)  # one worker is faster with so small a model
-        ended = job.finish(600)
+        subprocess.run(["orch", "scale", "1"], env=job.env, check=True)
+        (folder / "gate").touch()
+        ended = job.finish()
     assert ended.code == 0, ended.output[-3000:]
     assert (ended.summary["lost_steps"], len(ended.summary["recoveries"]), ended.leftovers) == (0, 1, ())
     assert ended.summary["weights_sha256"] == weights
     assert (folder / "model.pt").is_file()
-    # Only now, because the job could end while the first visit imports Panel.
     with subprocess.Popen(["orch", "dashboard", "--port=0"], env=job.env, stdout=subprocess.PIPE, text=True) as shown:
         try:
             address = shown.stdout.readline().split()[-1]

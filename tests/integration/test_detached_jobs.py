@@ -60,7 +60,7 @@ def orch(tmp_path, monkeypatch):
 
 def test_a_detached_job_is_stopped_and_resumed_with_the_same_result_after_its_file_has_changed(orch):
     Path("orch.toml").write_text(CONFIG)
-    output = orch("run", "--profile", "night", str(SMALL), EPOCHS="40", GATE="never", CRAWL_AT="2")
+    output = orch("run", "--profile", "night", str(SMALL), EPOCHS="12", GATE="never", CRAWL_AT="2")
     assert "options from orch.toml, profile night: " in output
     assert "job mine continues in the background" in output
     assert "a job called 'mine' is running" in orch("run", "--detach", str(SMALL), code=2)
@@ -68,14 +68,14 @@ def test_a_detached_job_is_stopped_and_resumed_with_the_same_result_after_its_fi
     assert "to continue: " in orch("attach")
 
     Path("orch.toml").write_text(CONFIG.replace("seed = 7", "seed = 8\nsync = 'topk'"))
-    assert "apply only as flags: --seed 8 --sync topk" in orch("run", "--resume", str(SMALL), EPOCHS="40")
+    assert "apply only as flags: --seed 8 --sync topk" in orch("run", "--resume", str(SMALL), EPOCHS="12")
     summary = json.loads((FOLDER / "summary.json").read_text())
-    assert summary["weights_sha256"] == plain_weights(SMALL, shards=2, EPOCHS="40")
+    assert summary["weights_sha256"] == plain_weights(SMALL, shards=2, EPOCHS="12")
 
 
 def test_the_process_list_does_not_show_the_url_of_a_resumed_job(orch):
     flags = "--detach", "--job=mine", "--workers=1", "--coordinators=1"
-    variables = DIRECT | {"EPOCHS": "40", "GATE": "never", "CRAWL_AT": "2"}
+    variables = DIRECT | {"EPOCHS": "12", "GATE": "never", "CRAWL_AT": "2"}
     with receiving() as receiver:
         orch("run", *flags, str(SMALL), ORCH_NOTIFY=receiver.url, **variables)
         orch("stop")

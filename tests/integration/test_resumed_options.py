@@ -14,15 +14,15 @@ pytestmark = pytest.mark.live
 
 
 def test_a_resumed_job_keeps_its_workers_its_dashboard_and_its_result(tmp_path):
-    env = {"EPOCHS": "20", "CRAWL_AT": "6", "GATE": str(tmp_path / "gate")}
-    options = ["--shards", "2,3@4", "--skip-steps", "95", "--coordinators", "1", "--dashboard", "--dashboard-port", "0"]
+    env = {"EPOCHS": "10", "CRAWL_AT": "6", "GATE": str(tmp_path / "gate")}
+    options = ["--shards", "2,3@4", "--skip-steps", "45", "--coordinators", "1", "--dashboard", "--dashboard-port", "0"]
     with LiveJob(tmp_path, SMALL, workers=2, shards=None, options=options, env=env) as job:
         job.wait_step(6)
         job.orch("scale", "3")
         job.orch("stop")
         assert job.finish().summary["status"] == "stopped"
     manifest = json.loads(next(job.home.rglob("manifest.json")).read_text())
-    assert manifest["start_options"]["options"]["--skip-steps"] == ["95"]
+    assert manifest["start_options"]["options"]["--skip-steps"] == ["45"]
 
     job = LiveJob(tmp_path, SMALL, env=env)
     job.command = [sys.executable, "-m", "orch_core.cli.main", "run", "--resume", str(SMALL)]
@@ -35,18 +35,18 @@ def test_a_resumed_job_keeps_its_workers_its_dashboard_and_its_result(tmp_path):
     assert "dashboard: http://" in ended.output
     assert json.loads(job.summary_path.read_text())["status"] == "stopped", "--summary is not taken over"
     summary = json.loads((job.home / job.name / "summary.json").read_text())
-    plain = run_plain(tmp_path / "plain", SMALL, shards="2,3@4", env={"EPOCHS": "20", "ORCH_SKIP_STEPS": "95"})
+    plain = run_plain(tmp_path / "plain", SMALL, shards="2,3@4", env={"EPOCHS": "10", "ORCH_SKIP_STEPS": "45"})
     assert (summary["cuts"], summary["weights_sha256"]) == ("2,3@4", plain.summary["weights_sha256"])
 
 
 def test_orch_resume_trains_with_a_variable_in_place_of_the_jobs_own_flag(tmp_path):
-    env = {"EPOCHS": "20", "CRAWL_AT": "6", "GATE": str(tmp_path / "gate")}
-    with LiveJob(tmp_path, SMALL, workers=1, options=["--skip-steps", "95", "--coordinators", "1"], env=env) as job:
+    env = {"EPOCHS": "10", "CRAWL_AT": "6", "GATE": str(tmp_path / "gate")}
+    with LiveJob(tmp_path, SMALL, workers=1, options=["--skip-steps", "45", "--coordinators", "1"], env=env) as job:
         job.wait_step(6)
         job.orch("stop")
         assert job.finish().summary["status"] == "stopped"
 
-    env = {"EPOCHS": "20", "ORCH_SKIP_STEPS": "97"}
+    env = {"EPOCHS": "10", "ORCH_SKIP_STEPS": "47"}
     job = LiveJob(tmp_path, SMALL, env=env)
     job.command = [sys.executable, "-m", "orch_core.cli.main", "resume"]
     with job:

@@ -11,7 +11,7 @@ from orch_testing.live import Ended, LiveJob, plain_weights
 from tests.support.intensity import by_intensity
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
-SHORT = {"EPOCHS": "20", "PAUSE": "0.06", "CRAWL_AT": "80"}  # of 100 steps: the last ones wait for the gate
+SHORT = {"EPOCHS": "10", "PAUSE": "0.15", "CRAWL_AT": "30"}  # of 50 steps: the last ones wait for the gate
 LONG = {"EPOCHS": "60", "PAUSE": "0.04", "CRAWL_AT": "250"}
 SHARDS = 6
 

@@ -13,7 +13,7 @@ from orch_testing.live import plain_weights
 from tests.support.several_hosts import SeveralHosts
 
 SMALL = Path(__file__).parents[1] / "scripts" / "small.py"
-ENV = {"EPOCHS": "60", "PAUSE": "0.05", "CRAWL_AT": "280"}  # and until the gate is open
+ENV = {"EPOCHS": "20", "PAUSE": "0.25", "CRAWL_AT": "80"}  # and until the gate is open
 
 pytestmark = [pytest.mark.live, pytest.mark.real_timeouts]
 

@@ -44,7 +44,7 @@ class Site:
 
     def start(self, name: str, host: str, verb: str, *argv: str) -> "subprocess.Popen[bytes]":
         """`orch VERB ARGV`, with a folder of its own."""
-        env = {**os.environ, "ORCH_HOME": str(self.folder / name), "GATE": str(self.folder / "gate"), "EPOCHS": "1000"}
+        env = {**os.environ, "ORCH_HOME": str(self.folder / name), "EPOCHS": "1000", "PAUSE": "0.05"}
         with (self.folder / f"{name}.out").open("wb") as out:
             command = [sys.executable, "-m", "orch_core.cli.main", verb, "--token-file", "token", *argv]
             return self.hosts[host].popen(command, env=env, cwd=self.folder, stdout=out, stderr=out)

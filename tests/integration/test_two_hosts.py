@@ -21,7 +21,7 @@ from orch_testing.polling import wait_until
 TREE = Path(__file__).parents[2]
 PAGE = TREE / "docs/reference/manual-start.md"
 SMALL = TREE / "tests" / "scripts" / "small.py"
-ENV = {"EPOCHS": "60", "PAUSE": "0.05", "CRAWL_AT": "280", "OMP_NUM_THREADS": "1"}
+ENV = {"EPOCHS": "24", "PAUSE": "0.25", "CRAWL_AT": "90", "OMP_NUM_THREADS": "1"}
 
 #: Alone it makes 32 MB of results many times a second.
 WIDE = """

@@ -38,6 +38,8 @@ MODULES = {"asyncio", "grpc", "grpc.aio", "http.client", "http.server", "socket"
 
 def opened(source: str) -> Iterator[str]:
     """Yield the names in `source` that open a connection. Wrapping an existing descriptor does not count."""
+    if not any(name in source for name in (*OPENS, "socket")):  # parsing every file would take seconds
+        return
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Attribute(attr=name) if name in OPENS:

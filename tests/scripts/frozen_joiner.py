@@ -1,4 +1,4 @@
-"""A model with 80 MB of frozen weights in each process, which trains until the file $STOP exists. Its arguments:
+"""A model with 4 MB of frozen weights in each process, which trains until the file $STOP exists. Its arguments:
 
 sharded   shards the model between two processes
 device    uses the simulated device
@@ -18,15 +18,17 @@ from torch.distributed.fsdp import fully_shard
 import orch_core as orch
 from orch_runtime.protocol.worker import catch_up
 from orch_runtime.worker.sharded.local_shards import local
+from orch_runtime.worker.state import state_difference
 from orch_runtime.worker.view import state_sender
 from orch_testing import fake_device
 
+state_difference.LIVE_FROM = state_difference.THREADS_FROM = 1 << 20  # so that this model counts as large
 if "device" in sys.argv and not torch.accelerator.is_available():
     fake_device.install()
 torch.use_deterministic_algorithms(True)
 run = orch.init()
 model = nn.Linear(200, 2)
-model.base = nn.Parameter(torch.ones(40_000_000 if "sharded" in sys.argv else 20_000_000), requires_grad=False)
+model.base = nn.Parameter(torch.ones(2_000_000 if "sharded" in sys.argv else 1_000_000), requires_grad=False)
 if "sharded" in sys.argv:
     fully_shard(model, mesh=run.mesh()["dp"])
 if "drops" in sys.argv:

@@ -63,8 +63,14 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    is_candidate = config.getoption("tier") == [QUICK] and collection_path.match("test_*.py")
-    return True if is_candidate and not may_have_quick_tests(collection_path.read_text()) else None
+    """Leave out the files whose text shows that they have no selected test, because importing them takes seconds."""
+    if not collection_path.match("test_*.py"):
+        return None
+    if config.getoption("markexpr") == "clock" and "clock" not in _MARK.findall(collection_path.read_text()):
+        return True
+    if config.getoption("tier") == [QUICK] and not may_have_quick_tests(collection_path.read_text()):
+        return True
+    return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import warm
 from tests.support.projects import assert_same_files, needs_trackers, run_alone, run_project
 
 pytestmark = [pytest.mark.live, needs_trackers]
@@ -39,7 +40,8 @@ def test_all_loggers_continue_and_a_hooks_saves_are_completed(tmp_path):
     ],
 )
 def test_two_devices_give_the_result_of_lightnings_two_processes(tmp_path, args, options):
-    compare(tmp_path, f"--trainer.devices=2 --trainer.strategy=ddp {args}", kills="w0@step-5", options=options)
+    args, env = f"--trainer.devices=2 --trainer.strategy=ddp {args}", {warm.STARTS_PROCESSES: "1"}
+    compare(tmp_path, args, kills="w0@step-5", options=options, **env)
 
 
 def test_synchronized_batch_norm_sees_the_samples_of_all_devices(tmp_path):
