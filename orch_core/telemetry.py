@@ -31,6 +31,7 @@ from opentelemetry import _logs, metrics, trace
 
 from orch_core import cgroups as cgroups  # for exporters
 from orch_core import telemetry_sampling
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import WorkerId
 
 sampling = telemetry_sampling  # for exporters
@@ -296,39 +297,11 @@ def _prefixed(attributes: Mapping[str, Attribute]) -> dict[str, Attribute]:
 
 # ---- events ----------------------------------------------------------------------------------------------------------
 
-_SEVERITIES = {
-    "checkpoint-failed": _logs.SeverityNumber.WARN,
-    "update-failed": _logs.SeverityNumber.WARN,
-    "checkpoint-warning": _logs.SeverityNumber.WARN,
-    "failed": _logs.SeverityNumber.ERROR,
-    "lost": _logs.SeverityNumber.ERROR,
-    "device": _logs.SeverityNumber.ERROR,
-    "host-set-aside": _logs.SeverityNumber.ERROR,
-    "rejected": _logs.SeverityNumber.WARN,
-    "coordinator-died": _logs.SeverityNumber.WARN,
-    "host-silent": _logs.SeverityNumber.WARN,
-    "leader-paused": _logs.SeverityNumber.WARN,
-    "died": _logs.SeverityNumber.WARN,
-    "partition": _logs.SeverityNumber.WARN,
-    "recalled": _logs.SeverityNumber.WARN,
-    "setup-failed": _logs.SeverityNumber.WARN,
-    "incomplete": _logs.SeverityNumber.WARN,
-    "revived": _logs.SeverityNumber.WARN,
-    "quorum-lost": _logs.SeverityNumber.ERROR,
-    "refused": _logs.SeverityNumber.WARN,
-    "restart": _logs.SeverityNumber.WARN,
-    "slow-exchange": _logs.SeverityNumber.WARN,
-    "disk-full": _logs.SeverityNumber.WARN,
-    "stuck": _logs.SeverityNumber.WARN,
-    "slow": _logs.SeverityNumber.WARN,
-    "spike": _logs.SeverityNumber.WARN,
-    "non-finite": _logs.SeverityNumber.WARN,
-    "skipped": _logs.SeverityNumber.WARN,
-}
+_SEVERITIES = {kind.value: _logs.SeverityNumber[kind.severity] for kind in EventKind}
 
 
 def severity_of(kind: str) -> _logs.SeverityNumber:
-    """Return the severity of the events of this kind."""
+    """Return the severity of the events of this kind, which is INFO for a kind that `EventKind` lacks."""
     return _SEVERITIES.get(kind, _logs.SeverityNumber.INFO)
 
 

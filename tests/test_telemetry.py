@@ -11,7 +11,7 @@ import pytest
 from opentelemetry.metrics import NoOpMeter
 
 from orch_core import telemetry
-from orch_core.contracts import guard
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.worker import journal
 
 TREE = Path(__file__).parents[1]
@@ -121,17 +121,13 @@ def test_the_page_tells_of_every_span_and_who_sends_it() -> None:
     assert set(told.values()) == {"worker", "agent", "coordinator"}
 
 
-def test_the_page_tells_of_every_event() -> None:
-    folders = [TREE / "plugins/runtime/orch_runtime" / name for name in ("protocol", "coordinator", "cluster", "agent")]
-    folders.append(TREE / "plugins/torchrun/orch_torchrun/leader")
-    code = "".join(path.read_text() for folder in folders for path in folder.rglob("*.py"))
-    literal = set(re.findall(r"(?:(?:\.told|\bEvent)\(\s*[\w.()]+,|\.tell\()\s*\"([\w-]+)\"", code))
-    assert len(literal) > 5
-    variable = {"scale", "drain", "evict", "died", "exited", "checkpoint-failed", "checkpoint-warning"}
-    variable |= {"update-trial", "update-failed", "host-set-aside", "host-in-service", "slow", "stuck"}
-    assert all(f'"{kind}"' in code for kind in variable)
-    found = {guard.SPIKE, guard.NON_FINITE, guard.SKIPPED}
-    assert {named(row[0])[0] for row in rows("Events")} == {f"orch.{kind}" for kind in literal | variable | found}
+def test_the_page_lists_every_kind_of_event_as_it_is_declared() -> None:
+    listed = [(*named(row[0]), row[1], re.sub(r"\[(.*?)\]\(.*?\)", r"\1", row[2])) for row in rows("Events")]
+    assert listed == [(kind.log_name, telemetry.severity_of(kind.value).name, kind.description) for kind in EventKind]
+
+
+def test_an_unknown_kind_of_event_has_the_severity_info() -> None:
+    assert telemetry.severity_of("of-a-later-release").name == "INFO"
 
 
 def test_a_span_in_a_span_is_its_child_and_events_have_names(seen: dict) -> None:

@@ -17,6 +17,7 @@ from orch_core.contracts.code_update import CodeUpdate, Hold, UpdateStage
 from orch_core.contracts.cursor import Cursor, Resharding, Reshardings
 from orch_core.contracts.dashboard_messages import DashboardPlacement
 from orch_core.contracts.device_messages import OutOfService, Rejection
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import BadHost, HostFailure, SilentHost
 from orch_core.contracts.ids import (
     LARGE_JOB,
@@ -283,7 +284,7 @@ class Event:
     """An entry in the job's history, written as one line of events.jsonl. Only people read its `text`."""
 
     at: float  # Unix time, seconds
-    kind: str
+    kind: str  # an `EventKind`'s value, or a kind of another release or of a third-party mode
     text: str
     worker: WorkerId | None = None
     view: ViewNumber | None = None
@@ -540,7 +541,8 @@ class ClusterState:
             past.append(PastView.of(old, views[0]))
             text = f"view {old.number} has {len(old.members)} members ({old.reason})"
             events = tuple(
-                replace(e, text=text, workers=()) if (e.kind, e.view) == ("view", old.number) else e for e in events
+                replace(e, text=text, workers=()) if (e.kind, e.view) == (EventKind.VIEW, old.number) else e
+                for e in events
             )
         kept = tuple(past[max(0, len(past) + len(views) - VIEWS_KEPT) :])
         return replace(self, views=tuple(views), past_views=kept, views_total=self.views_total + 1, events=events)
@@ -573,8 +575,8 @@ class ClusterState:
 
     def waiting(self, at: float, cause: str, text: str, worker: WorkerId | None = None) -> "ClusterState":
         """Return the cluster state with an event of the kind "waiting", unless it has one for this cause and worker."""
-        is_known = any((one.kind, one.cause, one.worker) == ("waiting", cause, worker) for one in self.events)
-        return self if is_known else self.told(at, "waiting", text, worker, cause=cause)
+        is_known = any((one.kind, one.cause, one.worker) == (EventKind.WAITING, cause, worker) for one in self.events)
+        return self if is_known else self.told(at, EventKind.WAITING, text, worker, cause=cause)
 
     def numbered_events(self, first: int = 0) -> list[Event]:
         """Return the events from number `first` on, as far as they are still kept, each with its number."""
@@ -583,7 +585,7 @@ class ClusterState:
 
     def had_ended(self, at: float) -> bool:
         """Return whether the job had already ended at Unix time `at`."""
-        ends = [event.at for event in self.events if event.kind in ("ended", "failed")]
+        ends = [event.at for event in self.events if event.kind in (EventKind.ENDED, EventKind.FAILED)]
         return self.status.final and at > max(ends, default=self.started_at)
 
     @cached_property

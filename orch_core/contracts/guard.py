@@ -11,7 +11,6 @@ from typing import Any
 from orch_core.contracts.ids import GlobalStep, Shard, WorkerId
 
 DEFAULT_GUARD = "default"
-SPIKE, NON_FINITE, SKIPPED = "spike", "non-finite", "skipped"  # the kinds of events
 
 StepRanges = tuple[tuple[int, int], ...]  # the first and the last step of each range
 
@@ -115,7 +114,7 @@ class Guard(ABC):
 class Finding:
     """A worker's report of a spike, a non-finite step or a skipped step, from which the leader makes an event."""
 
-    kind: str  # SPIKE, NON_FINITE or SKIPPED
+    kind: str  # SPIKE, NON_FINITE or SKIPPED of `EventKind`
     step: GlobalStep
     text: str
     shard: Shard | None = None

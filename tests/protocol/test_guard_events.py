@@ -3,7 +3,8 @@
 from types import SimpleNamespace
 
 from orch_core.contracts.cluster_state import ClusterState
-from orch_core.contracts.guard import SKIPPED, SPIKE, Finding
+from orch_core.contracts.event_kinds import EventKind
+from orch_core.contracts.guard import Finding
 from orch_core.contracts.job import JobSpec
 from orch_runtime.protocol.leader.guard_events import take_in
 
@@ -14,11 +15,11 @@ def observed(*findings):
 
 
 def test_a_step_gets_one_event_however_many_workers_report_it_and_however_often():
-    spike, skip = Finding(SPIKE, 0, "a spike", 2, (4, 9), "w1.1"), Finding(SKIPPED, 8, "skipped")
-    state = take_in(ClusterState(JobSpec("job"), 0.0), observed([spike], [Finding(SPIKE, 0, "a spike")]), 1.0)
+    spike, skip = Finding(EventKind.SPIKE, 0, "a spike", 2, (4, 9), "w1.1"), Finding(EventKind.SKIPPED, 8, "skipped")
+    state = take_in(ClusterState(JobSpec("job"), 0.0), observed([spike], [Finding(EventKind.SPIKE, 0, "a spike")]), 1.0)
     state = take_in(state, observed([spike], [spike, skip]), 2.0)
     assert take_in(state, observed([spike, skip]), 3.0) is state
     assert [(one.kind, one.step, one.shard, one.samples, one.worker) for one in state.events] == [
-        (SPIKE, 0, 2, (4, 9), "w1.1"),
-        (SKIPPED, 8, None, (), None),
+        (EventKind.SPIKE, 0, 2, (4, 9), "w1.1"),
+        (EventKind.SKIPPED, 8, None, (), None),
     ]

@@ -12,6 +12,7 @@ from typing import Any
 from orch_check import sandbox, written_files
 from orch_check.isolation import POLL_S, Sandbox, last_output, remove
 from orch_check.trace_files import PLAIN, VARIABLE, Instructions, Trace, TraceReader, slot_of
+from orch_core.contracts.event_kinds import EventKind
 
 PLACES = {"w0", "w1"}
 EVENTS = "jobs/check/events.jsonl"  # in the shared folder
@@ -109,5 +110,5 @@ def _setup_error(shared: Path) -> str:
         lines = (shared / EVENTS).read_bytes().split(b"\n")[:-1]
     except FileNotFoundError:
         return ""
-    texts = (event["text"] for event in map(json.loads, lines) if event.get("kind") == "setup-failed")
+    texts = (event["text"] for event in map(json.loads, lines) if event.get("kind") == EventKind.SETUP_FAILED)
     return next((text.split(": ", 1)[-1] for text in texts), "")

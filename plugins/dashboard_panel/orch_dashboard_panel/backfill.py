@@ -10,6 +10,7 @@ import logging
 import math
 import time
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel import job_history, recorded_curves
 from orch_dashboard_panel.dashboard_state import TICK_S, Board
 from orch_dashboard_panel.job_client import UNKNOWN, JobError
@@ -68,7 +69,7 @@ async def _follow_events(board: Board) -> None:
         await _add_events(board, math.inf if job.is_over else job.resumed_s)
     while not is_last and board.telemetry != "received":
         is_last = job.is_over
-        newest = [event for event in job.status.get("events", ()) if event["kind"] != "checkpoint"]
+        newest = [event for event in job.status.get("events", ()) if event["kind"] != EventKind.CHECKPOINT]
         if is_last or read != newest:
             read = newest
             await _add_events(board)

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import permutations
 from typing import Any, TypeAlias
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import LARGE_JOB
 from orch_core.telemetry import COORDINATOR_RESTART_S, sampling
 from orch_dashboard_panel.store import Event, Store
@@ -23,7 +24,7 @@ SILENT_S = 2.0  # the leader's threshold for a silent worker
 FRESH_S = 5.0  # older metric points are ignored
 ADOPTED_S = 3.0  # time for a new view to appear in the metrics of every worker that received it
 SKEW_S = 3.0  # an agent may report a death this much later than another process reports the silence
-PARTITION, HEALED, DIED = "orch.partition", "orch.healed", "orch.coordinator-died"
+PARTITION, HEALED, DIED = EventKind.PARTITION.log_name, EventKind.HEALED.log_name, EventKind.COORDINATOR_DIED.log_name
 PARTITIONS_LIMIT = 50
 NODES_LIMIT = 15  # workers in the matrix of a large job
 ALL_PROBED = 4  # in a view of more members, a waiting worker probes only its future neighbours

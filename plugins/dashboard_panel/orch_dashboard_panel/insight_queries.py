@@ -5,6 +5,7 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.promql import Expression, evaluate, parse
 from orch_dashboard_panel.series_buffers import Floats
 from orch_dashboard_panel.store import Event, Phase, Span, Store
@@ -14,8 +15,8 @@ HOST = "host_name"
 SHARES_S, SHARES_STEPS = 60.0, 10  # window of `phase_shares`: whichever is longer
 LEAST_S = 0.5  # minimum phase time, summed over all workers, for the shares to be meaningful
 _STEP = "sum(increase(orch_step_duration_seconds_sum[1h])) / sum(increase(orch_step_duration_seconds_count[1h]))"
-DIED = "orch.died"
-GONE_EVENTS = frozenset({DIED, "orch.exited"})
+DIED = EventKind.DIED.log_name
+GONE_EVENTS = frozenset({DIED, EventKind.EXITED.log_name})
 
 
 class Figures:

@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 from typing import Final
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.store import Event, Value
 
 _VIEW: Final = re.compile(r"view (\d+)(?:: ([^(]+)| has (\d+) members) \((.*)\)", re.DOTALL)
@@ -11,7 +12,7 @@ _VIEW: Final = re.compile(r"view (\d+)(?:: ([^(]+)| has (\d+) members) \((.*)\)"
 
 def upgraded(event: Event) -> Event:
     """Return `event` with the attributes that its text implies, if it is an old one."""
-    is_old = event.name == "orch.view" and "orch.workers" not in event.attributes
+    is_old = event.name == EventKind.VIEW.log_name and "orch.workers" not in event.attributes
     if not is_old or (found := _VIEW.fullmatch(event.text)) is None:
         return event
     number, names, count, reason = found.groups()

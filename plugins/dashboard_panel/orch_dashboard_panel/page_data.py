@@ -18,6 +18,7 @@ from typing import Any, Final
 import numpy as np
 import orjson
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel import job_history
 from orch_dashboard_panel.alerts import describe_rule
 from orch_dashboard_panel.api.alerts import rule_health
@@ -78,7 +79,9 @@ def _query(board: Board, query: str, period_s: float) -> list[Points]:
 
 def _events(board: Board, name: str) -> list[dict[str, Any]]:
     """Return the newest events called `name`, or else all but the checkpoints, which the history lists."""
-    found = (e for e in reversed(board.events()) if (e.name == name if name else e.name != "orch.checkpoint"))
+    found = (
+        e for e in reversed(board.events()) if (e.name == name if name else e.name != EventKind.CHECKPOINT.log_name)
+    )
     return [
         {"at_s": e.at_s, "name": e.name, "text": e.text, "severity": e.severity, "attributes": e.attributes}
         for e in islice(found, EVENTS_LIMIT)

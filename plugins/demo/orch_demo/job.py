@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_demo import step_log
 from orch_testing.die_with_parent import end_with_parent
 from orch_testing.live import Hung, LiveJob, kill_marked, members
@@ -103,11 +104,11 @@ class Job(LiveJob):
             raise Hung(f"the job ended with exit code {ended.code}\n{ended.output[-4000:]}")
         return ended.summary
 
-    def events(self, kind: str) -> list[dict[str, Any]]:
+    def events(self, kind: EventKind) -> list[dict[str, Any]]:
         return events_of(self.home / self.name, kind)
 
 
-def events_of(folder: Path, kind: str) -> list[dict[str, Any]]:
+def events_of(folder: Path, kind: EventKind) -> list[dict[str, Any]]:
     """Return the events of one kind from a job's folder. Their `at` field is Unix time."""
     path = folder / "events.jsonl"
     whole = path.read_text().rpartition("\n")[0] if path.exists() else ""  # the last line may be half written

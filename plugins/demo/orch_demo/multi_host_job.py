@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.network import PROXY, links
 from orch_demo import step_log
 from orch_demo.job import ENDLESS, SCRIPT, SEED, START_S, Status, events_of, of_the_user
@@ -90,7 +91,7 @@ class Site:
         whole = [line for line in lines if line.startswith("{") and line.endswith("\n")]
         return json.loads(whole[-1]) if whole else None
 
-    def events(self, name: str, kind: str) -> list[dict[str, Any]]:
+    def events(self, name: str, kind: EventKind) -> list[dict[str, Any]]:
         """Return the events of one kind that the named host has recorded."""
         return events_of(self._home(name) / f"{JOB}@{name}", kind)
 

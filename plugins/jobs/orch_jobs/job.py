@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import numpy as np
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.summary import HistoryCounts
 from orch_core.curves import reader
@@ -35,6 +36,13 @@ LOWER_IS_BETTER: Final = frozenset({"loss", "error", "err", "perplexity", "ppl",
 HIGHER_IS_BETTER: Final = frozenset({"accuracy", "acc", "f1", "auc", "auroc", "bleu", "iou", "reward", "psnr"})
 BAD_STEPS_MARKED = 200  # of each kind, in one run
 
+MarkKind = Literal["failure", "resume", "spike", "non-finite", "skipped"]
+GUARD_MARKS: dict[EventKind, MarkKind] = {
+    EventKind.SPIKE: "spike",
+    EventKind.NON_FINITE: "non-finite",
+    EventKind.SKIPPED: "skipped",
+}
+
 
 @dataclass(frozen=True, slots=True)
 class Metric:
@@ -51,7 +59,7 @@ class Metric:
 class Mark:
     """A failure, a resume, or a step that the guard has reported in the course of a job."""
 
-    kind: Literal["failure", "resume", "spike", "non-finite", "skipped"]
+    kind: MarkKind
     step: int
     time: float  # Unix time, seconds
     text: str
@@ -149,9 +157,9 @@ def _marks(history: History) -> Iterator[Mark]:
     for run in history.runs:
         for one in run.failures:
             yield Mark("failure", one.step or 0, one.at, incident_title(one, names_hosts=names_hosts))
-        for kind in ("spike", "non-finite", "skipped"):
+        for kind, mark in GUARD_MARKS.items():
             events = [event for event in run.events if event.kind == kind][-BAD_STEPS_MARKED:]
-            yield from (Mark(kind, event.step or 0, event.at, event.text) for event in events)
+            yield from (Mark(mark, event.step or 0, event.at, event.text) for event in events)
 
 
 def _metric(name: str, curve: Curve, keep_best: str) -> Metric:

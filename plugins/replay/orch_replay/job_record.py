@@ -14,6 +14,7 @@ from typing import Any
 from orch_core import plugins
 from orch_core.contracts.cursor import Reshardings, parse_reshardings
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobFile, JobSpec
 from orch_core.curves import reader
 from orch_core.curves.file_format import run_id
@@ -103,7 +104,7 @@ def read(job: str | None) -> JobRecord:
         stretches,
         line,
         curves,
-        {event.step or 0 for event in read_history(path).runs[-1].events if event.kind == "skipped"},
+        {event.step or 0 for event in read_history(path).runs[-1].events if event.kind == EventKind.SKIPPED},
         _doubts(path, newest, summary),
     )
 
@@ -208,7 +209,7 @@ def _doubts(path: Path, newest: Mapping[str, Any] | None, summary: Mapping[str, 
     if inexact := summary.get("inexact") or (newest and newest["header"].get("inexact")):
         found.append(f"the job is not bit-exact, because {inexact}")
     recorded_until = 0.0 if newest is None else newest["written_at"]
-    changes = [event.at for event in read_history(path).events("recut", "scale")]
+    changes = [event.at for event in read_history(path).events(EventKind.RECUT, EventKind.SCALE)]
     if "@" not in summary.get("cuts", "") and any(at > recorded_until for at in changes):
         found.append("the number of shards may have changed after the newest checkpoint, which is not recorded yet")
     return found

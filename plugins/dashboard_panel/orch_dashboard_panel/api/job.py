@@ -4,6 +4,7 @@ from typing import Any
 
 from fastapi import APIRouter
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel import telemetry_export
 from orch_dashboard_panel.api.shared_types import Json
 from orch_dashboard_panel.dashboard_state import Board
@@ -54,7 +55,9 @@ def describe_views(board: Board) -> list[dict[str, Any]]:
     with board.store.lock:
         spans = [span for span in board.store.spans if span.name == "view" and span.end_s >= since_s]
         events = [
-            e for e in board.store.events if e.name == "orch.view" and "orch.view" in e.attributes and e.at_s >= since_s
+            e
+            for e in board.store.events
+            if e.name == EventKind.VIEW.log_name and "orch.view" in e.attributes and e.at_s >= since_s
         ]
     # An event's text stands in for the reason unless another source has it.
     found: dict[int, dict[str, Any]] = {int(e.attributes["orch.view"]): {"reason": e.text} for e in events}

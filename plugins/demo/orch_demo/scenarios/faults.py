@@ -5,6 +5,7 @@ import signal
 import time
 from typing import Any
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_demo.charts import Bar, Bars, Lanes
 from orch_demo.claims import Claim
 from orch_demo.job import Job
@@ -99,7 +100,7 @@ def _hang(stage: Stage, job: Job) -> None:
     stage.say(
         f"{victim['id']} hangs: it waits for a disk that never answers. The job runs with --step-timeout {TIMEOUT_S}."
     )
-    event = job.until("the hang is noticed", lambda: job.events("stuck"))[0]
+    event = job.until("the hang is noticed", lambda: job.events(EventKind.STUCK))[0]
     stage.say(f"orch says: {event['text']}.")
     job.wait_out(victim["id"])
     pause = _pause(job, at)

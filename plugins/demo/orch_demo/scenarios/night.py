@@ -17,6 +17,7 @@ from typing import Self
 import click
 
 from orch_core import plugins
+from orch_core.contracts.event_kinds import EventKind
 from orch_demo import fillable_disk
 from orch_demo.charts import Lines, Series
 from orch_demo.claims import Claim
@@ -96,12 +97,12 @@ class Night:
             job.wait_out(victim["id"])
             job.wait_full(WORKERS)
             self.stage.say("orch has replaced it, and all three train again.")
-            job.until("a checkpoint", partial(job.events, "checkpoint"))  # else the next start begins anew
+            job.until("a checkpoint", partial(job.events, EventKind.CHECKPOINT))  # else the next start begins anew
             self._calm(job)
             if self.disk is not None:
                 self._misfortune("disk full", "Another program fills the disk with the checkpoints.", UNWRITTEN)
                 self.disk.fill()
-                failures = partial(job.events, "checkpoint-failed")  # the hang may have made one late
+                failures = partial(job.events, EventKind.CHECKPOINT_FAILED)  # the hang may have made one late
                 job.until("a checkpoint fails", lambda: any(one["cause"] == "unwritten" for one in failures()))
                 self._calm(job)
             self._misfortune("power cut", "The power fails: every process of the job is killed.", "power cut")
@@ -111,11 +112,11 @@ class Night:
             if self.disk is not None:
                 self.disk.tidy()
                 self.stage.say("Somebody has tidied up the disk.")
-            job.until("a checkpoint", partial(job.events, "checkpoint"))
+            job.until("a checkpoint", partial(job.events, EventKind.CHECKPOINT))
             self._calm(job)
             self._misfortune("NaN", "The program that prepares the samples divides by zero.", "not been finite")
             self.samples.spoil()
-            job.until("the weights are not finite", partial(job.events, "checkpoint-warning"))
+            job.until("the weights are not finite", partial(job.events, EventKind.CHECKPOINT_WARNING))
             self.stage.say("The loss is NaN, and so are the weights. orch keeps the last good checkpoint.")
             self._calm(job)
             self.samples.write()
@@ -123,7 +124,7 @@ class Night:
 
     def until_the_script_fails(self) -> None:
         with self._start() as job:
-            job.until("a checkpoint", partial(job.events, "checkpoint"))
+            job.until("a checkpoint", partial(job.events, EventKind.CHECKPOINT))
             self._calm(job)
             self._misfortune("bug", "New samples come, with a label that the script does not know.", "IndexError")
             self.samples.mislabel()

@@ -3,6 +3,7 @@
 import time
 from typing import Any
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_demo.charts import Lanes
 from orch_demo.claims import Claim
 from orch_demo.multi_host_job import HOSTS, Site, network
@@ -31,7 +32,7 @@ def play(stage: Stage) -> None:
         stage.say(f"The leading coordinator is on host {alone}. That host is cut off now.")
         cut, cut_wall = stage.mark("network cut"), time.time()
         hosts.isolate({alone})
-        event = site.until("the minority notices", lambda: site.events(alone, "partition"))[0]
+        event = site.until("the minority notices", lambda: site.events(alone, EventKind.PARTITION))[0]
         noticed = event["at"] - cut_wall
         stage.say(f"Host {alone} says after {noticed:.1f} s: {event['text']}.")
         site.until("`orch status` says so", lambda: _has_no_quorum(site, alone))

@@ -4,6 +4,7 @@ import json
 import math
 from typing import Any
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_demo.charts import Lines, Mark, Series
 from orch_demo.claims import Claim
 from orch_demo.scenario_context import Scenario, Stage
@@ -39,7 +40,7 @@ def _meet_the_sample(stage: Stage) -> int:
     with stage.job("poison", *ARGS, workers=WORKERS, options=CHECKPOINTS) as job:
         stage.say(f"{WORKERS} workers train. Sample {POISONED} has a NaN in one pixel, and orch has not been told.")
         ended = job.finish(HANG_S)
-        if not (reports := job.events("non-finite")):
+        if not (reports := job.events(EventKind.NON_FINITE)):
             raise Hung(f"the guard has reported nothing\n{ended.output[-4000:]}")
         step = int(reports[0]["step"])
         stage.say(f"orch: {reports[0]['text']}")

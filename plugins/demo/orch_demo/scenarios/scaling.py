@@ -3,6 +3,7 @@
 import time
 from itertools import pairwise
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_demo.charts import Lanes
 from orch_demo.claims import Claim
 from orch_demo.job import Job
@@ -53,7 +54,7 @@ def _ordered(job: Job, number: int) -> float:
 
     The `orch scale` command cannot be timed instead, because starting and ending it takes extra time.
     """
-    event = job.until("the order is known", lambda: job.events("scale")[number:])[0]
+    event = job.until("the order is known", lambda: job.events(EventKind.SCALE)[number:])[0]
     return time.monotonic() - (time.time() - float(event["at"]))
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import CoordinatorAddress, JobFile
 from orch_runtime.local import code_versions
 from orch_runtime.local.code_archive import CodeArchive
@@ -109,7 +110,9 @@ class CodeKeeper:
                 self._present.add(code.digest)
             except ConfigurationError as error:
                 if not is_reported:
-                    self._report(Event(time.time(), "code-missing", f"{error}; no worker starts here until it arrives"))
+                    self._report(
+                        Event(time.time(), EventKind.CODE_MISSING, f"{error}; no worker starts here until it arrives")
+                    )
                 is_reported = True
                 await asyncio.sleep(RETRY_S)
         self._watch()
@@ -148,7 +151,9 @@ class CodeKeeper:
             "are not pinned"
         )
         with suppress(RuntimeError):  # the loop is closed
-            loop.call_soon_threadsafe(lambda: stop.is_set() or self._report(Event(time.time(), "code-changed", text)))
+            loop.call_soon_threadsafe(
+                lambda: stop.is_set() or self._report(Event(time.time(), EventKind.CODE_CHANGED, text))
+            )
 
 
 class EditedFiles:

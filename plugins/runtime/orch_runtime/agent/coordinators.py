@@ -16,6 +16,7 @@ from pathlib import Path
 
 from orch_core.contracts.cluster_state import Event, Failure
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import CoordinatorId, WorkerId
 from orch_core.filesystem import free_bytes
 from orch_runtime.agent.folder import JobFolder
@@ -190,7 +191,9 @@ class Coordinators:
         is_repeated = replica.failed_starts >= HOPELESS_STARTS and exit_code == replica.exit_code
         if self.report is not None and exit_code and replica.id in self.ids and not (self._ending or is_repeated):
             text = f"coordinator {replica.id} {how_it_ended(exit_code)}"
-            self.report(Event(time.time(), "coordinator-died", text, cause=cause_of(exit_code), coordinator=replica.id))
+            self.report(
+                Event(time.time(), EventKind.COORDINATOR_DIED, text, cause=cause_of(exit_code), coordinator=replica.id)
+            )
 
     def _failed(self, replica: _Replica, exit_code: int | None) -> None:
         """Count a failed start and schedule the next attempt, with exponential backoff.

@@ -11,6 +11,7 @@ from typing import Protocol
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
 from orch_core.contracts.errors import MalformedMessage
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, Term
 from orch_core.contracts.status import AgentStatus, Progress
 from orch_runtime.agent.report.reporter import Reporter
@@ -103,17 +104,17 @@ class LeaderConnection:
             return
         match self._absence.look(self.line.leader is not None, now):
             case Missed():
-                on_event(Event(time.time(), "partition", leader_outage.WITHOUT, cause="no-leader"))
+                on_event(Event(time.time(), EventKind.PARTITION, leader_outage.WITHOUT, cause="no-leader"))
             case Back(took_s):
                 text = f"{leader_outage.AGAIN} after {took_s:.1f} s"
-                on_event(Event(time.time(), "healed", text, took_s=took_s, cause="no-leader"))
+                on_event(Event(time.time(), EventKind.HEALED, text, took_s=took_s, cause="no-leader"))
         if not self.line.has_forgotten:
             self._forgotten_at = None
         elif self._forgotten_at is None:
             self._forgotten_at = now
         elif now - self._forgotten_at >= leader_outage.FORGOTTEN_S:
             self._forgotten_at = math.inf  # report it only once
-            on_event(Event(time.time(), "refused", leader_outage.FORGOTTEN, cause="lost-log"))
+            on_event(Event(time.time(), EventKind.REFUSED, leader_outage.FORGOTTEN, cause="lost-log"))
 
     def report(self, processes: Iterable[Process], failure: Failure | None, stop: str, now: float) -> None:
         """Send the agent's status to the leader if it has changed or a heartbeat is due."""

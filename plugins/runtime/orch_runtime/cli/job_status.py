@@ -12,6 +12,7 @@ from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.consensus import ConsensusStatus
 from orch_core.contracts.errors import OrchError, Unreachable
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import CoordinatorId, Term
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import AgentState
@@ -155,7 +156,7 @@ def _offline_status(path: Path, described: JobFile, status: str) -> StatusJson:
 
 
 def _last_reported_checkpoint(history: History) -> NewestCheckpoint | None:
-    for event in [*history.events("checkpoint")][-1:]:
+    for event in [*history.events(EventKind.CHECKPOINT)][-1:]:
         name = event.checkpoint or ""
         return {"name": name, "step": manifests.step_of(name), "age_s": max(0.0, time.time() - event.at)}
     return None

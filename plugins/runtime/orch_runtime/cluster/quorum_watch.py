@@ -16,6 +16,7 @@ import click
 from orch_core.contracts.address import host_of
 from orch_core.contracts.cluster_state import ClusterState, Event
 from orch_core.contracts.errors import OrchError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import Launcher
@@ -83,7 +84,7 @@ class QuorumWatch:
                 self._restart_missing(state, schedule, leaderless_s)
             if leaderless_s >= quorum_recovery.ADVICE_S and not has_advised and not state.is_ending:
                 has_advised = True
-                self._report(Event(time.time(), "quorum-lost", quorum_recovery.advice(state)))
+                self._report(Event(time.time(), EventKind.QUORUM_LOST, quorum_recovery.advice(state)))
             self._closing.wait(LOOK_S)
 
     def _restart_missing(self, state: ClusterState, schedule: RestartSchedule, leaderless_s: float) -> None:
@@ -114,7 +115,7 @@ class QuorumWatch:
             return ()
         for name in started:
             text = f"the agent of {name} is started again, because the job has no leader and needs its coordinator"
-            self._report(Event(time.time(), "agent-restarted", text, host=name))
+            self._report(Event(time.time(), EventKind.AGENT_RESTARTED, text, host=name))
         return started
 
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.consensus import Consensus, ReplicaMembership
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.protocol.leader.coordinator_placement import CoordinatorPlacement, GroupChange, Verb, without
 from orch_runtime.protocol.leader.failure_detector import Observed
 
@@ -33,7 +34,9 @@ class ConsensusMembership:
                 if not change.event:
                     return None
                 cause = "removed" if change.verb is Verb.REMOVE else "promoted"
-                new = cluster_state.told(wall, "coordinator", change.event, coordinator=change.replica.id, cause=cause)
+                new = cluster_state.told(
+                    wall, EventKind.COORDINATOR, change.event, coordinator=change.replica.id, cause=cause
+                )
                 new = without(new, change.replica) if change.verb is Verb.REMOVE else new
             else:
                 new = change

@@ -8,12 +8,13 @@ from collections.abc import Iterable
 
 from orch_core import telemetry
 from orch_core.contracts.cluster_state import ClusterState, Event
+from orch_core.contracts.event_kinds import EventKind
 
 
 def export(cluster_state: ClusterState, events: Iterable[Event]) -> None:
     """Record the spans of each complete checkpoint among the newly committed `events`."""
     for event in events:
-        if event.kind == "checkpoint" and (name := event.checkpoint):
+        if event.kind == EventKind.CHECKPOINT and (name := event.checkpoint):
             trace = telemetry.trace_of(telemetry.CHECKPOINT, cluster_state.job.name, cluster_state.started_at, name)
             about: dict[str, telemetry.Attribute] = {"step": event.step or 0, "checkpoint": name}
             times = int((event.at - (event.took_s or 0.0)) * 1e9), int(event.at * 1e9)

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState, Replica, Slot
 from orch_core.contracts.consensus import ConsensusStatus
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import BadHost
 from orch_core.contracts.ids import GlobalStep
 from orch_core.contracts.job import CoordinatorAddress, JobFile
@@ -118,7 +119,7 @@ def saved_at(cluster_state: ClusterState) -> float | None:
 
     Return None if there is no checkpoint, or if its event has dropped out of the cluster state.
     """
-    return next((event.at for event in reversed(cluster_state.events) if event.kind == "checkpoint"), None)
+    return next((event.at for event in reversed(cluster_state.events) if event.kind == EventKind.CHECKPOINT), None)
 
 
 def _checkpoint(cluster_state: ClusterState, wall: float) -> NewestCheckpoint | None:
@@ -172,8 +173,8 @@ def _latest(events: Sequence[Event]) -> Sequence[Event]:
 
     With short epochs, checkpoint events would otherwise crowd out all others.
     """
-    newest = next((event for event in reversed(events) if event.kind == "checkpoint"), None)
-    return [event for event in events if event.kind != "checkpoint" or event is newest][-EVENTS_SHOWN:]
+    newest = next((event for event in reversed(events) if event.kind == EventKind.CHECKPOINT), None)
+    return [event for event in events if event.kind != EventKind.CHECKPOINT or event is newest][-EVENTS_SHOWN:]
 
 
 def _has_position(progress: Progress) -> bool:

@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.history import leader_outages
 from orch_runtime.history.costs import Costs
 from orch_runtime.history.incident import Incident, Kind
@@ -49,8 +50,10 @@ def _backdated(events: Sequence[Event]) -> list[Event]:
     ordered: list[Event] = []
     for event in events:
         index = len(ordered)
-        while event.kind == "host-silent" and index and began_at(before := ordered[index - 1]) > began_at(event):
-            if (before.kind, before.host) == ("host-back", event.host):
+        while (
+            event.kind == EventKind.HOST_SILENT and index and began_at(before := ordered[index - 1]) > began_at(event)
+        ):
+            if (before.kind, before.host) == (EventKind.HOST_BACK, event.host):
                 break
             index -= 1
         ordered.insert(index, event)
@@ -81,73 +84,73 @@ class _Grouping:
         if event.lost_steps:
             self._costs.lost_steps(event)
         match event.kind:
-            case "died" | "excused":
+            case EventKind.DIED | EventKind.EXCUSED:
                 self._died(event)
-            case "stuck" if event.cause in ("hang", "device-hang"):
+            case EventKind.STUCK if event.cause in ("hang", "device-hang"):
                 self._died(event)
-            case "stuck" | "slow":
+            case EventKind.STUCK | EventKind.SLOW:
                 self._slow(event)
-            case "removed":
+            case EventKind.REMOVED:
                 self._removed(event)
-            case "host-silent":
+            case EventKind.HOST_SILENT:
                 self._host_silent(event)
-            case "agent-restarted":
+            case EventKind.AGENT_RESTARTED:
                 self._of_host(event, "ended")
-            case "host-back":
+            case EventKind.HOST_BACK:
                 self._host_back(event)
-            case "partition":
+            case EventKind.PARTITION:
                 self._ledger.wait_for(self._cut_off(event), "link", *event.ends)
-            case "healed":
+            case EventKind.HEALED:
                 self._healed(event)
-            case "coordinator-died":
+            case EventKind.COORDINATOR_DIED:
                 self._coordinator_died(event)
-            case "leader" | "coordinator":
+            case EventKind.LEADER | EventKind.COORDINATOR:
                 self._coordinators_changed(event)
-            case "assigned":
+            case EventKind.ASSIGNED:
                 self._assigned(event)
-            case "view":
+            case EventKind.VIEW:
                 self._view(event)
-            case "formed" | "scale":
+            case EventKind.FORMED | EventKind.SCALE:
                 self._replaced(event)
-            case "restart" if self._restarts_all:
+            case EventKind.RESTART if self._restarts_all:
                 self._costs.recovered(event)
                 self._replaced(event)
-            case "recovered":
+            case EventKind.RECOVERED:
                 self._costs.recovered(event)
-            case "lost" if event.cause == "last-replica" and (incident := self._costs.unrepaired):
+            case EventKind.LOST if event.cause == "last-replica" and (incident := self._costs.unrepaired):
                 incident.events.append(event)
-            case "resumed":
+            case EventKind.RESUMED:
                 self._costs.resumed(event)
-            case "first-step":
+            case EventKind.FIRST_STEP:
                 self._costs.stepped(event)
-            case "finished":
+            case EventKind.FINISHED:
                 self._costs.stepped(event)
                 self._replaced(event)  # workers that start at the last step finish before their view is formed
-            case "waiting" if event.worker in self._suspects:
+            case EventKind.WAITING if event.worker in self._suspects:
                 self._suspects[event.worker].events.append(event)
-            case "disk-full":
+            case EventKind.DISK_FULL:
                 self._ledger.lasting(Kind.DISK_FULL, event, "disk", host)
-            case "disk-freed":
+            case EventKind.DISK_FREED:
                 self._ledger.resolve(event, "disk", host)
-            case "host-set-aside":
+            case EventKind.HOST_SET_ASIDE:
                 self._ledger.lasting(Kind.BAD_HOST, event, "service", host)
-            case "host-in-service":
+            case EventKind.HOST_IN_SERVICE:
                 self._ledger.resolve(event, "service", host)
-            case "checkpoint-failed" if event.cause != "late":
+            case EventKind.CHECKPOINT_FAILED if event.cause != "late":
                 self._ledger.lasting(Kind.CHECKPOINT_FAILED, event, "checkpoint")
-            case "checkpoint":
+            case EventKind.CHECKPOINT:
                 self._ledger.resolve(event, "checkpoint")
-            case "refused":
+            case EventKind.REFUSED:
                 self._ledger.lasting(Kind.LOST_LOG, event, "vote", subject)
-            case "recalled":
+            case EventKind.RECALLED:
                 self._ledger.begin(Kind.LOST_LOG, event)
-            case "difference" | "rollback":
+            case EventKind.DIFFERENCE | EventKind.ROLLBACK:
                 self._ledger.lasting(Kind.DIFFERENCE, event, "state")
-            case "quorum-abandoned" | "revived":
+            case EventKind.QUORUM_ABANDONED | EventKind.REVIVED:
                 self._ledger.lasting(Kind.ALL_HOSTS_LOST, event, "state")
-            case "device" | "rejected":
+            case EventKind.DEVICE | EventKind.REJECTED:
                 self._device(event)
-            case "spike" | "non-finite" | "skipped":
+            case EventKind.SPIKE | EventKind.NON_FINITE | EventKind.SKIPPED:
                 self._ledger.begin(Kind.BAD_STEP, event)
 
     def finish(self) -> list[Incident]:
@@ -188,7 +191,8 @@ class _Grouping:
         elif event.cause == "removed":
             if (incident := self._suspects.get(worker)) is not None:
                 self._lose(self._ledger.join(incident, event), [worker], event)
-        elif event.cause != "exception" or event.kind == "excused" or self._restarts_all:  # else the job fails with it
+        elif event.cause != "exception" or event.kind == EventKind.EXCUSED or self._restarts_all:
+            # An exception that is not excused is no lost worker: the job fails with it.
             self._lose(self._ledger.begin(Kind.WORKER_LOST, event), [worker], event)
 
     def _removed(self, event: Event) -> None:
@@ -222,7 +226,7 @@ class _Grouping:
         self._lose(incident, [event.worker] if event.worker else [], event)
 
     def _slow(self, event: Event) -> None:
-        kind = Kind.SLOW if event.kind == "slow" else Kind.HANG
+        kind = Kind.SLOW if event.kind == EventKind.SLOW else Kind.HANG
         add_names(
             self._ledger.lasting(kind, event, "step", kind, str(event.step), event.worker or "").workers, [event.worker]
         )
@@ -251,7 +255,7 @@ class _Grouping:
     def _host_silent(self, event: Event) -> None:
         if (earlier := self._silent.get(event.host)) is not None:
             has_restarted = earlier.cause == "ended" and began_at(event) > earlier.at  # as it has reported since
-            if has_restarted or earlier in self._returned_at or earlier.event("host-silent") is not None:
+            if has_restarted or earlier in self._returned_at or earlier.event(EventKind.HOST_SILENT) is not None:
                 del self._silent[event.host]
         first_sign = self._partition_of([event.host], event)
         if first_sign is not None and first_sign.kind is Kind.COORDINATOR_LOST and first_sign.awaited:
@@ -305,7 +309,8 @@ class _Grouping:
         """Return the incident in which the event's coordinator has just died, if there is one."""
         recent = (one for one in self._ledger.recent if event.at - one.at < RESTART_S)
         return next(
-            (one for one in recent if event.coordinator in one.coordinators and one.event("coordinator-died")), None
+            (one for one in recent if event.coordinator in one.coordinators and one.event(EventKind.COORDINATOR_DIED)),
+            None,
         )
 
     def _partition_of(self, hosts: Sequence[str | None], event: Event) -> Incident | None:
@@ -320,11 +325,11 @@ class _Grouping:
     def _healed(self, event: Event) -> None:
         token = ("vote", event.coordinator or "") if event.cause == "vote" else ("link", *event.ends)
         for incident in self._ledger.resolve(event, *token):
-            if event.cause == "returned" and event.workers and incident.event("host-silent") is None:
+            if event.cause == "returned" and event.workers and incident.event(EventKind.HOST_SILENT) is None:
                 for host in [host for host in incident.hosts if self._silent.get(host) is incident]:
                     self._returned_at.setdefault(incident, event.at)
                     self._ledger.resolve(event, "host", host)
-            for worker in event.workers if incident.event("host-silent") is None else ():
+            for worker in event.workers if incident.event(EventKind.HOST_SILENT) is None else ():
                 if self._suspects.get(worker) is incident:
                     del self._suspects[worker]
 
@@ -339,19 +344,19 @@ class _Grouping:
         """Add an election, or the removal of a coordinator, to the incident that has made it necessary."""
         within_s = RESTART_S if event.took_s is None else event.took_s + LAG_S
         for one in self._ledger.recent:
-            is_about = event.coordinator in one.coordinators or (event.kind == "leader" and one.coordinators)
+            is_about = event.coordinator in one.coordinators or (event.kind == EventKind.LEADER and one.coordinators)
             if is_about and event.at - one.at < within_s and event.cause != "promoted":
                 one.events.append(event)
                 return
-        if (event.kind, event.cause) == ("leader", "election"):
+        if (event.kind, event.cause) == (EventKind.LEADER, "election"):
             self._election = event
 
     # ---------------------------------------------------------------- repairs
 
     def _assigned(self, event: Event) -> None:
         """Note that a host is in use, and that a worker which was starting in the slot is given up."""
-        if (own := self._silent.get(event.host)) is not None and own.event("host-back") is None:
-            silence = own.event("host-silent")  # an agent that is started by hand returns under another id
+        if (own := self._silent.get(event.host)) is not None and own.event(EventKind.HOST_BACK) is None:
+            silence = own.event(EventKind.HOST_SILENT)  # an agent that is started by hand returns under another id
             if event.at > (own.at + RESTART_S if silence is None else silence.at + LAG_S):
                 self._returned_at.setdefault(own, event.at - LAG_S)
         for worker in [
@@ -374,12 +379,12 @@ class _Grouping:
         """Record which slots have a new member, or are no longer wanted."""
         for token in self._ledger.awaited("slot"):
             member = self._members.get(token[1])
-            if member is not None and member not in self._lost and event.kind != "scale":
+            if member is not None and member not in self._lost and event.kind != EventKind.SCALE:
                 for incident in self._ledger.resolve(event, *token):
                     incident.replacements[member] = host = self._ledger.host_of.get(member, "")
-                    if self._silent.get(host) is incident and incident.event("host-silent") is None:
+                    if self._silent.get(host) is incident and incident.event(EventKind.HOST_SILENT) is None:
                         del self._silent[host]  # it works again, and no event will say so
-            elif member is None and (event.cause == "complete" or event.kind == "restart"):
+            elif member is None and (event.cause == "complete" or event.kind == EventKind.RESTART):
                 self._ledger.resolve(event, *token)
-        if event.kind != "scale":
+        if event.kind != EventKind.SCALE:
             self._ledger.resolve(event, "state")

@@ -4,6 +4,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 
 
 class Kind(StrEnum):
@@ -54,6 +55,6 @@ class Incident:
         """The workers that have died or were removed against their will."""
         return [] if self.kind in (Kind.SLOW, Kind.HANG, Kind.PREEMPTION) else self.workers
 
-    def event(self, kind: str) -> Event | None:
+    def event(self, kind: EventKind) -> Event | None:
         """Return the incident's last event of a kind, or None."""
         return next((event for event in reversed(self.events) if event.kind == kind), None)

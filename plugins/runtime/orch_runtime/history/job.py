@@ -8,6 +8,7 @@ from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.summary import HistoryCounts
 from orch_runtime.checkpoints import manifests
 from orch_runtime.history import wording
@@ -59,8 +60,8 @@ class History:
             lost_workers=sum(len(one.lost_workers) for one in incidents),
             lost_hosts=sum(one.kind is Kind.HOST_LOST for one in incidents),
             lost_steps=sum(run.lost_steps for run in self.runs) + sum(self.unsaved_steps),
-            leader_changes=sum(1 for _ in self.events("leader")),
-            checkpoints=len({event.checkpoint for event in self.events("checkpoint")}),
+            leader_changes=sum(1 for _ in self.events(EventKind.LEADER)),
+            checkpoints=len({event.checkpoint for event in self.events(EventKind.CHECKPOINT)}),
             missing_events=sum(run.missing_events for run in self.runs),
         )
 
@@ -68,7 +69,9 @@ class History:
         """Return the history as `orch history --json` prints it, or without events and with the `newest` entries."""
         runs, names_hosts, kept = [*enumerate(self.runs, 1)], self.names_hosts, slice(newest and -newest, None)
         incidents = [*enumerate(((number, one) for number, run in runs for one in run.incidents), 1)]
-        saved = {e.checkpoint: (number, e.at) for number, run in runs for e in run.events if e.kind == "checkpoint"}
+        saved = {
+            e.checkpoint: (number, e.at) for number, run in runs for e in run.events if e.kind == EventKind.CHECKPOINT
+        }
         fields: HistoryJson = {
             "counts": asdict(self.counts()),
             "time": asdict(time_spent(self.runs, self.unsaved_steps)),

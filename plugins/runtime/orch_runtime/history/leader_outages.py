@@ -7,6 +7,7 @@ a leader says so, or if no leader has recorded anything since.
 from collections.abc import Iterator, Sequence
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.history.incident import Incident, Kind
 from orch_runtime.history.ledger import add_names
 from orch_runtime.protocol.leader.event_recorder import OUTAGE_S
@@ -18,11 +19,11 @@ def find(events: Sequence[Event], until: float) -> Iterator[Incident]:
     """Yield an incident for each outage in the events of a run that has lasted until the Unix time `until`."""
     missed: dict[str | None, Event] = {}  # by host, since the last event of a leader
     for event in events:
-        if event.cause == CAUSE and event.kind == "partition":
+        if event.cause == CAUSE and event.kind == EventKind.PARTITION:
             missed.setdefault(event.host, event)
         elif event.cause == CAUSE:
             missed.pop(event.host, None)
-        elif event.kind == "leader":
+        elif event.kind == EventKind.LEADER:
             since = event.at - (float("inf") if event.took_s is None else event.took_s)
             if event.cause != "election":  # its process is new, and knows only when the job was last active
                 since = max(since, min((one.at for one in missed.values()), default=event.at))
@@ -31,14 +32,14 @@ def find(events: Sequence[Event], until: float) -> Iterator[Incident]:
                     Kind.NO_LEADER, "no-quorum", since, event.step, [*missed.values(), event], ended_at=event.at
                 )
             missed.clear()
-        elif event.kind == "leader-paused":
+        elif event.kind == EventKind.LEADER_PAUSED:
             since = event.at - (event.took_s or 0.0)
             paused = Incident(Kind.NO_LEADER, "paused", since, event.step, [event], ended_at=event.at)
             add_names(paused.hosts, [event.host])
             add_names(paused.coordinators, [event.coordinator])
             yield paused
             missed.clear()
-        elif event.kind in ("ended", "failed"):
+        elif event.kind in (EventKind.ENDED, EventKind.FAILED):
             return
         elif event.number is not None:
             missed.clear()

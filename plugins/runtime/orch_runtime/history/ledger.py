@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.history.incident import Incident, Kind
 
 LAG_S = 3.0  # between two reports of the same moment
@@ -67,7 +68,7 @@ class Ledger:
 
 def began_at(event: Event) -> float:
     """Return the Unix time at which the fault that an event reports began."""
-    return event.at - (event.took_s or 0.0) if event.kind == "host-silent" else event.at
+    return event.at - (event.took_s or 0.0) if event.kind == EventKind.HOST_SILENT else event.at
 
 
 def add_names(names: list[str], new: Iterable[str | None]) -> None:

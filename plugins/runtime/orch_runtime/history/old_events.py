@@ -5,37 +5,38 @@ from dataclasses import replace
 from typing import Any
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.protocol.exit_codes import cause_of
 
 WORKER = re.compile(r"\b[ws]\d+\.\d+\b")
 # For each kind: patterns whose groups are fields of the event, each with the cause that it shows.
 PATTERNS: dict[str, tuple[tuple[str, str | None], ...]] = {
-    "assigned": ((r"to host (?P<host>\S+)", None),),
-    "checkpoint": ((r"checkpoint (?P<checkpoint>\S+)", None),),
-    "checkpoint-failed": ((r"takes longer", "late"), (r"", "unwritten")),
-    "coordinator": ((r"(?P<coordinator>c\d+) on (?P<host>\S+) is removed", "removed"),),
-    "died": (
+    EventKind.ASSIGNED: ((r"to host (?P<host>\S+)", None),),
+    EventKind.CHECKPOINT: ((r"checkpoint (?P<checkpoint>\S+)", None),),
+    EventKind.CHECKPOINT_FAILED: ((r"takes longer", "late"), (r"", "unwritten")),
+    EventKind.COORDINATOR: ((r"(?P<coordinator>c\d+) on (?P<host>\S+) is removed", "removed"),),
+    EventKind.DIED: (
         (r"^host (?P<host>\S+) is lost", "death"),
         (r"^host (?P<host>\S+)", "silence"),
         (r"to be replaced", "removed"),
         (r" raised ", "exception"),
         (r"", "exit"),
     ),
-    "healed": (
+    EventKind.HEALED: (
         (r"^a leader answers", "no-leader"),
         (r"(?P<coordinator>c\d+) has a vote", "vote"),
         (r"without coordinator (?P<coordinator>c\d+)", "removed"),
         (r"coordinator (?P<coordinator>c\d+)", "returned"),
     ),
-    "partition": (
+    EventKind.PARTITION: (
         (r"^no (leading )?coordinator", "no-leader"),
         (r"^coordinator (?P<coordinator>c\d+)", "silence"),
         (r"^(?P<worker>\S+) on (?P<host>\S+) has not", "host-silence"),
         (r"each other", "unreachable"),
         (r"", "silence"),
     ),
-    "refused": ((r"coordinator (?P<coordinator>c\d+)", "lost-log"),),
-    "stuck": ((r"^the device.*: it is killed", "device-hang"), (r": it is killed", "hang")),
+    EventKind.REFUSED: ((r"coordinator (?P<coordinator>c\d+)", "lost-log"),),
+    EventKind.STUCK: ((r"^the device.*: it is killed", "device-hang"), (r": it is killed", "hang")),
 }
 
 
@@ -46,13 +47,16 @@ def upgraded(event: Event) -> Event:
         if found := re.search(pattern, text):
             fields = {**found.groupdict(), "cause": cause}
             break
-    if kind == "died" and (found := re.search(r"killed by signal (\d+)", text)):
+    if kind == EventKind.DIED and (found := re.search(r"killed by signal (\d+)", text)):
         fields["cause"] = cause_of(-int(found[1]))
-    if kind in ("lost", "restart") and (found := re.search(r"(\d+) steps are lost and|repeats (\d+) step", text)):
+    if kind in (EventKind.LOST, EventKind.RESTART) and (
+        found := re.search(r"(\d+) steps are lost and|repeats (\d+) step", text)
+    ):
         fields["lost_steps"] = int(found[1] or found[2])
-    if kind in ("view", "partition"):
+    if kind in (EventKind.VIEW, EventKind.PARTITION):
         fields["workers"] = tuple(WORKER.findall(text.partition(" (")[0]))
-    if kind in ("partition", "healed"):
+    if kind in (EventKind.PARTITION, EventKind.HEALED):
         fields["ends"] = tuple(re.findall(r"(?:^|and |coordinator )([wsc]\d+)\b", text))
     event = replace(event, **{name: value for name, value in fields.items() if not getattr(event, name)})
-    return replace(event, kind="slow") if kind == "stuck" and text.endswith("the others wait for it") else event
+    is_slow = kind == EventKind.STUCK and text.endswith("the others wait for it")
+    return replace(event, kind=EventKind.SLOW) if is_slow else event

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_runtime.checkpoints import manifests
 from orch_runtime.history.grouping import group
@@ -29,14 +30,14 @@ class Run:
     stepped_at: float | None = None  # when it made its last step, if that is known
     unknown_s: float = 0.0  # for how long nothing has been known about its workers
 
-    def first(self, kind: str) -> Event | None:
+    def first(self, kind: EventKind) -> Event | None:
         """Return the run's first event of a kind, or None."""
         return next((event for event in self.events if event.kind == kind), None)
 
     @property
     def first_step(self) -> int | None:
         """The step with which the run began, or None. Only the workers know which checkpoint they could read."""
-        event = self.first("first-step" if traits_of(self.spec.mode).script_saves else "view")
+        event = self.first(EventKind.FIRST_STEP if traits_of(self.spec.mode).script_saves else EventKind.VIEW)
         if event is not None and event.step is not None:
             return event.step
         return manifests.step_of(self.spec.resume[-1]) if self.spec.resume else 0
@@ -68,7 +69,7 @@ class Run:
             event = Event(self.until, KILLED, "all processes were killed, as by a power cut")
             found.append(Incident(Kind.JOB_KILLED, "unknown", self.until, self.last_step, [event], ended_at=self.until))
         elif self.how == JobStatus.FAILED:
-            event = self.first("failed") or Event(self.until, "failed", self.why)
+            event = self.first(EventKind.FAILED) or Event(self.until, EventKind.FAILED, self.why)
             step, hosts = self.last_step if event.step is None else event.step, [event.host] if event.host else []
             found.append(
                 Incident(Kind.JOB_FAILED, event.cause or "unknown", event.at, step, [event], hosts, ended_at=self.until)
@@ -79,9 +80,11 @@ class Run:
         """Return the members' hosts that have not reported an outage, if a launcher would have passed that on."""
         if self.spec.cluster is None or not self.spec.cluster.backend:
             return []
-        members = next(({*event.workers} for event in reversed(self.events) if event.kind == "view"), set())
+        members = next(({*event.workers} for event in reversed(self.events) if event.kind == EventKind.VIEW), set())
         hosts = {
-            event.host for event in self.events if event.host and event.kind == "assigned" and event.worker in members
+            event.host
+            for event in self.events
+            if event.host and event.kind == EventKind.ASSIGNED and event.worker in members
         }
         return sorted(hosts - {event.host for event in outage.events})
 

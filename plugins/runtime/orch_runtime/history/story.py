@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from itertools import groupby
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind, Visibility
 from orch_core.contracts.summary import HistoryCounts
 from orch_runtime.history import wording
 from orch_runtime.history.incident import Incident, Kind
@@ -18,13 +19,7 @@ from orch_runtime.history.wording import counted
 from orch_runtime.mode_traits import traits_of
 
 BEGAN, ENDED = "began", "over"  # entry kinds in addition to the event kinds
-NOTICES = frozenset(
-    {
-        "lost", "restart", "waiting", "checkpoint-failed", "checkpoint-warning", "scale", "drain", "evict", "recut",
-        "updated", "update-failed", "mixed-hardware", "incomplete", "code-missing", "slow-exchange",
-        "arguments-changed", "setup-failed",
-    }
-)  # fmt: skip
+NOTICES = frozenset(kind for kind in EventKind if Visibility.NOTICE in kind.visibility)
 SERIES = 4  # fewer incidents are listed one by one
 LONGEST = 300  # characters of a text that may come from a script
 
@@ -77,7 +72,7 @@ def totals(counts: HistoryCounts, mode: str = "") -> str:
 def _items(run: Run) -> list[Event | Incident]:
     """Return a run's incidents and noteworthy other events in the order of time."""
     incidents = [one for one in run.incidents if one.kind not in (Kind.JOB_KILLED, Kind.JOB_FAILED)]
-    told = {id(event) for one in incidents for event in one.events if event.kind != "scale"}
+    told = {id(event) for one in incidents for event in one.events if event.kind != EventKind.SCALE}
     items: list[Event | Incident] = [*incidents, *(e for e in run.events if e.kind in NOTICES and id(e) not in told)]
     return sorted(items, key=lambda one: one.at)
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.history.incident import Kind
 from orch_runtime.history.ledger import LAG_S
 from orch_runtime.history.run import Run
@@ -40,7 +41,7 @@ def time_spent(runs: Sequence[Run], unsaved_steps: Sequence[int]) -> TimeSpent:
 def _of_run(run: Run, unsaved_steps: int) -> dict[str, float]:
     unknown_s = min(run.unknown_s, run.until - run.started_at)
     run = replace(run, until=run.until - unknown_s) if unknown_s else run
-    view, first = run.first("view"), run.first("first-step")
+    view, first = run.first(EventKind.VIEW), run.first(EventKind.FIRST_STEP)
     if first is None and view is not None and view.number is None:
         first = view  # earlier releases have not recorded the first step
     trained_from = max(run.started_at, min(run.until, run.until if first is None else first.at))
@@ -65,21 +66,21 @@ def _of_run(run: Run, unsaved_steps: int) -> dict[str, float]:
 
 def _hosted_at(run: Run) -> float:
     """Return when the last host of the run's first view arrived."""
-    view = run.first("view")
+    view = run.first(EventKind.VIEW)
     until = run.until if view is None else view.at
-    arrivals = [event.at for event in run.events if event.kind == "assigned" and event.at <= until]
+    arrivals = [event.at for event in run.events if event.kind == EventKind.ASSIGNED and event.at <= until]
     return max(arrivals, default=run.started_at if run.spec.cluster is None else until)
 
 
 def _pauses(run: Run) -> list[Span]:
-    ends = (event for event in run.events if event.kind in ("recovered", "resumed", "restart"))
+    ends = (event for event in run.events if event.kind in (EventKind.RECOVERED, EventKind.RESUMED, EventKind.RESTART))
     return [*((event.at - (event.took_s or 0.0), event.at) for event in ends), *_last_pause(run)]
 
 
 def _last_pause(run: Run) -> list[Span]:
     """Return the time since the last step, if an incident that has not been repaired explains it."""
     since = run.stepped_at
-    if since is None or run.until - since < PATIENCE_S or run.first("finished") is not None:
+    if since is None or run.until - since < PATIENCE_S or run.first(EventKind.FINISHED) is not None:
         return []
     is_explained = any(
         one.awaited and (one.kind is Kind.NO_LEADER or one.at > since - PATIENCE_S) for one in run.incidents
@@ -101,21 +102,21 @@ def _waits(run: Run, pauses: Sequence[Span]) -> Iterable[Span]:
 
 def _waits_in(begin: float, end: float, events: Sequence[Event]) -> Iterable[Span]:
     """Yield the parts of one pause in which a slow worker or a host was waited for."""
-    losses = (event for event in reversed(events) if event.kind in ("died", "removed"))
+    losses = (event for event in reversed(events) if event.kind in (EventKind.DIED, EventKind.REMOVED))
     lost_at = {worker: event.at for event in losses for worker in (event.worker, *event.workers) if worker}
     vacant_since: dict[str, float] = {}
     for event in events:
         slots = [worker.partition(".")[0] for worker in (event.worker, *event.workers) if worker]
         match event.kind, event.cause:
-            case "died" | "removed", _:
+            case EventKind.DIED | EventKind.REMOVED, _:
                 vacant_since = dict.fromkeys(slots, event.at) | vacant_since
-            case "assigned", _ if slots and event.at - (since := vacant_since.pop(slots[0], event.at)) > LAG_S:
+            case EventKind.ASSIGNED, _ if slots and event.at - (since := vacant_since.pop(slots[0], event.at)) > LAG_S:
                 yield since, event.at
-            case "slow", _:
+            case EventKind.SLOW, _:
                 yield begin, lost_at.get(event.worker, end) if event.worker else end
-            case "stuck" | "revived", _:
+            case EventKind.STUCK | EventKind.REVIVED, _:
                 yield begin, event.at
-            case ("waiting", _) | ("resumed", "slow"):
+            case (EventKind.WAITING, _) | (EventKind.RESUMED, "slow"):
                 yield begin, end
 
 

@@ -3,6 +3,7 @@
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.host_summary import slot_ranges
 from orch_runtime.history.incident import Incident, Kind
 
@@ -71,7 +72,7 @@ def listed(names: Iterable[str], limit: int = NAMES_SHOWN) -> str:
 
 def title(incident: Incident, *, names_hosts: bool) -> str:
     """Return what has happened. `names_hosts` is false for a job on one host."""
-    host, back = listed(incident.hosts) or "(unknown)", incident.event("host-back")
+    host, back = listed(incident.hosts) or "(unknown)", incident.event(EventKind.HOST_BACK)
     match incident.kind:
         case Kind.HOST_LOST:
             how = "its processes have ended" if incident.cause == "ended" else "it is down, or cut off"
@@ -93,7 +94,7 @@ def title(incident: Incident, *, names_hosts: bool) -> str:
             return "no leader could be reached any more" + (
                 f", and nothing was heard from {host}" * bool(incident.hosts)
             )
-    first = incident.event("device") or incident.events[0]
+    first = incident.event(EventKind.DEVICE) or incident.events[0]
     if incident.kind is Kind.PARTITION:
         first = next((event for event in incident.events if event.workers), first)
     is_named = not (names_hosts and incident.hosts) or incident.kind in (Kind.DISK_FULL, Kind.BAD_HOST, Kind.DEVICE)
@@ -163,7 +164,7 @@ def _costs(incidents: Sequence[Incident]) -> Iterator[str]:
         length = f"{1000 * pause_s:.0f} ms" if pause_s < 1 else f"{pause_s:.1f} s" if pause_s < 60 else lasted(pause_s)
         yield f"training paused for {'up to ' * (len(incidents) > 1)}{length}"
     if lost := sum(one.lost_steps or 0 for one in incidents):
-        why = ", as no worker with the newest state was left" * any(one.event("lost") for one in incidents)
+        why = ", as no worker with the newest state was left" * any(one.event(EventKind.LOST) for one in incidents)
         yield f"{counted(lost, 'step')} had to be repeated{why}"
     elif all(one.lost_steps == 0 for one in incidents):
         yield "no step was lost"
@@ -177,13 +178,13 @@ def _repairs(incident: Incident, *, is_open: bool) -> Iterator[str]:
         yield f"replaced by {worker_names([*incident.replacements])}" + (f" on {hosts}" if hosts else "")
     if slots := [token[1] for token in incident.awaited if token[0] == "slot"]:
         yield f"no replacement for {slot_ranges(slots)} {'has joined yet' if is_open else 'joined before the end'}"
-    if incident.kind is not Kind.NO_LEADER and incident.event("leader") is not None:
+    if incident.kind is not Kind.NO_LEADER and incident.event(EventKind.LEADER) is not None:
         yield "a new leader took over"
-    if incident.kind is Kind.COORDINATOR_LOST and (last := incident.event("healed")) is not None:
+    if incident.kind is Kind.COORDINATOR_LOST and (last := incident.event(EventKind.HEALED)) is not None:
         yield last.text
     elif incident.kind is Kind.COORDINATOR_LOST and incident.cause != "silence":
         yield "orch restarts coordinators by itself"
-    if (rollback := incident.event("rollback")) is not None:
+    if (rollback := incident.event(EventKind.ROLLBACK)) is not None:
         yield rollback.text
     is_lasting = incident.kind in (Kind.DISK_FULL, Kind.BAD_HOST, Kind.CHECKPOINT_FAILED, Kind.PARTITION)
     if is_lasting and incident.ended_at is not None:

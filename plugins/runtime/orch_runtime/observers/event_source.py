@@ -12,6 +12,7 @@ loss of a sender.
 from collections.abc import Collection
 
 from orch_core.contracts.cluster_state import ClusterState, Failure
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, SUBMITTER, AgentId
 from orch_core.contracts.job import JobStatus
 from orch_core.contracts.observer import JobEvent, JobStalled
@@ -21,7 +22,17 @@ from orch_core.contracts.summary import Summary
 ELECTION_S = 10.0  # events wait this long for a new leader
 SUSPENDED_S = 5.0  # of a longer time between two looks, the rest does not count: the agent could not see any step
 EARLIER_S = 2.0  # the cause of a stall may be recorded this long before its last step is
-CAUSES = frozenset({"died", "host-silent", "partition", "removed", "slow", "stuck", "waiting"})  # kinds of events
+CAUSES = frozenset(
+    {
+        EventKind.DIED,
+        EventKind.HOST_SILENT,
+        EventKind.PARTITION,
+        EventKind.REMOVED,
+        EventKind.SLOW,
+        EventKind.STUCK,
+        EventKind.WAITING,
+    }
+)
 
 
 class EventSource:

@@ -6,6 +6,7 @@ import shlex
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState, Failure
 from orch_core.contracts.cursor import Cursor, shown
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Progress
 from orch_core.contracts.summary import Summary, ViewSummary
@@ -37,7 +38,7 @@ def summarize(
     here = steps - cluster_state.resumed_at
     cursor = (finished.cursor if finished else progress.cursor) or Cursor(spec.shards)
     first_at = cluster_state.first_step_at
-    last_at = next((e.at for e in reversed(cluster_state.events) if e.kind == "finished"), ended_at)
+    last_at = next((e.at for e in reversed(cluster_state.events) if e.kind == EventKind.FINISHED), ended_at)
     trained_s = last_at - first_at if first_at is not None else 0.0
     has_drifted = failure is not None and failure.kind == "drift"
     inexact = "the workers' states differed" if has_drifted else MIXED_HARDWARE if spec.mixed_hardware else ""

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.api.rules import apply_command
 from orch_torchrun.settings import settings_of
 from orch_torchrun.state import state_of
@@ -34,7 +35,7 @@ def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
     if cluster_state.stop:
         return cluster_state
     text = f"the job ends ({how}): the script has {cluster_state.job.grace_s:g} s to exit"
-    return replace(cluster_state, stop=how).told(wall, "stop", text)
+    return replace(cluster_state, stop=how).told(wall, EventKind.STOP, text)
 
 
 def _request_save(cluster_state: ClusterState) -> ClusterState:
@@ -61,4 +62,6 @@ def _scale(cluster_state: ClusterState, text: str, wall: float) -> ClusterState:
         raise ConfigurationError(f"{text} workers cannot keep this job's global batch: choose one of {shown}")
     if int(text) == cluster_state.wanted:
         return cluster_state
-    return replace(cluster_state, wanted=int(text)).told(wall, "scale", f"scaled from {cluster_state.wanted} to {text}")
+    return replace(cluster_state, wanted=int(text)).told(
+        wall, EventKind.SCALE, f"scaled from {cluster_state.wanted} to {text}"
+    )

@@ -6,6 +6,7 @@ from typing import Any
 
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import AgentId, ViewNumber, WorkerId
 from orch_core.contracts.status import ProcessState
 from orch_runtime.api.rules import LOST_S, SILENCE_S, Observed
@@ -55,14 +56,14 @@ class Draft:
         """Replace fields of the core's cluster state."""
         self.cluster = replace(self.cluster, **fields)
 
-    def tell(self, kind: str, text: str, worker: WorkerId | None = None, **fields: Any) -> None:
+    def tell(self, kind: EventKind, text: str, worker: WorkerId | None = None, **fields: Any) -> None:
         """Append an event about the newest generation. The arguments are fields of `Event`."""
         view = None if self.state.generation is None else ViewNumber(self.generation.number)
         self.cluster = self.cluster.told(self.wall, kind, text, worker, view, **fields)
 
     def warn(self, text: str) -> None:
         """Add a warning about the job's result to its events and its summary."""
-        self.tell("checkpoint-warning", f"WARNING: {text}")
+        self.tell(EventKind.CHECKPOINT_WARNING, f"WARNING: {text}")
         if text not in self.cluster.warnings:
             self.change_cluster(warnings=(*self.cluster.warnings, text)[-WARNINGS_KEPT:])
 

@@ -24,6 +24,7 @@ Invariants:
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, Finished, Training
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_runtime.api.rules import NextClusterState, Observed, place_dashboard, place_fleet
@@ -168,7 +169,7 @@ def _waits_for_all(draft: Draft) -> bool:
     if waits and status is not JobStatus.WAITING:
         hint = f"if they are gone for good, run orch evict {generation.worker(0)} --dead"
         draft.tell(
-            "waiting",
+            EventKind.WAITING,
             f"none of the script's hosts answers, and they may still be training: {hint}",
             cause="last-holder",
         )
@@ -202,12 +203,18 @@ def _account_for_end(draft: Draft) -> None:
         ending = replace(ending, reason=first.failure.message)
         worker, stacks = first.failure.worker, first.failure.traceback
         draft.tell(
-            "died", ending.reason, worker, host=generation.member_of(worker).name, cause=first.cause, stacks=stacks
+            EventKind.DIED,
+            ending.reason,
+            worker,
+            host=generation.member_of(worker).name,
+            cause=first.cause,
+            stacks=stacks,
         )
     elif ending.hang is not None:
         first = first_failure.FirstFailure(ending.hang, "hang", cause="stuck", is_local=ending.is_local_hang)
     elif ending.is_absence:
-        worker, kind = generation.worker(ending.absent_rank), "died" if ending.cause.is_failure else "drain"
+        worker = generation.worker(ending.absent_rank)
+        kind = EventKind.DIED if ending.cause.is_failure else EventKind.DRAIN
         absent = generation.member_of(worker)
         workers = tuple(map(generation.worker, absent.ranks))
         draft.tell(kind, ending.reason, host=absent.name, cause=ending.cause.value, workers=workers)
@@ -240,7 +247,7 @@ def _continue(draft: Draft) -> None:
         placement.begin_if_possible(draft)
     if draft.cluster.failure is not None:
         draft.change_cluster(status=JobStatus.FAILED)
-        draft.tell("failed", draft.cluster.failure.message, draft.cluster.failure.worker)
+        draft.tell(EventKind.FAILED, draft.cluster.failure.message, draft.cluster.failure.worker)
     elif draft.cluster.stop:
         _end_job(draft, JobStatus(draft.cluster.stop))
 
@@ -250,5 +257,5 @@ def _end_job(draft: Draft, status: JobStatus) -> None:
     inexact, is_early = "orch torchrun does not control the training", status is not JobStatus.FINISHED
     finished = Finished(steps, "", "", {}, training, bit_exact=False, inexact=inexact, stopped=is_early)
     draft.change_cluster(status=status, finished=finished, failure=None)
-    draft.tell("finished", f"the script ended after {steps} steps")
-    draft.tell("ended", f"the job is {status}")
+    draft.tell(EventKind.FINISHED, f"the script ended after {steps} steps")
+    draft.tell(EventKind.ENDED, f"the job is {status}")

@@ -20,6 +20,7 @@ from collections import defaultdict
 from collections.abc import Hashable, Sequence
 
 from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.api.rules import next_report_s
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport
@@ -55,7 +56,7 @@ def watch(draft: Draft) -> Failure | None:
         is_stall_reported=True, is_hang_reported=is_hung, slow_s=generation.slow_s if is_hung else quiet_s
     )
     text = f"no step for {stalled_s:.0f} s: {message}; {outcome}"
-    kind, cause = ("stuck", "hang" if must_end else "hang-kept") if is_hung else ("slow", "script")
+    kind, cause = (EventKind.STUCK, "hang" if must_end else "hang-kept") if is_hung else (EventKind.SLOW, "script")
     step = None if generation.first_step is None else generation.first_step + groups[0][0].steps
     draft.tell(kind, text, worker, host=generation.member_of(worker).name, cause=cause, step=step, stacks=stacks)
     return Failure(worker, "hang", f"the script hung: {message}", stacks, at=draft.wall) if must_end else None

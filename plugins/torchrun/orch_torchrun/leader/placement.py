@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from orch_core.contracts.address import joined
 from orch_core.contracts.cluster_state import Assignment, Cause, Failure, View, ViewMember
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import AgentId, GlobalStep, SlotId, ViewNumber, WorkerId
 from orch_core.contracts.job import JobStatus
 from orch_runtime.api.rules import machine_of, may_get_workers
@@ -120,7 +121,7 @@ def _wait_for_hosts(draft: Draft, ready: int) -> None:
         draft.change(short_since=draft.wall, spare_since=None)
         if draft.state.generation is not None:
             draft.change_cluster(status=JobStatus.WAITING)
-            draft.tell("waiting", f"{lack}: it waits for more", cause="hosts")
+            draft.tell(EventKind.WAITING, f"{lack}: it waits for more", cause="hosts")
     elif limit_s is not None and draft.wall - since >= limit_s:
         is_launched = draft.cluster.job.cluster is not None and draft.cluster.job.cluster.backend
         advice = "ask for fewer hosts" if is_launched else "start the command on each host"
@@ -163,7 +164,7 @@ def _show_as_view(draft: Draft, cause: Cause, reason: str) -> None:
         dead=(),
     )
     draft.tell(
-        "view",
+        EventKind.VIEW,
         f"view {number}: {', '.join(view.workers)} ({reason})",
         step=step,
         cause=cause.value,

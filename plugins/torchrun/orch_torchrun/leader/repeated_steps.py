@@ -8,6 +8,7 @@ it is reported as unknown, and the job's steps count from 0 again.
 from collections.abc import Sequence
 
 from orch_core.contracts.cluster_state import RECOVERIES_KEPT, Recovery
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, ViewNumber
 from orch_torchrun.leader.draft import Draft
 from orch_torchrun.reports import RankReport, StartEvidence
@@ -64,10 +65,12 @@ def _resumed(draft: Draft, evidence: StartEvidence | None, ranks: Sequence[RankR
         text = (
             f"WARNING: the script has started {where}, so all {repeated} steps are lost: it had written no checkpoint"
         )
-        draft.tell("lost", f"{text} yet, or it does not load one when it starts ({AUTOSAVE})")
+        draft.tell(EventKind.LOST, f"{text} yet, or it does not load one when it starts ({AUTOSAVE})")
     elif step is None and evidence is not None and evidence.is_complete and not evidence.same_weights:
         text = f"WARNING: the script has probably started from scratch after {reached} steps: its weights are those of"
-        draft.tell("lost", f"{text} no earlier step; it should load its newest checkpoint when it starts ({AUTOSAVE})")
+        draft.tell(
+            EventKind.LOST, f"{text} no earlier step; it should load its newest checkpoint when it starts ({AUTOSAVE})"
+        )
     kept = () if step is None else (*earlier[:1], *earlier[1:][-GENERATIONS_KEPT:])
     draft.change(first_steps=(*kept, (draft.generation.number, step or 0)), interruption=None)
     draft.change_generation(first_step=step or 0, is_estimate=step is None)
@@ -104,7 +107,7 @@ def _record_recovery(draft: Draft, step: int | None, repeated: int | None, forke
         cost = f"it resumed at step {step}, and repeats {repeated} step{'' if repeated == 1 else 's'}"
     took_s = recovery.total_ms / 1000
     draft.tell(
-        "restart",
+        EventKind.RESTART,
         f"the script trains again after {took_s:.1f} s: {cost}",
         step=step,
         took_s=took_s,

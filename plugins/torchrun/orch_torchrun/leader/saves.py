@@ -6,6 +6,7 @@ A save needs no leader, because a preemption may take the coordinators along: se
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Failure
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.api.rules import name_of
 from orch_torchrun.leader.draft import Draft, Presence
 from orch_torchrun.reports import SaveReport
@@ -62,7 +63,7 @@ def report_unsaved(draft: Draft) -> None:
     if any(rank.exit is not None and rank.exit.is_own_failure for rank in draft.ranks()):
         why = "a rank has failed"
     text = f"the script has ended with {unsaved} unsaved step{'s' * (unsaved > 1)}: {saves.last_error or why}"
-    draft.tell("checkpoint-failed", text, cause="unwritten")
+    draft.tell(EventKind.CHECKPOINT_FAILED, text, cause="unwritten")
     if draft.cluster.stop:
         _fail(draft, "checkpoint", text, exit_code=1)
 
@@ -74,10 +75,12 @@ def _record_attempt(draft: Draft, old: SaveReport, new: SaveReport) -> None:
     if (new.name, new.steps) != (old.name, old.steps):
         draft.change_cluster(checkpoints=(name,))
         text = f"checkpoint {name} is complete after {new.took_s:.1f} s"
-        draft.tell("checkpoint", text, checkpoint=name, step=step, took_s=new.took_s)
+        draft.tell(EventKind.CHECKPOINT, text, checkpoint=name, step=step, took_s=new.took_s)
     if new.error:
         draft.change_cluster(unsaved=max(cluster.unsaved, new.request))
-        draft.tell("checkpoint-failed", f"a save has failed, and earlier ones are kept: {new.error}", cause="unwritten")
+        draft.tell(
+            EventKind.CHECKPOINT_FAILED, f"a save has failed, and earlier ones are kept: {new.error}", cause="unwritten"
+        )
     else:
         draft.change_cluster(saved=max(cluster.saved, new.request))
 

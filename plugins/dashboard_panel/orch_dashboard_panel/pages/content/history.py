@@ -3,6 +3,7 @@
 import math
 from typing import Final, NamedTuple
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, current, shared
 from orch_dashboard_panel.pages.content.units import slot
 
@@ -42,7 +43,10 @@ def workers_of(event: Json) -> list[str]:
 @shared
 def views(job: JobView) -> list[View]:
     """Return the views of all runs whose members are known, oldest first."""
-    found = [(e["at_s"], workers_of(e), e["attributes"].get("orch.cause")) for e in job.fetch("events", "orch.view")]
+    found = [
+        (e["at_s"], workers_of(e), e["attributes"].get("orch.cause"))
+        for e in job.fetch("events", EventKind.VIEW.log_name)
+    ]
     if (view := job.status.get("view")) and job.status.get("started_at"):  # its event may be on its way
         members = [one if isinstance(one, str) else one["worker"] for one in view["members"]]
         found.append((job.status["started_at"] + view.get("at_s", 0), members, view.get("cause")))
@@ -56,11 +60,11 @@ def incident_of(job: JobView, event: Json) -> Json | None:
         return next((one for one in job.history["incidents"] if one["id"] == attributes.get("orch.incident")), None)
 
     def matches(one: Json) -> bool:
-        if name in ("orch.view", "orch.recovered"):
+        if name in (EventKind.VIEW.log_name, EventKind.RECOVERED.log_name):
             return attributes.get("orch.view") in one["views"]
-        if name == "orch.died":
+        if name == EventKind.DIED.log_name:
             return attributes.get("orch.worker") in one["workers"]
-        has_healed = name == "orch.healed" and abs((one["ended_at"] or 0) - at_s) < SAME_S
+        has_healed = name == EventKind.HEALED.log_name and abs((one["ended_at"] or 0) - at_s) < SAME_S
         return bool(has_healed or abs(one["at"] - at_s) < SAME_S)
 
     run = run_at(job, at_s).get("number")

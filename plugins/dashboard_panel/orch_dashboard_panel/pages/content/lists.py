@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable
 from urllib.parse import quote
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.pages.content import history
 from orch_dashboard_panel.pages.content.colors import SEVERITY_HUES
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, Missing, shared, unmeasured
@@ -70,7 +71,7 @@ def insights(job: JobView) -> Html:
 
 @shared
 def events(job: JobView) -> Html:
-    if not (shown := [one for one in job.events if not job.is_large or one["name"] != "orch.assigned"]):
+    if not (shown := [one for one in job.events if not job.is_large or one["name"] != EventKind.ASSIGNED.log_name]):
         raise Missing("The job has left no events." if job.is_over else "There are no events yet.")
     return event_table(job, shown[:EVENTS_LIMIT], is_linked=True)
 
@@ -79,7 +80,7 @@ def event_table(job: JobView, shown: Iterable[Json], *, is_linked: bool = False)
     rows = []
     for event in shown:
         text, fields = event["text"], event["attributes"]
-        if event["name"] == "orch.view" and (members := len(history.workers_of(event))) > MEMBERS_LIMIT:
+        if event["name"] == EventKind.VIEW.log_name and (members := len(history.workers_of(event))) > MEMBERS_LIMIT:
             text = f"view {fields.get('orch.view')}: {members} members ({fields.get('orch.cause', 'cause unknown')})"
         incident = history.incident_of(job, event) if is_linked else None
         route = f"incidents/{incident['id']}" if incident else ""

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from itertools import pairwise, product
 from typing import Final, NamedTuple
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.pages.content import history
 from orch_dashboard_panel.pages.content.job_view import JobView, shared
 from orch_dashboard_panel.pages.content.units import listed
@@ -11,9 +12,9 @@ from orch_dashboard_panel.pages.content.units import listed
 ROWS = 4
 APART = 4  # pixels between a flag's line and its label
 EVENTS: Final = {
-    "orch.leader": ("new leader", "leader"),
-    "orch.scale": ("scaled", "info"),
-    "orch.drain": ("drained", "info"),
+    EventKind.LEADER.log_name: ("new leader", "leader"),
+    EventKind.SCALE.log_name: ("scaled", "info"),
+    EventKind.DRAIN.log_name: ("drained", "info"),
 }
 
 

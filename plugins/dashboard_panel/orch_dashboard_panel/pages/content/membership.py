@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
+from orch_core.contracts.event_kinds import EventKind
 from orch_dashboard_panel.pages.content import history, lines
 from orch_dashboard_panel.pages.content.colors import AMBER, GREY, JADE, ORANGE, RED, VIOLET
 from orch_dashboard_panel.pages.content.job_view import JobView, Json, Line, Missing, shared
@@ -19,7 +20,7 @@ from orch_dashboard_panel.series_buffers import Floats
 GAP_S = 4.5  # coordinators export at least every three seconds
 LOST_S = 15.0  # a live process on a busy host may be silent this long
 WORKERS_LIMIT = 16
-PAUSE_ENDS: Final = ("orch.recovered", "orch.resumed", "orch.restart")
+PAUSE_ENDS: Final = (EventKind.RECOVERED.log_name, EventKind.RESUMED.log_name, EventKind.RESTART.log_name)
 STATES: Final = {"member": JADE, "paused": ORANGE, "away": RED, "cut off": AMBER, "no report": GREY}
 STATES.update(coordinator="#3f5c7a", leader=VIOLET)
 

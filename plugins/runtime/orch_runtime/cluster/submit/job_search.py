@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER
 from orch_core.contracts.job import JobFile
 from orch_core.contracts.launch import AgentState, Launcher
@@ -106,7 +107,7 @@ class JobSearch:
             if not quorum_recovery.is_confirmed(running, leaderless):
                 return
             text = "most coordinators are gone with their hosts: the other agents are stopped, and the job continues"
-            self._report(Event(time.time(), "quorum-abandoned", f"{text} from its newest checkpoint"))
+            self._report(Event(time.time(), EventKind.QUORUM_ABANDONED, f"{text} from its newest checkpoint"))
             for name in running:
                 self._launcher.stop(name)
             self._stranded_since = state.revision, math.inf  # a second signal would kill workers that are saving

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TextIO
 
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure
+from orch_core.contracts.event_kinds import EventKind, Visibility
 from orch_core.contracts.ids import LARGE_JOB, WorkerId, process_name, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
@@ -50,10 +51,7 @@ SAMPLES_SHOWN = 20
 MEANS_SHOWN = 3
 WAITS_SHOWN = 3  # in the status line of a large job
 LOG_TAIL, LAST_LINES = 8192, 10
-# These are in the summary or in the reason for a view, or are of no interest.
-QUIET_EVENTS = frozenset(
-    {"arguments-changed", "formed", "ended", "exited", "failed", "finished", "first-step", "removed", "resumed"}
-)
+QUIET_EVENTS = frozenset(kind for kind in EventKind if Visibility.QUIET in kind.visibility)
 
 
 class Display:
@@ -238,7 +236,7 @@ class StatusFormatter:
         if not _is_large(cluster_state):
             return [_one_line(event.text) for event in news]
         starts = cluster_state.views_total <= 1  # then the status line counts the workers instead
-        lines = large_job_messages.event_lines(one for one in news if not (starts and one.kind == "assigned"))
+        lines = large_job_messages.event_lines(one for one in news if not (starts and one.kind == EventKind.ASSIGNED))
         return [_one_line(line) for line in lines]
 
     def _is_news(self, event: Event, job: JobSpec) -> bool:
@@ -247,7 +245,7 @@ class StatusFormatter:
         The end of an epoch can trigger a checkpoint, so short epochs produce many. With a time-based interval, at most
         one checkpoint per half interval is printed.
         """
-        if event.kind == "checkpoint" and not job.checkpoint_every_steps:
+        if event.kind == EventKind.CHECKPOINT and not job.checkpoint_every_steps:
             if event.at < self._saved_at + job.checkpoint_every_s / 2:
                 return False
             self._saved_at = event.at

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 
 from orch_core.contracts import codec
 from orch_core.contracts.device_messages import OutOfService
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.status import WorkerProgress
 from orch_core.host_summary import slot_ranges
 from orch_runtime.agent.report.leaderless_report import LeaderlessReport
@@ -42,8 +43,8 @@ def without_leader(
     age_s = status["age_s"] if status.get("age_s") is not None else led_at and max(0.0, wall - led_at)
     fresh = [one for one in reports if abs(wall - one.at) < FRESH_S]
     live = {worker: (one.host, step) for one in fresh for worker, step in one.workers.items()}
-    deaths = {event.worker: event.text for event in run.events if event.kind == "died"}
-    members = next((event.workers for event in reversed(run.events) if event.kind == "view"), ())
+    deaths = {event.worker: event.text for event in run.events if event.kind == EventKind.DIED}
+    members = next((event.workers for event in reversed(run.events) if event.kind == EventKind.VIEW), ())
     rows = status["workers"] or codec.to_json([WorkerProgress(one, None, "", "member", (), None) for one in members])
 
     def updated(row: WorkerRow) -> WorkerRow:
@@ -73,7 +74,7 @@ def progress(status: StatusJson, history: History) -> Advance:
         state, text, idle_s = "ended", "the job has ended", None
     elif status.get("finished"):
         state, text = "ending", "training is complete, and the script is ending"
-    elif not (status.get("first_step_at") or run.first("first-step")) and (
+    elif not (status.get("first_step_at") or run.first(EventKind.FIRST_STEP)) and (
         status["status"] == "starting" or not status["stale"]
     ):
         idle_s = round(run.until - run.started_at, 3)
@@ -109,14 +110,14 @@ def problems(status: StatusJson, history: History) -> Iterator[Problem]:
     for one in history.open_incidents:
         is_slow = one.kind in (Kind.SLOW, Kind.HANG) and state != "advancing" and (one.step or 0) >= status["step"]
         if one.kind in LASTING or is_slow:
-            remedy, waited_for = wording.remedy(one, job), one.event("waiting")
+            remedy, waited_for = wording.remedy(one, job), one.event(EventKind.WAITING)
             if waited_for is not None:
                 evict = f"orch evict {waited_for.worker} --dead {job}"
                 remedy += f"; the job waits, as only it may have the state. If it is gone for good, type: {evict}"
             text = wording.title(one, names_hosts=names_hosts)
             if one.kind is Kind.PARTITION:  # only a worker that joins shows that it is over
                 text = f"at step {one.step}: {text}, which may still keep a replacement from joining"
-            if one.kind is not Kind.HOST_SILENT or one.event("host-back") is None:
+            if one.kind is not Kind.HOST_SILENT or one.event(EventKind.HOST_BACK) is None:
                 found.append(Problem(one.kind, text, remedy))
     found += [] if status["stale"] else _missing_workers(status, history)
     if state == "advancing" and not any(one.kind in (Kind.NO_LEADER, Kind.CHECKPOINT_FAILED) for one in found):
@@ -164,7 +165,7 @@ def _coordinators(status: StatusJson, history: History) -> Iterator[Problem]:
 def _overdue_checkpoint(status: StatusJson, history: History) -> Iterator[Problem]:
     """Yield a problem if checkpoints have stopped without an error, as they do when the store hangs."""
     run = history.runs[-1]
-    marks = [event for event in run.events if event.kind in ("first-step", "checkpoint")]
+    marks = [event for event in run.events if event.kind in (EventKind.FIRST_STEP, EventKind.CHECKPOINT)]
     if not (run.spec.checkpoint and marks) or traits_of(run.spec.mode).script_saves:
         return
     waited_s, steps = run.until - marks[-1].at, status["step"] - (marks[-1].step or 0)

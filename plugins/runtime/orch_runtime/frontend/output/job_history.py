@@ -14,6 +14,7 @@ from typing import Any
 from orch_core.contracts import codec
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError, MalformedMessage
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobFile, JobSpec, JobStatus
 from orch_core.contracts.summary import Summary
 from orch_runtime.agent import folder
@@ -148,7 +149,8 @@ def _unreported_checkpoints(path: Path, job: JobFile, events: Iterable[Event], u
     run, known = _run_id(job), {event.checkpoint for event in events}
     names = {file.parent.name for file in path.glob(f"{folder.CHECKPOINTS}/{run}*/{manifests.MANIFEST}")}
     return [
-        Event(until, "checkpoint", f"checkpoint {name} is complete", checkpoint=name) for name in sorted(names - known)
+        Event(until, EventKind.CHECKPOINT, f"checkpoint {name} is complete", checkpoint=name)
+        for name in sorted(names - known)
     ]
 
 

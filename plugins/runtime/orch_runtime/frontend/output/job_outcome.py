@@ -15,6 +15,7 @@ from typing import Any
 from orch_core.contracts.checkpoint import scheme_of
 from orch_core.contracts.cluster_state import Event
 from orch_core.contracts.errors import ConfigurationError, OrchError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobFile, JobStatus
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, OUTCOME, SUMMARY, run_folders
@@ -166,7 +167,7 @@ def _observers_of(path: Path, saved: Saved) -> str:
 
 def was_asked_to_stop(path: Path) -> bool:
     """Return whether the events of the job in the folder `path` show a request to stop."""
-    return any(event.kind == "stop" for event in _events(path))
+    return any(event.kind == EventKind.STOP for event in _events(path))
 
 
 def _events(path: Path) -> list[Event]:
@@ -199,16 +200,16 @@ def _failure(summary: Mapping[str, Any], path: Path) -> str:
     failure = summary.get("failure")
     if isinstance(failure, dict):
         return f"{failure.get('worker')}: {failure.get('message')}"
-    return next((event.text for event in _events(path) if event.kind == "failed"), "")
+    return next((event.text for event in _events(path) if event.kind == EventKind.FAILED), "")
 
 
 def _reported_checkpoints(path: Path) -> list[str]:
     """Return the checkpoints in the event log, oldest first, without those that a difference puts in doubt."""
     names: list[str] = []
     for event in _events(path):
-        if event.kind == "checkpoint" and event.checkpoint:
+        if event.kind == EventKind.CHECKPOINT and event.checkpoint:
             names.append(event.checkpoint)
-        elif event.kind == "difference":
+        elif event.kind == EventKind.DIFFERENCE:
             names = [name for name in names if (manifests.step_of(name) or 0) <= (event.step or 0)]
     return names
 

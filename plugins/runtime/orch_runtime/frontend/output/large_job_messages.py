@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from orch_core.contracts.cluster_state import Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.host_summary import slot_ranges
 
 LINES_PER_KIND = 5
@@ -16,12 +17,12 @@ def event_lines(events: Iterable[Event]) -> list[str]:
     """
     groups: dict[object, list[Event]] = {}
     for index, event in enumerate(events):
-        is_typed = event.worker is not None and (event.cause is not None or event.kind == "assigned")
+        is_typed = event.worker is not None and (event.cause is not None or event.kind == EventKind.ASSIGNED)
         groups.setdefault((event.kind, event.cause, event.host) if is_typed else index, []).append(event)
     lines, seen, left_out = [], Counter[str](), Counter[str]()
     for group in groups.values():
         seen[kind := group[0].kind] += 1
-        if seen[kind] <= LINES_PER_KIND or kind == "view":
+        if seen[kind] <= LINES_PER_KIND or kind == EventKind.VIEW:
             lines.append(_line(group))
         else:
             left_out[kind] += len(group)
@@ -32,7 +33,7 @@ def event_lines(events: Iterable[Event]) -> list[str]:
 
 def _line(group: Sequence[Event]) -> str:
     first, *others = group
-    if first.kind == "view" and first.workers:
+    if first.kind == EventKind.VIEW and first.workers:
         return f"view {first.view}: {len(first.workers)} members (cause: {first.cause})"
-    host = f" on {first.host}" if first.host and first.kind != "assigned" else ""
+    host = f" on {first.host}" if first.host and first.kind != EventKind.ASSIGNED else ""
     return f"{first.text}; likewise {slot_ranges(one.worker or '' for one in others)}{host}" if others else first.text

@@ -10,14 +10,13 @@ from itertools import islice
 from pathlib import Path
 
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.job import JobFile
 from orch_runtime.agent import folder
 from orch_runtime.agent.previous_runs import EVENTS, run_folders
 from orch_runtime.checkpoints import doubts, manifests
 from orch_runtime.frontend.resume import find_checkpoints
 from orch_runtime.protocol.checkpoint.names import run_id
-
-KIND = "difference"
 
 
 def write(root: Path, location: str | None, job: str | None, script: str) -> None:
@@ -40,8 +39,9 @@ def _differences(events: Path) -> Iterator[tuple[int, int]]:
     with suppress(FileNotFoundError, NotADirectoryError), events.open(encoding="utf-8", errors="replace") as lines:
         for line in lines:
             with suppress(ValueError):  # a line that was cut off
-                event = json.loads(line) if f'"{KIND}"' in line else {}
-                if event.get("kind") == KIND and event.get("view") is not None:  # older releases name no view
+                event = json.loads(line) if f'"{EventKind.DIFFERENCE}"' in line else {}
+                # Older releases name no view.
+                if event.get("kind") == EventKind.DIFFERENCE and event.get("view") is not None:
                     yield event["step"], event["view"]
 
 

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Replica
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER, AgentId, CoordinatorId
 from orch_runtime.protocol.agent.quorum_recovery import could_return
 
@@ -57,4 +58,6 @@ def revived(
         coordinators_total=cluster_state.coordinators_total + 1,
         manager=agent,
         revision=(cluster_state.revision // REVISIONS + 1) * REVISIONS,
-    ).told(wall, "revived", f"all of the job's hosts had ended: {host} continues it from the saved cluster state")
+    ).told(
+        wall, EventKind.REVIVED, f"all of the job's hosts had ended: {host} continues it from the saved cluster state"
+    )

@@ -27,6 +27,7 @@ from typing import Literal
 
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure, amended
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import BadHost, HostFailure
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation
 from orch_core.contracts.status import AgentStatus
@@ -259,7 +260,9 @@ def _set_aside(cluster_state: ClusterState, evidence: Sequence[HostFailure]) -> 
     last = evidence[-1]
     count = f"{len(evidence)} workers have failed there, and last " if len(evidence) > 1 else ""
     text = f"host {last.machine} is set aside: {count}{last.text}"
-    event = Event(last.at, "host-set-aside", text, last.worker, step=last.step, host=last.machine, cause=last.cause)
+    event = Event(
+        last.at, EventKind.HOST_SET_ASIDE, text, last.worker, step=last.step, host=last.machine, cause=last.cause
+    )
     host = BadHost(last.machine, "set_aside", last.at, tuple(evidence[-EVIDENCE_KEPT:]))
     return _with(cluster_state, host).with_events([event])
 
@@ -279,7 +282,7 @@ def _take_back(
     wall: float,
 ) -> ClusterState:
     text = f"host {host.machine} is back in service: {why}"
-    event = Event(wall, "host-in-service", text, host=host.machine, cause=standing)
+    event = Event(wall, EventKind.HOST_IN_SERVICE, text, host=host.machine, cause=standing)
     return _with(cluster_state, BadHost(host.machine, standing, wall, host.evidence)).with_events([event])
 
 

@@ -15,6 +15,7 @@ from itertools import pairwise
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState
 from orch_core.contracts.errors import ConfigurationError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, ViewNumber, WorkerId
 from orch_core.contracts.job import UNHEARD
 from orch_runtime.protocol.checkpoint.names import step_and_view
@@ -36,7 +37,9 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         if name not in cluster_state.checkpoints and number >= cluster_state.saved:
             names = (*(known for known in cluster_state.checkpoints if known != UNHEARD), name)[-NAMES_KEPT:]
             cluster_state = replace(cluster_state, checkpoints=names, saved=number)
-            cluster_state = cluster_state.told(wall, "checkpoint", f"checkpoint {name} is complete", checkpoint=name)
+            cluster_state = cluster_state.told(
+                wall, EventKind.CHECKPOINT, f"checkpoint {name} is complete", checkpoint=name
+            )
         elif name in cluster_state.checkpoints[-1:] and number > cluster_state.saved:  # the same step was saved again
             cluster_state = replace(cluster_state, saved=number)
     warned: set[str] = set()
@@ -46,7 +49,7 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
         for text in status.warnings:
             if text not in warned:
                 warned.add(text)
-                cluster_state = _warn_once(cluster_state, wall, text, kind="checkpoint-warning")
+                cluster_state = _warn_once(cluster_state, wall, text, kind=EventKind.CHECKPOINT_WARNING)
     if (
         cluster_state.job.checkpoint
         and cluster_state.formed
@@ -141,7 +144,7 @@ def _record_failure(cluster_state: ClusterState, wall: float, worker: WorkerId, 
     failed = replace(cluster_state, unsaved=number)
     text = f"{worker} could not write its part of a checkpoint: {why}"
     if cluster_state.saved > cluster_state.unsaved:
-        return failed.told(wall, "checkpoint-failed", text, worker, cause="unwritten")
+        return failed.told(wall, EventKind.CHECKPOINT_FAILED, text, worker, cause="unwritten")
     return _warn_once(failed, wall, text, "unwritten", worker)
 
 
@@ -151,7 +154,7 @@ def _warn_once(
     text: str,
     cause: str | None = None,
     worker: WorkerId | None = None,
-    kind: str = "checkpoint-failed",
+    kind: EventKind = EventKind.CHECKPOINT_FAILED,
 ) -> ClusterState:
     """Add an event, unless an identical one was added within QUIET_S."""
     known = {event.text for event in cluster_state.events if event.kind == kind and event.at > wall - QUIET_S}

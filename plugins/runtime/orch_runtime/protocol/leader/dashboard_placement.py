@@ -9,6 +9,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
 from orch_core.contracts.dashboard_messages import DashboardPlacement
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.leader.slot_assignment import LOST_S
@@ -46,4 +47,4 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
         text = f"{observed.agents[best].status.host} now runs the dashboard and sends the alerts"
     else:
         text = f"no host can run the dashboard ({offers[min(offers)].declined}): to get alerts, run orch attach"
-    return cluster_state.told(wall, "dashboard", text)
+    return cluster_state.told(wall, EventKind.DASHBOARD, text)

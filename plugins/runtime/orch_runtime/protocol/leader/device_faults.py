@@ -10,6 +10,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState, amended
 from orch_core.contracts.device_messages import Rejection
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, WorkerId
 from orch_runtime.protocol.leader.commands import with_slots
 from orch_runtime.protocol.leader.failure_detector import STALL_S, Observed
@@ -71,7 +72,7 @@ def _record(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     new = [one for one in reported if one not in known]
     for one in new:
         cluster_state = cluster_state.with_events(
-            [Event(wall, "device", one.text, one.worker, host=one.machine or one.host, cause=one.cause)]
+            [Event(wall, EventKind.DEVICE, one.text, one.worker, host=one.machine or one.host, cause=one.cause)]
         )
     return amended(cluster_state, out_of_service=(*kept, *new))
 
@@ -89,7 +90,7 @@ def _reject(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
             advice = f"; {fingerprints.OPTION}" if fingerprints.differ_in_hardware_only(ours, theirs) else ""
             rejected[worker] = Rejection(worker, why + advice)
             text = f"{why}: it would compute different results, so it does not join{advice}"
-            cluster_state = cluster_state.told(wall, "rejected", text, worker)
+            cluster_state = cluster_state.told(wall, EventKind.REJECTED, text, worker)
     return amended(cluster_state, rejected=tuple(rejected.values()))
 
 
@@ -112,4 +113,4 @@ def _shrink(cluster_state: ClusterState, workers: int, wall: float) -> ClusterSt
     filled = {p.id for p in cluster_state.places if p.state is not IncarnationState.GONE and p.worker not in dead}
     wanted_slots = sorted(cluster_state.worker_slots, key=lambda slot: (slot != MAIN, slot not in filled))[:workers]
     text = f"training continues with {workers} of {cluster_state.wanted} workers, because no other device is free"
-    return with_slots(cluster_state, wanted_slots).told(wall, "drain", text)
+    return with_slots(cluster_state, wanted_slots).told(wall, EventKind.DRAIN, text)

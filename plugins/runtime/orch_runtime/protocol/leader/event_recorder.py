@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Event, Recovery
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, WorkerId
 from orch_core.contracts.status import ProcessReport, ProcessState, Progress
 from orch_runtime.mode_traits import traits_of
@@ -25,7 +26,18 @@ OUTAGE_S = 5.0  # a shorter time without a leader is an ordinary election
 VARIATION = 0.5  # steps may take this much longer than usual, also all those that were made without a leader
 # After an event of another kind, a long step is the script's own: an evaluation, for example.
 DISTURBANCES = frozenset(
-    {"died", "host-silent", "leader", "leader-paused", "partition", "removed", "slow", "stuck", "view", "waiting"}
+    {
+        EventKind.DIED,
+        EventKind.HOST_SILENT,
+        EventKind.LEADER,
+        EventKind.LEADER_PAUSED,
+        EventKind.PARTITION,
+        EventKind.REMOVED,
+        EventKind.SLOW,
+        EventKind.STUCK,
+        EventKind.VIEW,
+        EventKind.WAITING,
+    }
 )
 REMOVALS = {
     "frozen": "frozen by a signal, a debugger or a cgroup",
@@ -57,7 +69,7 @@ class EventRecorder:
             text = f"the leader {leader} was paused or blocked for {gap_s:.0f} s, and no other coordinator took over"
             step, self._outdated_until = GlobalStep(self._last_step[1]), wall + PAUSE_S
             self._pending.append(
-                Event(wall, "leader-paused", text, step=step, took_s=round(gap_s, 3), coordinator=leader)
+                Event(wall, EventKind.LEADER_PAUSED, text, step=step, took_s=round(gap_s, 3), coordinator=leader)
             )
 
     def timed(self, progress: Progress, cluster_state: ClusterState, wall: float) -> Progress:
@@ -79,21 +91,23 @@ class EventRecorder:
     def _note_pause(self, pause_s: float, kinds: set[str], wall: float) -> None:
         """Queue the event for a pause that has just ended, unless it was the script's own. `kinds` are its events'."""
         disturbances, cause = kinds & DISTURBANCES, None
-        if self._slow_since is not None and disturbances <= {"slow"}:  # a shared evaluation may have come first
+        if self._slow_since is not None and disturbances <= {EventKind.SLOW}:  # a shared evaluation may have come first
             pause_s, cause = min(pause_s, wall - self._slow_since), "slow"
         if disturbances or cause:
             text = f"training advances again after a pause of {pause_s:.1f} s"
-            self._pending.append(Event(wall, "resumed", text, took_s=round(pause_s, 3), cause=cause))
+            self._pending.append(Event(wall, EventKind.RESUMED, text, took_s=round(pause_s, 3), cause=cause))
 
     def record(
         self, before: ClusterState, after: ClusterState, observed: Observed, now: float, wall: float
     ) -> ClusterState:
         """Return the cluster state `after` with complete events for its differences from `before`."""
         events, self._pending = [] if before.status.final else self._pending, []
-        if any(event.kind == "leader-paused" for event in events):
+        if any(event.kind == EventKind.LEADER_PAUSED for event in events):
             self._awake_at = None  # on a slow disk, the commit of one such event would cause the next
         if after.first_step_at is not None and before.first_step_at is None:
-            events.append(Event(after.first_step_at, "first-step", "the first step is done", step=after.resumed_at))
+            events.append(
+                Event(after.first_step_at, EventKind.FIRST_STEP, "the first step is done", step=after.resumed_at)
+            )
         if not traits_of(after.job.mode).restarts_all:  # a restart has its own event
             events += [*self._late_exits(before, after, observed, wall), *_removals(before, after, observed, now, wall)]
             if after.recoveries is not before.recoveries:
@@ -145,7 +159,9 @@ def recovery_event(recovery: Recovery, wall: float) -> Event:
         f"{recovery.detect_ms:.0f}, agree {recovery.agree_ms:.0f}, reform {recovery.reform_ms:.0f}, redo "
         f"{recovery.redo_ms:.0f} ms)"
     )
-    return Event(wall, "recovered", text, view=recovery.view, step=recovery.step, took_s=recovery.total_ms / 1000)
+    return Event(
+        wall, EventKind.RECOVERED, text, view=recovery.view, step=recovery.step, took_s=recovery.total_ms / 1000
+    )
 
 
 def _exit_of(worker: WorkerId, observed: Observed) -> ProcessReport | None:
@@ -161,7 +177,8 @@ def _located(event: Event, step: GlobalStep, before: ClusterState, after: Cluste
         host = None if slot is None else slot.host or None
     if host is None and event.coordinator is not None:
         host = next((one.host for one in before.coordinators if one.id == event.coordinator), None)
-    has_step = event.step is not None or after.view is None or event.kind == "restart"  # its step may be unknown
+    # The step of a restart may be unknown.
+    has_step = event.step is not None or after.view is None or event.kind == EventKind.RESTART
     return replace(event, host=host, step=event.step if has_step else step)
 
 
@@ -172,7 +189,7 @@ def _removals(
     old, view = before.view, after.view
     if old is None or view is None or view.number == old.number or after.is_rolling_back:
         return
-    exited = {event.worker for event in after.events if event.kind in ("died", "excused")}
+    exited = {event.worker for event in after.events if event.kind in (EventKind.DIED, EventKind.EXCUSED)}
     groups: dict[tuple[str, str], list[WorkerId]] = {}
     for worker in old.workers:
         if (
@@ -189,7 +206,9 @@ def _removals(
     for (host, cause), workers in groups.items():
         names = ", ".join(workers) if len(workers) <= BATCH else f"{len(workers)} workers"
         text = f"{names} {'was' if len(workers) == 1 else 'were'} {REMOVALS[cause]}"
-        yield Event(wall, "removed", text, view=view.number, host=host or None, cause=cause, workers=tuple(workers))
+        yield Event(
+            wall, EventKind.REMOVED, text, view=view.number, host=host or None, cause=cause, workers=tuple(workers)
+        )
 
 
 def _cause(worker: WorkerId, before: ClusterState, after: ClusterState, observed: Observed, now: float) -> str:

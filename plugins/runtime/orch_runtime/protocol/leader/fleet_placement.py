@@ -13,6 +13,7 @@ agents in the backend's list and releases them.
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SUBMITTER, AgentId
 from orch_runtime.protocol.leader.failure_detector import Observed
 from orch_runtime.protocol.leader.slot_assignment import LOST_S
@@ -40,7 +41,11 @@ def choose(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
     cluster_state = replace(cluster_state, manager=best)
     if best is not None:
         text = f"{reporting[best].host} now starts and replaces the job's hosts"
-        return cluster_state.told(wall, "manager", text) if current == SUBMITTER or best == SUBMITTER else cluster_state
+        return (
+            cluster_state.told(wall, EventKind.MANAGER, text)
+            if current == SUBMITTER or best == SUBMITTER
+            else cluster_state
+        )
     why = next((f" ({status.cannot_launch})" for status in reporting.values() if status.cannot_launch), "")
     text = f"no host can use {cluster_state.job.cluster}{why}: to replace lost hosts, run orch attach where it can"
-    return cluster_state.told(wall, "manager", text)
+    return cluster_state.told(wall, EventKind.MANAGER, text)

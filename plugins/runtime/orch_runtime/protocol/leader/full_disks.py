@@ -6,6 +6,7 @@ Such a host keeps training. Its own logs cannot tell anybody, so the leader make
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Event
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.protocol.leader.failure_detector import Observed
 
 HOSTS_KEPT = 1024  # a host that is lost with a full disk never reports that it has room again
@@ -14,12 +15,12 @@ HOSTS_KEPT = 1024  # a host that is lost with a full disk never reports that it 
 def disk_event(host: str, wall: float, *, is_full: bool) -> Event:
     """Return the event that a host's disk has become full, or has room again."""
     if not is_full:
-        return Event(wall, "disk-freed", f"the disk of {host} has room again", host=host)
+        return Event(wall, EventKind.DISK_FREED, f"the disk of {host} has room again", host=host)
     text = (
         f"the disk of {host} that holds the job's folder is full: training continues, but logs and checkpoints cannot "
         "be written there until you make room"
     )
-    return Event(wall, "disk-full", text, host=host)
+    return Event(wall, EventKind.DISK_FULL, text, host=host)
 
 
 def noted(cluster_state: ClusterState, observed: Observed, wall: float) -> ClusterState | None:

@@ -31,6 +31,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Failure, IncarnationState, Stuck, View, amended
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import Shard, Step, WorkerId
 from orch_core.contracts.status import Phase, ProcessState, Stacks, WorkerStatus
 from orch_core.timeouts import scaled
@@ -281,12 +282,12 @@ def _with_event(cluster_state: ClusterState, entry: Stuck, stacks: Stacks, wall:
     default = Outcome.REPLACED if entry.replaced else Outcome.WAITED_FOR  # for the states of earlier releases
     outcome = next((one for one in Outcome if one == entry.outcome), default)
     if outcome is Outcome.WAITED_FOR:
-        kind, cause = "slow", "device" if entry.device else "script"
+        kind, cause = EventKind.SLOW, "device" if entry.device else "script"
         others = [one for one in cluster_state.slow_reports if one[0] in cluster_state.slot_of]
         reported = dict(others) | {entry.worker: entry.for_s}
         cluster_state = replace(cluster_state, slow_reports=tuple(reported.items()))
     else:
-        kind, cause = "stuck", ("device-hang" if entry.device else "hang") + ("" if outcome.kills else "-kept")
+        kind, cause = EventKind.STUCK, ("device-hang" if entry.device else "hang") + ("" if outcome.kills else "-kept")
     step, shard = (stacks.note.step, stacks.note.shard) if stacks.note is not None else (entry.made, entry.shard)
     text, slot = _text(entry, outcome, step, shard), cluster_state.slot_of.get(entry.worker)
     host = slot.host if slot is not None and slot.host else None

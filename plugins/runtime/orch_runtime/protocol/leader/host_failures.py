@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Event, Failure, IncarnationState
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import HostFailure
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_core.contracts.status import ProcessReport
@@ -77,7 +78,7 @@ def _excuse(
         is_fatal = not setup_failures.is_tolerable(cluster_state, failure)
         return replace(judgement.cluster_state, failure=failure) if is_fatal else judgement.cluster_state
     text = f"{text}; it is replaced, because its host {machine} may be the cause"
-    event = Event(wall, "excused", text, worker, step=failure.step, host=machine, cause=EXCEPTION)
+    event = Event(wall, EventKind.EXCUSED, text, worker, step=failure.step, host=machine, cause=EXCEPTION)
     dead = (*cluster_state.dead, worker) if is_member else cluster_state.dead  # nobody waits while it saves the state
     return replace(judgement.cluster_state, dead=dead).with_events([event])
 
@@ -167,5 +168,7 @@ def _vacate(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     hosts = {worker: _machine(worker, cluster_state, observed) for worker in members}
     room = sum(capacity(cluster_state, observed, now).free.values())
     moving = [worker for worker in members if hosts[worker] in aside][: min(room, len(members) - 1)]
-    events = [Event(wall, "drain", f"{one} moves off host {hosts[one]}", one, host=hosts[one]) for one in moving]
+    events = [
+        Event(wall, EventKind.DRAIN, f"{one} moves off host {hosts[one]}", one, host=hosts[one]) for one in moving
+    ]
     return replace(cluster_state, draining=tuple(moving)).with_events(events)

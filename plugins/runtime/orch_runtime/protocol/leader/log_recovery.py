@@ -36,6 +36,7 @@ from dataclasses import replace
 from typing import Protocol, TypeAlias
 
 from orch_core.contracts.cluster_state import Cause, ClusterState
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import ViewNumber
 from orch_core.contracts.job import JobStatus
 from orch_runtime.mode_traits import traits_of
@@ -162,7 +163,7 @@ def recall(
         observers=own.observers or newest.observers,
         leader_changes=newest.leader_changes + 1,
         assignments=tuple(replace(a, life=a.life + INCARNATIONS) for a in newest.assignments),
-    ).told(wall, "recalled", text, cause="lost-log")
+    ).told(wall, EventKind.RECALLED, text, cause="lost-log")
     if own.job.cluster is not None and not own.job.cluster.backend:  # the command on the first host was started again
         cluster_state = replace(cluster_state, coordinators=own.coordinators, dashboard=own.dashboard)
     view = newest.view
@@ -239,7 +240,7 @@ def watch_votes(cluster_state: ClusterState, observed: Observed, now: float, wal
             f"lost for good, run `orch evict {replica} --dead`"
         )
         cluster_state = replace(cluster_state, refused=(*cluster_state.refused, replica)).told(
-            wall, "refused", text, coordinator=replica, cause="lost-log"
+            wall, EventKind.REFUSED, text, coordinator=replica, cause="lost-log"
         )
     if now - observed.leading_since < SETTLED_S:
         return cluster_state
@@ -247,6 +248,6 @@ def watch_votes(cluster_state: ClusterState, observed: Observed, now: float, wal
         if replica not in observed.refused | observed.unheard:
             left = tuple(other for other in cluster_state.refused if other != replica)
             cluster_state = replace(cluster_state, refused=left).told(
-                wall, "healed", f"coordinator {replica} has a vote again", coordinator=replica, cause="vote"
+                wall, EventKind.HEALED, f"coordinator {replica} has a vote again", coordinator=replica, cause="vote"
             )
     return cluster_state

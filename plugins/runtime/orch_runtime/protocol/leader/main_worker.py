@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, Finished, MainDuties, amended
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, WorkerId, slot_and_incarnation
 from orch_runtime.protocol.checkpoint.names import step_and_view
 from orch_runtime.protocol.leader import setup_failures
@@ -66,7 +67,9 @@ def limit_wait(
         cluster_state, since = replace(cluster_state, main_awaited_at=wall), wall
         if not trained:
             text = f"training waits for a new {MAIN}, because the script has code that only the main process runs"
-            cluster_state = cluster_state.told(wall, "waiting", f"{text} (see --main-timeout)", cause="main-worker")
+            cluster_state = cluster_state.told(
+                wall, EventKind.WAITING, f"{text} (see --main-timeout)", cause="main-worker"
+            )
     failed = setup_failures.of_slot(cluster_state, MAIN)
     if failed is not None and failed.count >= setup_failures.ATTEMPTS:
         return setup_failures.give_up(cluster_state, failed.failure, "no new main worker can start", wall), None
@@ -103,7 +106,7 @@ def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) ->
     """Handle a job whose workers have all exited after training, and whose main worker has not completed the script."""
     assert cluster_state.finished is not None
     if not cluster_state.main_duties:
-        return cluster_state.told(wall, "incomplete", INCOMPLETE)
+        return cluster_state.told(wall, EventKind.INCOMPLETE, INCOMPLETE)
     finished, final = cluster_state.finished, ("", *cluster_state.named_checkpoints)[-1]
     repeats = sum(one.reason == REPEATS_END for one in cluster_state.rollbacks)
     is_saved = bool(final) and step_and_view(final)[0] == finished.steps
@@ -112,7 +115,7 @@ def make_up_end(cluster_state: ClusterState, wall: float, *, can_start: bool) ->
     again = roll_back(replace(cluster_state, finished=None, ended=()), final, REPEATS_END, wall)
     if finished.stopped:  # the script has ended early, which its checkpoint may not show
         again = replace(again, end_at=0)
-    return again.told(wall, "restart", f"{REPEATS_END}: new workers run its end again, from checkpoint {final}")
+    return again.told(wall, EventKind.RESTART, f"{REPEATS_END}: new workers run its end again, from checkpoint {final}")
 
 
 def _newest(cluster_state: ClusterState) -> WorkerId:

@@ -40,6 +40,7 @@ from orch_core.contracts.cluster_state import (
     amended,
 )
 from orch_core.contracts.cursor import ExchangeKind, Resharding
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, GlobalStep, Term, WorkerId, workers_in
 from orch_core.contracts.job import JobSpec, JobStatus
 from orch_core.contracts.status import Phase, ProcessState, Progress, WorkerProgress, WorkerStatus
@@ -112,7 +113,7 @@ def initial_cluster_state(spec: JobSpec, wall: float) -> ClusterState:
     new = ClusterState(
         job=spec, started_at=wall, wanted=spec.workers, checkpoints=spec.resume, cut=resharding, recutting=record
     )
-    return new.told(wall, "arguments-changed", spec.other_arguments) if spec.other_arguments else new
+    return new.told(wall, EventKind.ARGUMENTS_CHANGED, spec.other_arguments) if spec.other_arguments else new
 
 
 def next_run(cluster_state: ClusterState, spec: JobSpec, started_at: float) -> ClusterState | None:
@@ -156,7 +157,7 @@ def took_over(
     changed = replace(cluster_state, term=term, leader_changes=cluster_state.leader_changes + 1)
     took_s = round(max(0.0, wall - max(led_at or 0.0, cluster_state.active_at)), 3)
     text, cause = f"a new leader has taken over in term {term}", "restarted" if led_at is None else "election"
-    changed = changed.told(wall, "leader", text, step=cluster_state.reached_step, took_s=took_s, cause=cause)
+    changed = changed.told(wall, EventKind.LEADER, text, step=cluster_state.reached_step, took_s=took_s, cause=cause)
     return _next_revision(cluster_state, changed)
 
 
@@ -185,7 +186,9 @@ def command(cluster_state: ClusterState, name: str, args: Mapping[str, str], wal
         return cluster_state
     new, text = changed
     is_complete = name == "scale" and new.view is not None and new.view.slots >= new.wanted_slot_set
-    return _next_revision(cluster_state, new.told(wall, name, text, cause="complete" if is_complete else None))
+    return _next_revision(
+        cluster_state, new.told(wall, EventKind(name), text, cause="complete" if is_complete else None)
+    )
 
 
 def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: float) -> NextClusterState:
@@ -246,7 +249,7 @@ def decide(cluster_state: ClusterState, observed: Observed, now: float, wall: fl
 
 def _failed(cluster_state: ClusterState, failure: Failure, wall: float) -> ClusterState:
     failed = replace(cluster_state, failure=failure, status=JobStatus.FAILED)
-    return failed.told(wall, "failed", failure.message, failure.worker, step=failure.step, cause=failure.kind)
+    return failed.told(wall, EventKind.FAILED, failure.message, failure.worker, step=failure.step, cause=failure.kind)
 
 
 def _saves_until(cluster_state: ClusterState, failure: Failure, observed: Observed) -> float:
@@ -331,7 +334,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
             return _failed(cluster_state, wrong, wall)
         cluster_state = replace(cluster_state, finished=result).told(
             wall,
-            "finished",
+            EventKind.FINISHED,
             f"training ended after {result.steps} steps",
             step=result.steps,
         )
@@ -343,7 +346,7 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
         text = (
             f"all workers died before the script had ended, and the final state with them: {steps} steps are run again"
         )
-        return again.told(wall, "restart", text)
+        return again.told(wall, EventKind.RESTART, text)
     reports = [(r, agent) for r, agent in observed.reports() if r.state is not ProcessState.EXITED]
     alive = {slot.worker for slot in cluster_state.places if slot.state is not IncarnationState.GONE}
     running = any(  # the last report of a lost host may still list a worker that has been replaced
@@ -369,8 +372,8 @@ def _finish(cluster_state: ClusterState, observed: Observed, now: float, wall: f
     if cluster_state.finished is None:
         return cluster_state
     if main_worker.owes_end(cluster_state):  # the user has stopped the job
-        cluster_state = cluster_state.told(wall, "incomplete", main_worker.INCOMPLETE)
-    return replace(cluster_state, status=how).told(wall, "ended", f"the job is {how}")
+        cluster_state = cluster_state.told(wall, EventKind.INCOMPLETE, main_worker.INCOMPLETE)
+    return replace(cluster_state, status=how).told(wall, EventKind.ENDED, f"the job is {how}")
 
 
 def _end_is_lost(cluster_state: ClusterState) -> bool:
@@ -467,7 +470,7 @@ def latest_newcomer(members: Sequence[WorkerId], *statuses: WorkerStatus) -> Wor
 def _evict_newcomer(cluster_state: ClusterState, worker: WorkerId, wall: float) -> ClusterState:
     text = f"{worker} is replaced: it joined within an epoch, and its script is at another point than the others'"
     return replace(cluster_state, dead=(*cluster_state.dead, worker)).told(
-        wall, "evict", text, worker, cause="diverged"
+        wall, EventKind.EVICT, text, worker, cause="diverged"
     )
 
 

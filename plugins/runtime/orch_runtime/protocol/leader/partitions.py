@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from orch_core.contracts.cluster_state import Cause, ClusterState, Partition, View
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, worker_order
 from orch_runtime.protocol.leader.failure_detector import (
     MISSED_S,
@@ -59,7 +60,7 @@ def watch(
             cluster_state, partitions=(*cluster_state.partitions, Partition(ends, wall, workers))
         ).told(
             wall,
-            "partition",
+            EventKind.PARTITION,
             _text(ends, workers, before),
             silent,
             cause=_cause(workers, observed, now),
@@ -69,7 +70,7 @@ def watch(
         if silent is not None and silent not in training and view is not None and silent in view.worker_set:
             waits = f"the job waits for {silent}, because it may be the last worker that has the state"
             cluster_state = cluster_state.told(
-                wall, "waiting", f"{waits}; {evict_hint(silent)}", silent, cause="last-holder"
+                wall, EventKind.WAITING, f"{waits}; {evict_hint(silent)}", silent, cause="last-holder"
             )
     opened = cluster_state  # its indexes serve all partitions
     for partition in opened.partitions:
@@ -80,7 +81,12 @@ def watch(
             left = tuple(p for p in cluster_state.partitions if p is not partition)
             event_text = f"{text} after {took_s:.1f} s"
             cluster_state = replace(cluster_state, partitions=left).told(
-                wall, "healed", event_text, took_s=took_s, cause=cause, **_subjects(partition.ends, partition.workers)
+                wall,
+                EventKind.HEALED,
+                event_text,
+                took_s=took_s,
+                cause=cause,
+                **_subjects(partition.ends, partition.workers),
             )
     return cluster_state
 

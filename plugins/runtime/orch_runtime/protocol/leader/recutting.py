@@ -26,6 +26,7 @@ from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, Recutting, amended
 from orch_core.contracts.cursor import Resharding
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.job import JobStatus
 from orch_runtime.protocol.leader.failure_detector import Observed
@@ -59,7 +60,7 @@ def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple
     wanted = even_shards(record.shards, workers) if workers < record.workers else record.shards
     if record.too_few < wanted < record.shards and _is_irregular(cluster_state, observed):
         record = replace(record, too_few=record.shards)
-        cluster_state = cluster_state.told(wall, "recut", IRREGULAR.format(shards=record.shards))
+        cluster_state = cluster_state.told(wall, EventKind.RECUT, IRREGULAR.format(shards=record.shards))
     wanted = wanted if wanted > record.too_few else record.shards
     if wanted < _requested(cluster_state):
         since = wall if record.missing_since is None else record.missing_since
@@ -69,7 +70,7 @@ def recut(cluster_state: ClusterState, observed: Observed, wall: float) -> tuple
     if wanted == _requested(cluster_state):
         return cluster_state, None
     text = f"each batch is now cut into {wanted} shards, for {workers} of {record.workers} workers"
-    return _request(cluster_state, wanted).told(wall, "recut", text), None
+    return _request(cluster_state, wanted).told(wall, EventKind.RECUT, text), None
 
 
 def scaled(cluster_state: ClusterState, workers: int) -> ClusterState:
@@ -94,7 +95,7 @@ def fall_back(cluster_state: ClusterState, observed: Observed, wall: float) -> C
                 f"{worker} ran out of memory with {fallback.too_few} shards: the job returns to {record.shards}, and "
                 f"new workers repeat step {heard.status.global_step}"
             )
-            cluster_state = cluster_state.told(wall, "recut", text, worker, step=heard.status.global_step)
+            cluster_state = cluster_state.told(wall, EventKind.RECUT, text, worker, step=heard.status.global_step)
     return cluster_state
 
 

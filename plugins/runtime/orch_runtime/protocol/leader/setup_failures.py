@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState, Failure, IncarnationState, SetupFailure, amended
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import SlotId, WorkerId, slot_and_incarnation, workers_in
 from orch_core.contracts.status import ProcessState
 from orch_runtime.protocol.leader import checkpoint_schedule
@@ -71,7 +72,7 @@ def give_up(cluster_state: ClusterState, failure: Failure, why: str, wall: float
     if cluster_state.is_ending:
         return cluster_state
     stopped = replace(cluster_state, stop="stopped", deferred_failure=replace(failure, exit_code=1))
-    return stopped.told(wall, "stop", f"the job saves its state and ends, because {why}", cause="stopped")
+    return stopped.told(wall, EventKind.STOP, f"the job saves its state and ends, because {why}", cause="stopped")
 
 
 def delay_s(cluster_state: ClusterState, slot: SlotId) -> float:
@@ -110,7 +111,7 @@ def _record(cluster_state: ClusterState, failure: Failure, wall: float) -> Clust
     record = SetupFailure(short, 1 if before is None else before.count + 1)
     records = (*(one for one in cluster_state.setup_failures if one is not before), record)
     text = f"{failure.worker} failed in its set-up, and will be started again: {failure.message}"
-    new = replace(cluster_state, setup_failures=records).told(wall, "setup-failed", text, failure.worker)
+    new = replace(cluster_state, setup_failures=records).told(wall, EventKind.SETUP_FAILED, text, failure.worker)
     return checkpoint_schedule.order_now(new, wall) if record.count == 1 and new.job.checkpoint else new
 
 

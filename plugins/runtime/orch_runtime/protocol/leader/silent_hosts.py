@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import islice
 
 from orch_core.contracts.cluster_state import ClusterState, Event, IncarnationState
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.host_messages import SilentHost
 from orch_core.contracts.ids import AgentId, GlobalStep, WorkerId, worker_id
 from orch_core.contracts.status import ProcessState
@@ -25,7 +26,7 @@ class SilentHosts:
         self._silent = {one.agent: one for one in cluster_state.silent_hosts}
         self._heard_at: dict[AgentId, float] = {}  # of hosts with a late agent: removed workers' statuses are dropped
         self._due_at = 0.0
-        election = next((event for event in cluster_state.events[-1:] if event.kind == "leader"), None)
+        election = next((event for event in cluster_state.events[-1:] if event.kind == EventKind.LEADER), None)
         self._leaderless_s = (election.took_s or 0.0) if election and election.cause != "restarted" else 0.0
         self._first_step = cluster_state.reached_step
 
@@ -95,10 +96,12 @@ def _hosts_in_use(state: ClusterState) -> dict[AgentId, Event]:
 
 def _silence_event(host: str, workers: tuple[WorkerId, ...], coordinator: str | None) -> Event:
     text = f"host {host} does not report: it is down or paused, or its network has failed"
-    return Event(0.0, "host-silent", text, host=host, cause="silence", workers=workers, coordinator=coordinator)
+    return Event(0.0, EventKind.HOST_SILENT, text, host=host, cause="silence", workers=workers, coordinator=coordinator)
 
 
 def _return_event(silent: SilentHost, agent_started_at: float, wall: float) -> Event:
     took_s, is_new = round(wall - silent.since, 3), agent_started_at > silent.since
     text = f"host {silent.host} reports again after {took_s:.1f} s" + (", with new processes" if is_new else "")
-    return Event(wall, "host-back", text, took_s=took_s, host=silent.host, cause="restarted" if is_new else "returned")
+    return Event(
+        wall, EventKind.HOST_BACK, text, took_s=took_s, host=silent.host, cause="restarted" if is_new else "returned"
+    )

@@ -29,6 +29,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import Assignment, ClusterState, Ending, Event, IncarnationState, Slot
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import MAIN, AgentId, SlotId, WorkerId, slot_and_incarnation, worker_id
 from orch_core.contracts.status import AgentProgress, Offer, ProcessState
 from orch_core.timeouts import scaled
@@ -211,7 +212,7 @@ def _make_room(
     if newest.worker not in cluster_state.draining:
         text = f"{newest.worker} makes room for the main worker, {MAIN}, whose host or device is lost"
         cluster_state = replace(cluster_state, draining=(*cluster_state.draining, newest.worker)).told(
-            wall, "drain", text
+            wall, EventKind.DRAIN, text
         )
     return cluster_state, None
 
@@ -327,7 +328,9 @@ def _mark_lost(slot: Slot) -> Slot:
 
 def _assigned(assignment: Assignment, observed: Observed, wall: float) -> Event:
     slot, host = assignment.place, observed.agents[assignment.agent].status.host
-    return Event(wall, "assigned", f"{slot} is assigned to host {host}", worker_id(slot, assignment.life), host=host)
+    return Event(
+        wall, EventKind.ASSIGNED, f"{slot} is assigned to host {host}", worker_id(slot, assignment.life), host=host
+    )
 
 
 def _incarnation(newest: Slot | None) -> int:

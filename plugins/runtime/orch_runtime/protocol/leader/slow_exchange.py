@@ -3,6 +3,7 @@
 from dataclasses import replace
 
 from orch_core.contracts.cluster_state import ClusterState
+from orch_core.contracts.event_kinds import EventKind
 from orch_runtime.protocol.leader.failure_detector import Observed
 
 
@@ -11,5 +12,5 @@ def take_in(cluster_state: ClusterState, observed: Observed, wall: float) -> Clu
     statuses = () if cluster_state.has_slow_exchange else (heard.status for heard in observed.workers.values())
     if (status := next((status for status in statuses if status.slow_exchange), None)) is None:
         return cluster_state
-    told = cluster_state.told(wall, "slow-exchange", status.slow_exchange, step=status.global_step)
+    told = cluster_state.told(wall, EventKind.SLOW_EXCHANGE, status.slow_exchange, step=status.global_step)
     return replace(told, has_slow_exchange=True)

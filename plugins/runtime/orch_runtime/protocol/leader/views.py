@@ -45,6 +45,7 @@ from orch_core.contracts.cluster_state import (
     View,
     ViewMember,
 )
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import (
     Step,
     ViewNumber,
@@ -154,7 +155,7 @@ def next_view(
             if cluster_state.named_checkpoints
             else "start from the beginning, because there is no checkpoint"
         )
-        cluster_state = cluster_state.told(wall, "lost", f"{gone}: all workers {then}", cause="optimizer-state")
+        cluster_state = cluster_state.told(wall, EventKind.LOST, f"{gone}: all workers {then}", cause="optimizer-state")
     return cluster_state, change.again
 
 
@@ -509,7 +510,7 @@ def install(
     cluster_state = replace(cluster_state.with_view(view), reached=stands.step, reached_evaluations=stands.evaluations)
     text = f"view {number}: {', '.join(workers)} ({reason})"
     return cluster_state.told(
-        wall, "view", text, view=number, step=view.at_step, cause=view.cause.value, workers=workers
+        wall, EventKind.VIEW, text, view=number, step=view.at_step, cause=view.cause.value, workers=workers
     )
 
 
@@ -548,9 +549,9 @@ def form(cluster_state: ClusterState, observed: Observed, wall: float) -> Cluste
     )
     if lost and not is_rollback:
         text = f"all workers that had the newest state have died: {lost} steps are lost and computed again"
-        cluster_state = cluster_state.told(wall, "lost", text, view=view.number, cause="last-replica")
+        cluster_state = cluster_state.told(wall, EventKind.LOST, text, view=view.number, cause="last-replica")
     text, cause = f"view {view.number} is formed", "complete" if view.slots >= cluster_state.wanted_slot_set else None
-    return cluster_state.told(wall, "formed", text, view=view.number, cause=cause, lost_steps=lost)
+    return cluster_state.told(wall, EventKind.FORMED, text, view=view.number, cause=cause, lost_steps=lost)
 
 
 def _begins(status: WorkerStatus) -> TrainingPoint:

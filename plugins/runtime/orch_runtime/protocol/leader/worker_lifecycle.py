@@ -21,6 +21,7 @@ from orch_core.contracts.cluster_state import (
     Slot,
     amended,
 )
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.ids import GlobalStep, Shard, Step, WorkerId, slot_and_incarnation, worker_order
 from orch_core.contracts.status import Phase, ProcessReport, ProcessState, WorkerStatus
 from orch_runtime.protocol.exit_codes import cause_of
@@ -122,7 +123,7 @@ def _record_exits(cluster_state: ClusterState, observed: Observed, wall: float) 
         if report.exit_code == 0 and report.agreed and finished is None and is_current:
             text = f"training ended after {report.agreed.steps} steps, while there was no leader"
             finished = report.agreed
-            events.append(Event(wall, "finished", text))
+            events.append(Event(wall, EventKind.FINISHED, text))
         if report.exit_code == 0 and finished is not None and report.worker in members:
             ended[report.worker] = None  # only members have the final state
         if report.worker in members and _may_know_forgotten_view(report, cluster_state):
@@ -148,10 +149,10 @@ def exit_event(report: ProcessReport, cluster_state: ClusterState, wall: float) 
     """Return the event for a worker's exit. Only a member's last pass shows the job's step."""
     worker, text = report.worker, f"{report.worker} {end_of(report)}"
     if report.exit_code == 0 or was_sent_away(worker, cluster_state):
-        return Event(wall, "exited", text, worker)
+        return Event(wall, EventKind.EXITED, text, worker)
     cause = report.death or ("removed" if report.exit_code == EVICTED else cause_of(report.exit_code))
     return Event(
-        wall, "died", text, worker, step=report.step if worker in _members(cluster_state) else None, cause=cause
+        wall, EventKind.DIED, text, worker, step=report.step if worker in _members(cluster_state) else None, cause=cause
     )
 
 
@@ -216,7 +217,7 @@ def _asked_to_stop(cluster_state: ClusterState, observed: Observed, wall: float)
 
 def stop(cluster_state: ClusterState, how: str, wall: float) -> ClusterState:
     return replace(cluster_state, stop=how).told(
-        wall, "stop", f"the job ends after its current step ({how})", cause=how
+        wall, EventKind.STOP, f"the job ends after its current step ({how})", cause=how
     )
 
 

@@ -32,10 +32,8 @@ from torch import Tensor
 
 from orch_core import plugins
 from orch_core.contracts.errors import BadStep, PluginError
+from orch_core.contracts.event_kinds import EventKind
 from orch_core.contracts.guard import (
-    NON_FINITE,
-    SKIPPED,
-    SPIKE,
     Action,
     Finding,
     Guard,
@@ -184,7 +182,7 @@ class StepGuard:
         record, finding = self._state.history.guard, None
         if step in (listed[0], self._state.resumed_at):
             steps = f"step {step} is" if step == listed[1] else f"steps {step}-{listed[1]} are"
-            finding = Finding(SKIPPED, step, f"{steps} skipped, as --skip-steps asks")
+            finding = Finding(EventKind.SKIPPED, step, f"{steps} skipped, as --skip-steps asks")
         record = structs.replace(record, skipped=merge_steps((*record.skipped, (step, step))))
         return Ruling(record, skips=True, drops_staged_state=True, finding=finding)
 
@@ -201,7 +199,7 @@ class StepGuard:
         record = structs.replace(record, guard=self._spec.guard, history=history)
         finding, skips = None, verdict is not None and verdict.action == Action.SKIP
         if verdict is not None:
-            kind = SKIPPED if skips else SPIKE if non_finite is None else NON_FINITE
+            kind = EventKind.SKIPPED if skips else EventKind.SPIKE if non_finite is None else EventKind.NON_FINITE
             finding = _finding(kind, step, verdict.reason, verdict.shard, results, opened)
             remedy = verdict.remedy or ("--skip-steps", str(step))
             if verdict.action == Action.STOP:
@@ -218,7 +216,7 @@ class StepGuard:
         if self._weights is None:
             return Ruling(record, finding=finding, report=report)
         if non_finite is not None and record.suspect is None:
-            suspect = _finding(NON_FINITE, step, non_finite.why_not_finite, non_finite.shard, results, opened)
+            suspect = _finding(EventKind.NON_FINITE, step, non_finite.why_not_finite, non_finite.shard, results, opened)
             record = structs.replace(record, suspect=suspect)
         is_suspect, overflows = non_finite is not None, any(one.gradient_norm is None for one in report.shards)
         return Ruling(
@@ -334,7 +332,7 @@ def _report(step: GlobalStep, size: int, results: Decision) -> StepReport:
 
 
 def _finding(
-    kind: str, step: GlobalStep, reason: str, number: int | None, results: Decision, opened: OpenedStep
+    kind: EventKind, step: GlobalStep, reason: str, number: int | None, results: Decision, opened: OpenedStep
 ) -> Finding:
     if number is None:
         return Finding(kind, step, f"in step {step} {reason}")
