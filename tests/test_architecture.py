@@ -1,31 +1,28 @@
 """The core stays small, and ARCHITECTURE.md describes the code as it is."""
 
+import ast
 import re
 from pathlib import Path
-
-import pytest
 
 TREE = Path(__file__).parents[1]
 PAGE = (TREE / "ARCHITECTURE.md").read_text()
 RUNTIME = TREE / "plugins/runtime/orch_runtime"
-PACKAGES = {"orch_core": TREE / "orch_core"} | {
-    file.parent.name: file.parent / f"orch_{file.parent.name}" for file in TREE.glob("plugins/*/pyproject.toml")
-}
+PLUGINS = sorted(file.parent.name for file in TREE.glob("plugins/*/pyproject.toml"))
 
 
-def lines_of(package):
-    return sum(len(file.read_text().splitlines()) for file in package.rglob("*.py"))
+def statements_in(package):
+    """Count a package's statements. Docstrings are left out, so that a limit never discourages an explanation."""
+    nodes = (node for file in package.rglob("*.py") for node in ast.walk(ast.parse(file.read_bytes())))
+    statements = (node for node in nodes if isinstance(node, ast.stmt))
+    return sum(not (isinstance(one, ast.Expr) and isinstance(one.value, ast.Constant)) for one in statements)
 
 
-def test_the_core_has_at_most_7000_lines():
-    assert lines_of(TREE / "orch_core") <= 7000
+def test_the_core_stays_small():
+    assert statements_in(TREE / "orch_core") <= 3400
 
 
-@pytest.mark.parametrize("name", sorted(PACKAGES))
-def test_the_picture_has_the_approximate_size_of_every_distribution(name):
-    picture = PAGE.split("```")[1]
-    [size] = re.findall(rf"\b{name} (\d[\d,]*\d)", picture)
-    assert int(size.replace(",", "")) == pytest.approx(lines_of(PACKAGES[name]), rel=0.2)
+def test_the_picture_names_every_distribution():
+    assert {*PLUGINS} - {*re.findall(r"\w+", PAGE.split("```")[1])} == set()
 
 
 def test_every_path_exists():

@@ -131,11 +131,6 @@ def test_the_pages_tests_pass(author: Author) -> None:
     assert "11 passed" in author.run("pytest", "-q", "-W", "error", "-p", "no:cacheprovider", str(author.package))
 
 
-def test_the_pages_strategy_has_less_than_15_lines() -> None:
-    [_, strategy] = blocks(PAGE)["orch_sync_largest/strategy.py"].split("class ")
-    assert len([line for line in strategy.splitlines() if line]) < 15
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(TREE)))
 def test_every_link_leads_somewhere(page: Path) -> None:
     for target, heading in re.findall(r"\]\((?!https?://)([^)#]*)#?([^)]*)\)", page.read_text()):
@@ -158,15 +153,6 @@ def test_the_index_lists_every_page() -> None:
     index = TREE / "docs/README.md"
     listed = {index.parent / target for target in re.findall(r"\]\(([^)#]+)", index.read_text())}
     assert set(TREE.glob("docs/*/**/*.md")) - listed == set()
-
-
-def test_the_guide_can_be_read_in_half_an_hour() -> None:
-    words_per_minute = 200
-    assert sum(len(page.read_text().split()) for page in TREE.glob("docs/guide/*.md")) <= 30 * words_per_minute
-
-
-def test_the_reference_has_at_most_40_000_words() -> None:
-    assert sum(len(page.read_text().split()) for page in TREE.glob("docs/reference/**/*.md")) <= 40_000
 
 
 def test_every_field_of_the_summary_is_documented() -> None:

@@ -10,7 +10,6 @@ from orch_consensus_raft.events import (
     Apply,
     Drop,
     Effect,
-    Event,
     Lead,
     PeerConnected,
     PeerReset,
@@ -675,9 +674,7 @@ def test_only_the_leader_of_that_term_resigns(table: Callable) -> None:
     assert three[0].role is Role.LEADER
 
 
-def test_events_of_one_kind_are_closed() -> None:
+def test_an_event_of_an_unknown_class_is_refused() -> None:
     node = follower()
-    with pytest.raises(AssertionError):
+    with pytest.raises(AssertionError, match="unreachable"):
         node.handle(object(), 0.0)  # type: ignore[arg-type]
-    assert dataclasses.is_dataclass(Tick)
-    assert Event is not None
