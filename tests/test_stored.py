@@ -1,4 +1,7 @@
-"""What users have stored opens in this version: the job folders and checkpoints of earlier releases."""
+"""What users have stored opens in this version: the job folders and checkpoints of earlier releases.
+
+In the files of 3b084459, each job's token and TLS credentials were replaced after it had ended.
+"""
 
 import json
 import shutil
@@ -22,10 +25,11 @@ STORED = Path(__file__).with_name("stored") / "f5a2894"
 CHECKPOINTS = STORED.with_name("aa0622f") / "checkpoints"
 SCRIPT = STORED.parents[1] / "scripts" / "small.py"  # it has written them
 FROZEN = STORED.with_name("59abd4f0")
+CONFIGURED = STORED.with_name("3b084459")
 SHA256 = "996d5ab50a7790e65b51795fed29f75eadbd0bc45967ccf5fe2460db170fc265"
 
 
-@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job", "59abd4f0/job", "bc9e95a2/job"])
+@pytest.fixture(params=["f5a2894", "aa0622f/job", "566e0ff/job", "59abd4f0/job", "bc9e95a2/job", "3b084459/job"])
 def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     shutil.copytree(STORED.parent / request.param, tmp_path, dirs_exist_ok=True)
     return tmp_path / "old"
@@ -195,3 +199,86 @@ def test_an_updated_job_resumes_from_before_its_checkpoints_in_doubt(tmp_path: P
     undisturbed = run_plain(tmp_path / "plain", script, shards=2).summary
     assert ended.summary["final"] == pytest.approx(undisturbed["final"], rel=1e-4)  # another CPU may round otherwise
     assert ended.summary["final"]
+
+
+def only_fields_of(stored, found):
+    """Return parsed JSON without the fields that `stored` lacks, since later releases may add some."""
+    if isinstance(stored, dict) and isinstance(found, dict):
+        return {name: only_fields_of(stored[name], value) for name, value in found.items() if name in stored}
+    if isinstance(stored, list) and isinstance(found, list) and len(stored) == len(found):
+        return [*map(only_fields_of, stored, found)]
+    return found
+
+
+@pytest.mark.parametrize("folder", ["3b084459/job"], indirect=True)
+def test_the_history_of_two_runs_with_a_death_is_what_their_release_reported(orch) -> None:
+    stored = json.loads((CONFIGURED / "history.json").read_text())
+    assert [(one["kind"], one["cause"]) for one in stored["incidents"]] == [("worker-lost", "SIGKILL")]
+    assert only_fields_of(stored, json.loads(orch("history", "--json"))) == stored
+
+
+@pytest.mark.parametrize("folder", ["3b084459/job"], indirect=True)
+def test_the_curves_of_two_runs_are_joined(folder: Path) -> None:
+    curves = orch_jobs.curves("old", folder.parent)
+    losses = curves["loss"].dropna()
+    assert [*losses.index] == [*range(15)]
+    assert (losses[0], losses[14]) == (1.938203513622284, 0.6874412000179291)
+
+
+@pytest.mark.parametrize("folder", ["3b084459/job"], indirect=True)
+def test_the_checkpoints_of_two_runs_are_good_and_the_last_is_the_result(orch, folder: Path) -> None:
+    rows = json.loads(orch("checkpoint", "ls", "--json"))
+    assert [row["step"] for row in rows] == [4, 8, 10, 12, 15]
+    for row in rows:
+        assert f"{row['name']} is good" in orch("checkpoint", "verify", row["name"])
+    assert json.loads(orch("status", "--json"))["checkpoint"]["step"] == 15
+
+
+@pytest.mark.parametrize("folder", ["3b084459/job"], indirect=True)
+def test_the_log_of_a_resumed_run_is_read(folder: Path) -> None:
+    log = WriteAheadLog(folder / "coordinator-c0", CoordinatorId("c0"))
+    saved = log.open()
+    log.close()
+    newest = codec.decode(ClusterState, saved.entries[-1].document)
+    assert newest.finished is not None
+    assert newest.finished.weights_sha256 == json.loads((folder / "summary.json").read_text())["weights_sha256"]
+    written = [json.loads(line)["kind"] for line in (folder / "events.jsonl").read_text().splitlines()]
+    assert [event.kind for event in newest.events] == written
+
+
+def test_a_configuration_file_gives_the_same_settings(tmp_path: Path, monkeypatch, capfd) -> None:
+    def settings_of_file(shown):
+        return [line.split() for line in shown.splitlines() if "orch.toml" in line]
+
+    shutil.copy(CONFIGURED / "orch.toml", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(SystemExit) as ended:
+        main(["run", "--profile", "careful", "--show-config"])
+    shown = capfd.readouterr()
+    assert not ended.value.code, shown.err
+    expected = settings_of_file((CONFIGURED / "show-config.txt").read_text())
+    assert (len(expected), settings_of_file(shown.out)) == (11, expected)
+
+
+@pytest.mark.live
+@pytest.mark.parametrize("has_folder", [True, pytest.param(False, marks=pytest.mark.thorough)])
+def test_a_job_goes_back_to_its_first_run_with_its_options_and_repeats_its_losses(tmp_path, has_folder) -> None:
+    """Without the job's folder, the options come from the records beside the checkpoints."""
+    stored, options = CONFIGURED / "job", ["--resume-from", "8"]
+    if has_folder:
+        shutil.copytree(stored, tmp_path / "home")
+    else:
+        shutil.copytree(stored / "old/checkpoints", tmp_path / "store/old")
+        options += ["--checkpoint", str(tmp_path / "store")]
+    shutil.copy(CONFIGURED / "train.py", tmp_path)
+    with LiveJob(tmp_path, "train.py", "3", workers=2, shards=None, options=options, name="old") as job:
+        ended = job.finish()
+    assert ended.code == 0, ended.output
+    before = json.loads((stored / "old/summary.json").read_text())
+    assert (ended.summary["resumed_at"], ended.summary["steps"]) == (8, 15)
+    assert ended.summary["repeat_with"] == before["repeat_with"]
+    spec = job.job_file()["spec"]
+    assert (spec["check_every"], spec["checkpoint_every_steps"], spec["keep_last"]) == (2, 4, 9)
+    found, expected = (orch_jobs.curves("old", home)["loss"].dropna().loc[8:] for home in (job.home, stored))
+    assert [*found] == pytest.approx([*expected], rel=1e-4)  # another CPU may round otherwise
+    assert ended.summary["evaluated"] == pytest.approx(before["evaluated"], rel=1e-4)
