@@ -12,7 +12,6 @@ import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from importlib import import_module
 from typing import Any
 
 import click
@@ -50,7 +49,9 @@ class LazyGroup(click.Group):
 
         name = f"{self.prefix}{cmd_name}"
         if name in PLUGINS:
-            return import_module("orch_core.cli.plugins").command  # type: ignore[no-any-return]
+            from orch_core.cli.plugins import make_command  # like every subcommand, only when it is used
+
+            return make_command(_PluginCommands)
         registry = plugins.installed()
         is_known = ("command", name) in extras.EXTRAS or registry.has("command", name)
         return registry.make_command(name) if is_known and "." not in cmd_name else None
@@ -58,6 +59,10 @@ class LazyGroup(click.Group):
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {self.prefix + name: (name, text) for name, text in subcommands(self.prefix).items()}
         write_groups(ctx, formatter, rows, GROUPS)
+
+
+class _PluginCommands(LazyGroup):
+    prefix = "plugins."
 
 
 def subcommands(prefix: str = "") -> dict[str, str]:

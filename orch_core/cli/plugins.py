@@ -5,20 +5,19 @@ import json
 import click
 
 from orch_core import plugins
-from orch_core.cli.main import LazyGroup
 
 FIELDS = ("kind", "name", "dist", "version", "value")
 
 
-class _Group(LazyGroup):
-    prefix = "plugins."
+def make_command(group_class: type[click.Group]) -> click.Group:
+    """Return `orch plugins` as an instance of `group_class`, which finds subcommands such as `orch plugins new`."""
+    as_json = click.Option(["--json", "as_json"], is_flag=True, help="Print JSON.")
+    summary = "List the installed plugins, or create and check your own."
+    return group_class("plugins", callback=_list_plugins, params=[as_json], help=summary, invoke_without_command=True)
 
 
-@click.group("plugins", cls=_Group, invoke_without_command=True)
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @click.pass_context
-def command(ctx: click.Context, as_json: bool) -> None:
-    """List the installed plugins, or create and check your own."""
+def _list_plugins(ctx: click.Context, as_json: bool) -> None:
     if ctx.invoked_subcommand is not None:
         return
     rows = [{field: str(getattr(found, field)) for field in FIELDS} for found in plugins.installed().available()]

@@ -8,19 +8,33 @@ data. If `validation_step` changes anything else, or if a hook looks at batches,
 import inspect
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
 import orch_adapters
-from orch_adapters import Outcome
+from orch_adapters import Outcome, Training
 from orch_integration_lightning import log_replay
-
-if TYPE_CHECKING:
-    from orch_integration_lightning.strategy import OnOrch
 
 BATCH_HOOKS = ("on_validation_batch_start", "on_validation_batch_end")
 WRITERS = {"logger", "loggers", "is_global_zero", "global_rank"}  # a step that uses these names needs the main worker
+
+
+class ValidatingStrategy(Protocol):
+    """The part of orch's Lightning strategy that :class:`SharedBatches` uses."""
+
+    lightning_module: Any
+    training: Training
+    step_arguments: tuple[Any, ...]
+
+    @property
+    def is_shared(self) -> bool: ...
+
+    def overrides(self, *hooks: str) -> bool: ...
+
+    def moved(self, inputs: Any, dataloader_idx: int = 0) -> Any: ...
+
+    def validation_step(self, given: Any, *rest: Any) -> Any: ...
 
 
 class Row:
@@ -33,7 +47,7 @@ class Row:
 class SharedBatches:
     """A wrapper around a validation DataLoader that divides its batches among the workers when that is safe."""
 
-    def __init__(self, strategy: "OnOrch", loader: Any) -> None:
+    def __init__(self, strategy: ValidatingStrategy, loader: Any) -> None:
         self._strategy, self._loader = strategy, loader
 
     def __len__(self) -> int:
@@ -56,7 +70,7 @@ class SharedBatches:
 
     def _can_be_shared(self) -> bool:
         strategy, loader = self._strategy, self._loader
-        trainer, module = strategy._trainer, strategy.lightning_module
+        trainer, module = strategy.lightning_module.trainer, strategy.lightning_module
         if not strategy.is_shared or not strategy.training.shares_evaluations or type(loader) is not DataLoader:
             return False
         if trainer.fit_loop.epoch_loop.val_loop._combined_loader._mode != "sequential":
@@ -70,7 +84,7 @@ class SharedBatches:
 
     def _limit(self) -> int:
         """Return how many batches the Trainer will ask for."""
-        loop = self._strategy._trainer.fit_loop.epoch_loop.val_loop
+        loop = self._strategy.lightning_module.trainer.fit_loop.epoch_loop.val_loop
         index = next(index for index, one in enumerate(loop._combined_loader.flattened) if one is self)
         return int(min(loop.max_batches[index], len(self)))
 
