@@ -25,7 +25,7 @@ from tests.support.tiers import thorough_except
 
 ROOT = Path(__file__).parents[2]
 SMALL = ROOT / "tests" / "scripts" / "small.py"
-RELEASES = ("f5a2894", "aa0622f", "566e0ff", "59abd4f0", "bc9e95a2")
+RELEASES = ("f5a2894", "aa0622f", "566e0ff", "59abd4f0", "bc9e95a2", "3b084459")
 ONE_COORDINATOR = ("--coordinators", "1")
 
 pytestmark = [pytest.mark.live, pytest.mark.cold]
@@ -125,15 +125,17 @@ def test_an_adapter_that_imports_former_modules_gives_todays_weights(install, tm
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("release", ["59abd4f0", pytest.param("bc9e95a2", marks=pytest.mark.thorough)])
+@pytest.mark.parametrize(
+    "release", ["59abd4f0", *(pytest.param(one, marks=pytest.mark.thorough) for one in RELEASES[4:])]
+)
 def test_an_old_releases_commands_work(install, tmp_path, release):
-    install(release, "check", "jobs", "torchrun", *["replay"] * (release == "bc9e95a2"))
+    install(release, "check", "jobs", "torchrun", *["replay"] * (release in RELEASES[4:]))
     with LiveJob(tmp_path, SMALL, workers=1, shards=2, options=ONE_COORDINATOR) as job:
         assert job.finish().code == 0
         there = {"cwd": tmp_path, "env": job.env}
         assert job.name in orch("jobs", **there)
         assert "loss" in orch("jobs", "export", job.name, **there)
-        if release == "bc9e95a2":
+        if release in RELEASES[4:]:
             orch("replay", "--verify", **there)
         orch("check", "--accept-shard-dependence", SMALL, **there)
         orch("torchrun", "--nproc-per-node", "2", ROOT / "plugins/torchrun/tests/scripts/ddp.py", **there)
